@@ -1,1 +1,4 @@
-"""The calls that a `Truck` offers, by the API's services. They go through `connection`, and return `records`."""
+"""The calls that a `Truck` offers, grouped by the API's gRPC services.
+
+The calls are sent through the `connection` package, and return the types of the `records` package.
+"""

@@ -1,7 +1,10 @@
-"""Remembers a client's latest keeps, and repeats by target those that a restore has lost.
+"""Remembers a client's recent keeps, and sends them again after the cluster was restored from a backup.
 
-Their leases may be lost, too, while the backup has what made them temporary. The node knows which keeps its backup
-lacked, and repeats no other. Every answer names its incarnation, so a client asks for that only while it is idle.
+A backup may contain the acquire that made a file temporary, but not the keep that made it permanent. The lease may be
+lost too, so a keep is repeated by its target. The node knows which keeps its backup lacked, and ignores the others.
+
+A restore shows as a higher *incarnation* number, which every response includes. So the client polls for it only while
+the client is idle.
 """
 
 import asyncio
@@ -28,89 +31,108 @@ from garbagetruck.v1.lease_pb2 import GetLeaseRequest
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse, Place
 
 Key = tuple[str, str]
-"""A namespace, and the name of a resource. A keep without a lease is named after its place."""
+"""The key of a keep: the namespace and the resource's name.
+
+A keep without a lease is named after its path or URL.
+"""
 
 TOKEN_COUNTER_BITS = 40
-"""The bits of a fencing token below its incarnation."""
+"""The number of low bits in a fencing token that form its counter. The higher bits are the incarnation."""
 RESOURCE_BYTES_MAX = 1_024
 KEEPS_REMEMBERED_MAX = 4_096
-REPEATS_AT_ONCE_MAX = 16
+CONCURRENT_REPEATS_MAX = 16
 ASK_EVERY_S = 5.0
-ASKS_MAX = 720
-"""An idle client stops asking after so many answers, which take an hour. By then a backup has its keeps."""
+"""The interval at which an idle client polls the cluster to detect a restore."""
+POLLS_MAX = 720
+"""The number of answered polls after which an idle client stops polling.
+
+These polls take an hour, and by then a backup contains the client's keeps.
+"""
 CLOSE_S_MAX = 2.0
-"""How long a client that is closed goes on with its repetitions."""
+"""How long a closing client waits for its repeated keeps to be sent."""
 PASSING = (StorageLow, MemoryLow, Unauthenticated)
-"""Refusals after which an owed call is repeated."""
+"""The refusals that may be temporary, so that a repeated keep or another owed call is retried after them."""
 
 logger = logger_of("keeps")
 
 
 @dataclass(slots=True, eq=False)
 class Kept:
-    """What a client knows of a keep. `token`: the keep's own, or that of the lease whose release it was.
-
-    A lease that the client knows only by its id has no token yet. It is looked up at once.
-    """
+    """The information that a client needs to repeat one keep."""
 
     holder: str
     token: int
+    """The fencing token of the keep, or of the lease whose release was the keep.
+
+    It is 0 if the client knows only the lease's id. The lease is then looked up immediately.
+    """
     lease_id: str = ""
     cleanup: CleanupArgument = None
     ticket: str = ""
     place: Place | None = None
     incarnation: int = 0
-    """The latest that is known to have it."""
+    """The latest incarnation of the cluster that is known to have this keep."""
 
 
 class Keeps:
-    """Use it on the client's thread."""
+    """Remembers a client's recent keeps, and repeats them after a restore. Use it only on the client's thread."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
         self.latest: OrderedDict[Key, Kept] = OrderedDict()
-        """It may outlast its client, as the shared one closes before each fork."""
+        """The remembered keeps, the oldest first.
+
+        The process's shared client closes before each fork, and passes this dictionary on to its successor.
+        """
         self._watching: asyncio.Task[None] | None = None
         self._is_due = asyncio.Event()
         self._is_done = asyncio.Event()
-        self._asks_left = ASKS_MAX
+        self._polls_left = POLLS_MAX
         self.may_be_connecting = False
-        """Its latest question got no answer."""
+        """True if the last poll got no answer, so gRPC may still be connecting."""
 
     def note(self, key: Key, kept: Kept, incarnation: int = 0) -> None:
-        """`incarnation`: the latest that had answered before the keep was sent."""
+        """Remember a keep that has just succeeded.
+
+        `incarnation` is the latest incarnation that had answered before the keep was sent.
+        """
         kept.incarnation = max(incarnation, kept.token >> TOKEN_COUNTER_BITS)
         self.latest.pop(key, None)
         self.latest[key] = kept
         if len(self.latest) > KEEPS_REMEMBERED_MAX:
             self.latest.popitem(last=False)
-        self._asks_left = ASKS_MAX
-        self.watch()
+        self._polls_left = POLLS_MAX
+        self._start_watching()
         if kept.incarnation < self._caller.connection.incarnation.number or not kept.token:
-            self._wake()
+            self._request_check()
 
     def forget(self, key: Key) -> None:
-        """The program has taken its keep back. Any thread may call it."""
+        """Stop remembering a keep, for example because the program has undone it with `unkeep`. This is thread-safe."""
         self.latest.pop(key, None)
 
-    def watch(self) -> None:
+    def _start_watching(self) -> None:
+        """Start the background task that watches for restores, if there are keeps and the task is not running."""
         connection = self._caller.connection
         if self.latest and self._watching is None and not connection.is_closing:
-            self._is_due, self._is_done = asyncio.Event(), asyncio.Event()  # a fork ends the earlier loop
-            self._watching = asyncio.create_task(self._watch(), name="keeps")
-            connection.incarnation.on_change = self._wake
+            # The events are created anew, because the loop of the earlier ones may have ended before a fork.
+            self._is_due = asyncio.Event()
+            self._is_done = asyncio.Event()
+            self._watching = asyncio.create_task(self._watch_for_restores(), name="keeps")
+            connection.incarnation.on_change = self._request_check
             connection.closers.add(self._close)
-            self._wake()
+            self._request_check()
 
     async def resume(self) -> None:
-        """For a client that opens with keeps from before."""
-        self.watch()
+        """Start watching for restores when a client opens with keeps that were remembered earlier."""
+        self._start_watching()
 
-    def _wake(self) -> None:
+    def _request_check(self) -> None:
+        """Wake the background task, so that it checks for keeps that must be repeated."""
         self._is_done.clear()
         self._is_due.set()
 
     async def _close(self) -> None:
+        """Wait up to `CLOSE_S_MAX` for the pending repetitions, and stop the background task."""
         assert self._watching is not None, "only a watching one is closed"
         self._caller.connection.closers.discard(self._close)
         with suppress(TimeoutError):
@@ -120,56 +142,68 @@ class Keeps:
         await asyncio.wait([self._watching])
         self._watching = None
 
-    async def _watch(self) -> None:
+    async def _watch_for_restores(self) -> None:
+        """Repeat the keeps whenever a check is requested, and poll the cluster while the client makes no other
+        calls.
+        """
         connection = self._caller.connection
         while True:
             answers = connection.answers
+            poll_after_s = ASK_EVERY_S if self._polls_left else None
             with suppress(TimeoutError):
-                async with asyncio.timeout(ASK_EVERY_S if self._asks_left else None):
+                async with asyncio.timeout(poll_after_s):
                     await self._is_due.wait()
             if self._is_due.is_set():
-                await self._repeat_all()
+                await self._repeat_lost_keeps()
                 if not connection.answers:
-                    await self._ask()
+                    await self._poll_incarnation()
             elif connection.answers == answers:
-                await self._ask()
+                await self._poll_incarnation()
 
-    async def _ask(self) -> None:
+    async def _poll_incarnation(self) -> None:
+        """Send a cheap request, so that the connection learns the cluster's current incarnation."""
         self.may_be_connecting = True
         with suppress(GarbageTruckError):
             with suppress(Refused):
                 await self._caller.read(lambda stubs: stubs.access.WhoAmI, ASK_EVERY_S, WhoAmIRequest)
-            self._asks_left -= 1
+            self._polls_left -= 1
             self.may_be_connecting = False
 
-    async def _repeat_all(self) -> None:
-        """Go back from the latest. One that fails lets the others go first."""
+    async def _repeat_lost_keeps(self) -> None:
+        """Repeat every keep that the current incarnation may lack, the newest first.
+
+        A keep that fails is retried in the next round, so that it does not block the others.
+        """
         backoff = CallBackoff(self._caller.world.random)
-        while unchecked := self._unchecked():
-            for start in range(0, len(unchecked), REPEATS_AT_ONCE_MAX):
-                batch = unchecked[start : start + REPEATS_AT_ONCE_MAX]
-                if not all(await asyncio.gather(*(self._repeat(*each) for each in batch))):
+        while unchecked := self._find_unchecked_keeps():
+            for start in range(0, len(unchecked), CONCURRENT_REPEATS_MAX):
+                batch = unchecked[start : start + CONCURRENT_REPEATS_MAX]
+                finished = await asyncio.gather(*(self._repeat_keep(key, kept) for key, kept in batch))
+                if not all(finished):
                     await asyncio.sleep(backoff.next_delay_s(None))
         self._is_due.clear()
         self._is_done.set()
 
-    def _unchecked(self) -> list[tuple[Key, Kept]]:
+    def _find_unchecked_keeps(self) -> list[tuple[Key, Kept]]:
+        """Return the keeps that are from an earlier incarnation or have no token yet, the newest first."""
         incarnation = self._caller.connection.incarnation.number
         return [
-            each
-            for each in reversed(self.latest.copy().items())
-            if each[1].incarnation < incarnation or not each[1].token
+            (key, kept)
+            for key, kept in reversed(self.latest.copy().items())
+            if kept.incarnation < incarnation or not kept.token
         ]
 
-    async def _repeat(self, key: Key, kept: Kept) -> bool:
-        """Returns whether it is settled."""
+    async def _repeat_keep(self, key: Key, kept: Kept) -> bool:
+        """Send one keep again, or look up its missing token. Return False if this must be retried."""
         incarnation = self._caller.connection.incarnation.number
         try:
             if not kept.token:
-                return await self._look_up(key, kept)
-            if self.latest.get(key) is kept and (token := (await self._send(*key, kept)).message.token):
-                kept.token = token
-                kept.lease_id = ""
+                return await self._look_up_lease(key, kept)
+            if self.latest.get(key) is kept:
+                reply = await self._send_keep(*key, kept)
+                if reply.message.token:
+                    kept.token = reply.message.token
+                    kept.lease_id = ""
         except FeatureNotBuilt:
             pass
         except GarbageTruckError as error:
@@ -181,9 +215,13 @@ class Keeps:
         kept.incarnation = incarnation
         return True
 
-    async def _look_up(self, key: Key, kept: Kept) -> bool:
+    async def _look_up_lease(self, key: Key, kept: Kept) -> bool:
+        """Fetch the token and the resource of a keep that is known only by its lease id, and store it under that name.
+
+        If the lookup is refused, the keep is forgotten.
+        """
         with suppress(Refused):
-            answer = await self._caller_in(key[0]).read(
+            answer = await self._caller_for_namespace(key[0]).read(
                 lambda stubs: stubs.lease.GetLease, None, GetLeaseRequest, lease_id=kept.lease_id
             )
             kept.token = answer.message.lease.fencing_token
@@ -191,11 +229,11 @@ class Keeps:
         self.forget(key)
         return True
 
-    def _caller_in(self, namespace: str) -> Caller:
+    def _caller_for_namespace(self, namespace: str) -> Caller:
         return Caller(self._caller.connection, namespace, self._caller.timeout_s)
 
-    async def _send(self, namespace: str, name: str, kept: Kept) -> Reply[KeepResponse]:
-        return await self._caller_in(namespace).mutate(
+    async def _send_keep(self, namespace: str, name: str, kept: Kept) -> Reply[KeepResponse]:
+        return await self._caller_for_namespace(namespace).mutate(
             lambda stubs: stubs.temporary.Keep,
             None,
             KeepRequest,

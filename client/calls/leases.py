@@ -1,7 +1,11 @@
-"""The calls of LeaseService: acquire, renew, release and read leases.
+"""The calls of LeaseService, which acquire, renew, release and read leases.
 
-`Leases` is the public interface. `LeaseCalls` builds the mutations, for sessions too. `HeldLeases` updates the `Lease`
-objects that were acquired here from the answer to each mutation, never from a read. Long lists are cut into batches.
+- `Leases` is the public interface.
+- `LeaseCalls` builds and sends the mutations, both for `Leases` and for sessions.
+- `HeldLeases` updates the `Lease` objects that this client acquired. It uses only the responses to mutations, never
+  those to reads.
+
+Long lists of leases are split into batches.
 """
 
 import asyncio
@@ -55,8 +59,12 @@ from garbagetruck.client.world import own_holder, user_at_host
 from garbagetruck.v1 import lease_pb2
 
 One = str | HeldLease
+"""A single lease, given as the object or as its id."""
 Many = list[str] | list[Lease] | list[One] | tuple[One, ...]
-"""Several leases, by themselves or by id. (A `Sequence` would let a single string pass for many.)"""
+"""Several leases, each given as the object or as its id.
+
+This is not a `Sequence`, because a single string would then be accepted as several leases.
+"""
 
 
 logger = logger_of("leases")
@@ -65,7 +73,11 @@ grace_logger = logger_of("grace")
 
 @hiding("attach", "register_anew", "note_release")
 class Leases(ShortTracebacks):
-    """The leases of one namespace."""
+    """The calls of a `Truck` that acquire, renew, release and read the leases of one namespace.
+
+    Besides the errors that each method lists, any call can raise `Unavailable`, `InvalidArgument`, `PermissionDenied`
+    or `Unauthenticated`. A change that times out can raise `OutcomeUnknown`, and a read `DeadlineExceeded`.
+    """
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -75,10 +87,20 @@ class Leases(ShortTracebacks):
         caller.connection.observer.client_made(self._held)
 
     async def default_holder(self, *, timeout: float | None = None) -> str:
-        """The holder of calls that name none: `user@host`, or under a grant a name that it allows."""
+        """Return the holder name that is used when a call does not specify one.
+
+        The name is `user@host`. If the client's grant restricts holder names, it is a name that the grant allows.
+
+        Args:
+            timeout: The timeout for fetching the grant, in seconds. None uses the client's default.
+
+        Raises:
+            Unauthenticated: The cluster does not accept the client's token or certificate.
+            Unavailable: The grant could not be fetched in time.
+        """
         return await self._caller.default_holder(timeout)
 
-    async def acquire(  # noqa: PLR0913  # one keyword for each field of the request
+    async def acquire(  # noqa: PLR0913  # Each field of the request is a keyword argument.
         self,
         resource: str,
         *,
@@ -95,26 +117,63 @@ class Leases(ShortTracebacks):
         unkeep: bool | Literal["all"] = False,
         generation: int = 0,
     ) -> Lease:
-        """Take a lease, for `ttl` seconds from now or for as long as a session lives.
+        """Acquire a lease on a resource, so that the resource is not cleaned while the lease lasts.
 
-        This creates the resource, or adopts an orphan whose cleanup has not begun. You must `renew` a lease without a
-        session yourself. `renewed` announces that you will, so the cluster can distinguish a holder that is cut off
-        from a timer. `grace`: seconds between the last lease and the cleanup; None uses the namespace's. `existing`:
-        for readers; raise `ResourceNotFound` unless the cluster tracks a resource of exactly this name.
-        `cleanup`: one, or a list of up to eight that run in order. `holder`: else the session's, or `default_holder`.
-        `unkeep`: take back the keeps of the cleanup's targets, so that they are cleaned after the last lease. If
-        another name keeps one, too, that raises `KeptByOthers`; `unkeep="all"` ends the keeps of all names.
-        `generation`: only if the resource is still in this `Lease.generation`, and untouched. Use it with `existing` to
-        take a resource back after an expiry, and compare the answer's: a node of version 0.2 ignores it.
+        This creates the resource if it does not exist, and cancels a cleanup that has not started yet. A lease without
+        a session expires after `ttl` unless you `renew` it. For leases that are renewed automatically, use
+        `Truck.session`.
 
-        Raises `ResourceBeingCleaned` (with `retry_after_s`), `CleanupConflict`, `TargetInUse`, `TargetOverlaps`,
-        `SessionEnded`, `SessionNotFound`, `HolderMismatch`, `QuotaExceeded`, `InvalidArgument`, `NamespaceNotFound`;
-        `Unavailable`, `OutcomeUnknown`.
+        Example:
+            lease = await truck.acquire("uploads/42", ttl="1h", cleanup="file:path=42.jpg")
+            await resize("42.jpg")
+            await truck.release(lease)
+
+        Args:
+            resource: The name of the resource, which you choose.
+            holder: The holder's name. The default is the session's holder, or else `default_holder`.
+            ttl: How long the lease lasts without a renewal: seconds, a string such as "1h30m", or a `timedelta`. It
+                must be 0 with a session.
+            session_id: The id of a session that keeps the lease alive.
+            cleanup: What to delete after the resource's last lease has ended: one cleanup, or up to eight that run in
+                order.
+            grace: The delay between the end of the last lease and the cleanup. None leaves it to the resource or its
+                namespace.
+            labels: Key-value pairs to store with the lease.
+            request_id: An idempotency key. Repeating the call with the same key and arguments returns the same lease.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+            renewed: Declare that you will renew the lease. The cluster then treats its expiry as a missing holder, and
+                not as a timer that was meant to run out.
+            existing: Fail unless the cluster tracks a resource of exactly this name. Use this for readers, whose lease
+                under a misspelled name would protect nothing.
+            unkeep: Undo earlier keeps of the cleanup's targets, so that they are cleaned after the last lease. "all"
+                also undoes keeps that were made under other resource names.
+            generation: Fail unless the resource is still in this `Lease.generation`, and no part of it can have been
+                deleted. Use it with `existing` to get a resource back after an expiry. Check the new lease's
+                `generation`, because a node of version 0.2 ignores this argument.
+
+        Returns:
+            The new lease.
+
+        Raises:
+            ResourceBeingCleaned: The resource's cleanup has started. The error's `retry_after_s` says when to retry.
+            ResourceNotFound: `existing` or `generation` was given, and there is no such resource.
+            CleanupConflict: The resource already has a different cleanup.
+            KeptByOthers: `unkeep` is True, but a target is also kept under another resource name.
+            TargetInUse: Another resource owns the cleanup's target.
+            TargetOverlaps: The cleanup's target contains the target of another resource, or is inside it.
+            SessionEnded: The session has ended.
+            SessionNotFound: The cluster does not know the session.
+            HolderMismatch: The session belongs to another holder.
+            QuotaExceeded: A limit of the namespace has been reached.
+            NamespaceNotFound: The namespace does not exist.
+            InvalidArgument: An argument is invalid.
+            Unavailable: The cluster did not answer in time, and nothing was changed.
+            OutcomeUnknown: The request was sent but not answered in time, so it may have been applied.
         """
         self._caller.connection.outage.admit(timeout)
         if not holder and not session_id:
-            holder = await self._acquiring_holder(timeout)
-        item = _item(
+            holder = await self._holder_for_acquire(timeout)
+        item = _build_item(
             "",
             ttl,
             cleanup,
@@ -135,6 +194,7 @@ class Leases(ShortTracebacks):
         return lease
 
     def _note_acquire(self, lease: Lease, resource: str, cleanup: CleanupArgument, *, unkeep: bool) -> None:
+        """Store the lease's cleanup, which repeating a keep needs, and forget a keep that `unkeep` has undone."""
         lease.described.cleanup = cleanup
         if unkeep:
             self.keeps.forget((self._caller.namespace, resource))
@@ -143,24 +203,32 @@ class Leases(ShortTracebacks):
     async def acquire_many(
         self, requests: Sequence[LeaseRequest], *, request_id: str = "", timeout: float | None = None
     ) -> list[Lease | GarbageTruckError]:
-        """Take many leases; each succeeds or fails by itself. The answers are in the order of the requests.
+        """Acquire many leases in batches. Each lease succeeds or fails independently.
 
-        `request_id`: makes a repetition of the whole call, with the same requests, harmless; drawn when empty.
+        Args:
+            requests: The leases to acquire.
+            request_id: An idempotency key that makes it safe to repeat the whole call with the same requests.
+            timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default.
+
+        Returns:
+            For each request, in order, either the lease or the error that `acquire` would have raised.
+
+        Raises:
+            Unavailable: A batch was not applied. Earlier batches stay applied.
+            OutcomeUnknown: A batch was not answered in time, and may have been applied.
         """
         self._caller.connection.outage.admit(timeout)
         results: list[Lease | GarbageTruckError] = []
-        for start, items in batches(await self._with_holders(requests, timeout)):
-            answer = await self._calls.acquire_many(
-                items,
-                timeout,
-                request_id=f"{request_id}-{start}" if request_id and start else request_id,
-            )
-            results += (
-                self._held.remember(result.lease, answer.first_sent_ns)
-                if result.HasField("lease")
-                else final_error(error_of_status(result.error), unknown=answer.uncertain)
-                for result in answer.message.results
-            )
+        for start, items in split_into_batches(await self._fill_in_holders(requests, timeout)):
+            batch_id = request_id
+            if request_id and start:
+                batch_id = f"{request_id}-{start}"
+            answer = await self._calls.acquire_many(items, timeout, request_id=batch_id)
+            for outcome in answer.message.results:
+                if outcome.HasField("lease"):
+                    results.append(self._held.remember(outcome.lease, answer.first_sent_ns))
+                else:
+                    results.append(final_error(error_of_status(outcome.error), unknown=answer.uncertain))
         for asked, result in zip(requests, results, strict=True):
             if isinstance(result, Lease):
                 self._note_acquire(result, asked.resource, asked.cleanup, unkeep=bool(asked.unkeep))
@@ -170,12 +238,22 @@ class Leases(ShortTracebacks):
     async def check_acquires(
         self, requests: Sequence[LeaseRequest], *, timeout: float | None = None
     ) -> list[GarbageTruckError | None]:
-        """Check the arguments and rights for `acquire_many`, and acquire nothing. Returns each error, or None.
+        """Validate the arguments and permissions for `acquire_many`, without acquiring anything.
 
-        Conflicts with other resources and full quotas are not found. A node older than 0.3 raises `FeatureNotBuilt`.
+        The check does not detect conflicts with other resources, or exhausted quotas.
+
+        Args:
+            requests: The leases to check.
+            timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default.
+
+        Returns:
+            For each request, in order, its error or None.
+
+        Raises:
+            FeatureNotBuilt: The node is older than version 0.3.
         """
         errors: list[GarbageTruckError | None] = [None] * len(requests)
-        for start, items in batches(await self._with_holders(requests, timeout)):
+        for start, items in split_into_batches(await self._fill_in_holders(requests, timeout)):
             answer = await self._caller.read(
                 lambda stubs: stubs.lease.CheckAcquires, timeout, lease_pb2.CheckAcquiresRequest, items=items
             )
@@ -193,10 +271,20 @@ class Leases(ShortTracebacks):
     async def renew(
         self, leases: One | Many, *, ttl: Duration = 0.0, timeout: float | None = None
     ) -> float | list[float | GarbageTruckError]:
-        """Renew one lease or many. `ttl`: a new TTL in seconds; 0 keeps each lease's own.
+        """Renew one lease or several, which restarts their TTLs.
 
-        For one lease, returns the seconds left, counted from sending, or raises `LeaseEnded` or `LeaseNotFound`. For
-        many, returns the seconds or the exception for each, in order.
+        Args:
+            leases: A lease or its id, or a list or tuple of them.
+            ttl: A new TTL. 0 keeps each lease's current TTL. A lease in a session always has the session's TTL.
+            timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default.
+
+        Returns:
+            For one lease, the seconds until it expires, counted from when the request was sent. For several leases, a
+            list with the seconds or the error for each lease, in order.
+
+        Raises:
+            LeaseEnded: A single lease was given, and it has ended.
+            LeaseNotFound: A single lease was given, and the cluster does not know it.
         """
         ttl = seconds(ttl, "ttl")
         if isinstance(leases, One):
@@ -213,9 +301,15 @@ class Leases(ShortTracebacks):
     async def renew_holder(
         self, holder: str, *, ttl: Duration = 0.0, timeout: float | None = None
     ) -> dict[str, float | GarbageTruckError]:
-        """Renew every lease of a holder. Returns the seconds left, or the exception, by lease id.
+        """Renew all leases of a holder.
 
-        `timeout` is for each batch of a thousand.
+        Args:
+            holder: The holder's name.
+            ttl: A new TTL. 0 keeps each lease's current TTL.
+            timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default.
+
+        Returns:
+            A dictionary from each lease's id to the seconds until it expires, or to the error of its renewal.
         """
         results: dict[str, float | GarbageTruckError] = {}
         page_token = ""
@@ -259,15 +353,26 @@ class Leases(ShortTracebacks):
         reason: str = "",
         timeout: float | None = None,
     ) -> list[GarbageTruckError | None] | None:
-        """Release one lease or many. A second release is not an error.
+        """Release one lease or several. Releasing a lease twice is not an error.
 
-        `keep_resource`: the resource became permanent and is never cleaned; other holders keep their leases.
-        `on_behalf`: you are not the holder, so the cleanup waits for what was left of the lease. `reason` says why.
+        When a resource's last lease is released, its grace starts, and then its cleanup runs.
 
-        For one lease, raises `LeaseNotFound`, or `LeaseEnded` if it had expired. For many, returns None or the
-        exception for each, in order.
+        Args:
+            leases: A lease or its id, or a list or tuple of them.
+            keep_resource: Make the resource permanent, so that it is not cleaned. Other holders' leases are not
+                affected.
+            on_behalf: Set this if you are not the holder. The cleanup then waits until the lease would have expired.
+            reason: Why you end another holder's lease, for the history.
+            timeout: The timeout for each batch of up to 1,000 leases, in seconds. None uses the client's default.
+
+        Returns:
+            For one lease, None. For several leases, a list with None or the error for each lease, in order.
+
+        Raises:
+            LeaseEnded: A single lease was given, and it had already expired.
+            LeaseNotFound: A single lease was given, and the cluster does not know it.
         """
-        if isinstance(leases, One) and (reason or on_behalf):  # only the batch has a reason and an actor
+        if isinstance(leases, One) and (reason or on_behalf):  # Only the batch RPC takes a reason and an actor.
             (error,) = await self.release(
                 (leases,), keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout
             )
@@ -297,21 +402,37 @@ class Leases(ShortTracebacks):
                 results.append(refused.get(position))
         return results
 
-    def _note_keep(self, named: One, incarnation: int) -> None:
-        lease_id = lease_id_of(named)
-        if (lease := self._held.get(lease_id)) is None and isinstance(named, Lease):
-            lease = named
-        name = f"\n{lease_id}" if lease is None else lease.resource  # no name has a line break
-        token, cleanup = (0, None) if lease is None else (lease.fencing_token, lease.described.cleanup)
+    def _note_keep(self, lease_or_id: One, incarnation: int) -> None:
+        """Remember that a lease's release kept its resource, so that the keep can be repeated after a restore."""
+        lease_id = lease_id_of(lease_or_id)
+        lease = self._held.get(lease_id)
+        if lease is None and isinstance(lease_or_id, Lease):
+            lease = lease_or_id
+        if lease is None:
+            name = f"\n{lease_id}"  # This placeholder cannot clash, because no resource name contains a line break.
+            token = 0
+            cleanup = None
+        else:
+            name = lease.resource
+            token = lease.fencing_token
+            cleanup = lease.described.cleanup
         self.keeps.note((self._caller.namespace, name), Kept("", token, lease_id, cleanup), incarnation)
 
     async def release_holder(
         self, holder: str, *, on_behalf: bool = True, reason: str = "", timeout: float | None = None
     ) -> int:
-        """Release every lease of a holder; returns how many. `timeout` is for each batch of a thousand.
+        """Release all leases of a holder.
 
-        The cleanups wait for what was left of the leases. The holder itself says `on_behalf=False`. Where access is
-        enforced, ending another holder's leases needs a `reason`. The count leaves out attempts whose answer was lost.
+        Args:
+            holder: The holder's name.
+            on_behalf: Whether the cleanups wait until the leases would have expired. Pass False if you are the holder.
+            reason: Why the leases are ended. If access control is enforced, this is required for another holder's
+                leases.
+            timeout: The timeout for each batch of leases, in seconds. None uses the client's default.
+
+        Returns:
+            The number of leases released. Leases that were released by an attempt whose response was lost are not
+            counted.
         """
         released = 0
         left: int | None = None
@@ -329,11 +450,21 @@ class Leases(ShortTracebacks):
             before = left
             left = answer.message.remaining
             # A batch may have ended only leases whose session was over, which do not count as released.
-            if not left or (not answer.message.released and before is not None and left >= before):
+            made_progress = answer.message.released or before is None or left < before
+            if not left or not made_progress:
                 return released
 
     async def get_lease(self, lease_id: str, *, stale: bool = False, timeout: float | None = None) -> Lease:
-        """Read one lease, also for some time after it ended; raises `LeaseNotFound`. Prolongs nothing."""
+        """Read a lease, without renewing it. A lease can still be read for some time after it has ended.
+
+        Args:
+            lease_id: The lease's id.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            LeaseNotFound: There is no such lease, or it ended too long ago.
+        """
         answer = await self._caller.read(
             lambda stubs: stubs.lease.GetLease,
             timeout,
@@ -341,7 +472,7 @@ class Leases(ShortTracebacks):
             consistency=consistency(stale=stale),
             lease_id=lease_id,
         )
-        return self._held.read(answer.message.lease, answer.sent_ns)
+        return self._held.build_lease(answer.message.lease, answer.sent_ns)
 
     def list_leases(
         self,
@@ -354,7 +485,17 @@ class Leases(ShortTracebacks):
         stale: bool = False,
         timeout: float | None = None,
     ) -> Listing[Lease]:
-        """List the active leases that match every filter given. `timeout` is for each page."""
+        """List the active leases that match all the given filters.
+
+        Args:
+            resource: Only leases on the resource with this name.
+            holder: Only leases of this holder.
+            session_id: Only leases in this session.
+            labels: Only leases that have all these labels.
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
+        """
         return self._caller.listing(
             lambda stubs: stubs.lease.ListLeases,
             timeout,
@@ -366,14 +507,21 @@ class Leases(ShortTracebacks):
                 session_id=session_id,
                 labels=labels,
             ),
-            lambda answer: tuple(self._held.read(lease, answer.sent_ns) for lease in answer.message.leases),
+            lambda answer: tuple(self._held.build_lease(lease, answer.sent_ns) for lease in answer.message.leases),
             page_size,
         )
 
     def list_holders(
         self, *, holder: str = "", page_size: int = 0, stale: bool = False, timeout: float | None = None
     ) -> Listing[Holder]:
-        """List the holders that have active leases. `timeout` is for each page."""
+        """List the holders that have active leases.
+
+        Args:
+            holder: Only the holder with this name.
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
+        """
         return self._caller.listing(
             lambda stubs: stubs.lease.ListHolders,
             timeout,
@@ -384,28 +532,32 @@ class Leases(ShortTracebacks):
             page_size,
         )
 
-    # The next three methods are for sessions.
+    # Only sessions call `attach`, `register_anew` and `note_release`.
 
     def attach(self, acquired: Reply[Acquired], deadline: Deadline, *, renewed: bool) -> Lease:
-        """See `HeldLeases.attach`."""
+        """Build and track the `Lease` of a session's acquire. For internal use: see `HeldLeases.attach`."""
         return self._held.attach(acquired.message.lease, acquired.first_sent_ns, deadline, renewed=renewed)
 
     def register_anew(self, lease: Lease, message: lease_pb2.Lease) -> None:
-        """See `HeldLeases.register_anew`."""
+        """Update `lease` with the record of the lease that replaces it. For internal use."""
         self._held.register_anew(lease, message)
 
     def note_release(self, lease_id: str) -> None:
-        """Record that a lease was released."""
+        """Record that a session has released a lease. For internal use."""
         self._held.note_release(lease_id, None)
 
-    async def _with_holders(self, requests: Sequence[LeaseRequest], timeout: float | None) -> Sequence[LeaseRequest]:
+    async def _fill_in_holders(self, requests: Sequence[LeaseRequest], timeout: float | None) -> Sequence[LeaseRequest]:
+        """Return the requests, with the default holder set in those that have neither a holder nor a session."""
         if all(each.holder or each.session_id for each in requests):
             return requests
-        holder = await self._acquiring_holder(timeout)
+        holder = await self._holder_for_acquire(timeout)
         return [each if each.holder or each.session_id else replace(each, holder=holder) for each in requests]
 
-    async def _acquiring_holder(self, timeout: float | None) -> str:
-        """A caller without a grant still sends its acquire, because the refusal is a sign of life (I12)."""
+    async def _holder_for_acquire(self, timeout: float | None) -> str:
+        """Return the default holder, or `user@host` if the client is not authenticated.
+
+        Such a client still sends its acquire, because the cluster treats the refused call as a sign of life (I12).
+        """
         try:
             return await self.default_holder(timeout=timeout)
         except Unauthenticated:
@@ -413,7 +565,7 @@ class Leases(ShortTracebacks):
 
     async def _renew_one(self, lease_id: str, ttl: Duration, timeout: float | None) -> float:
         with self._held.noting_loss(lease_id), self._held.renewing(lambda: [lease_id], ttl):
-            # A new TTL goes alone: the order of such calls decides when the lease ends.
+            # A renewal with a new TTL is never batched, because the order of such calls decides when the lease ends.
             options = (("ttl_ms", milliseconds(ttl, "ttl_ms")),)
             answer = await send(self._caller, RENEW, lease_id, timeout, options, alone=bool(ttl) or not lease_id)
         return self._held.note_renewal(lease_id, answer.sent_ns, answer.message.remaining_ms, changed=bool(ttl))
@@ -421,7 +573,7 @@ class Leases(ShortTracebacks):
     def _note_renewals(
         self, ids: Sequence[str], answer: Reply[lease_pb2.BatchRenewResponse], ttl: Duration
     ) -> list[float | GarbageTruckError]:
-        """What is left of each, or why it was refused."""
+        """Update the leases from a batch renewal, and return the seconds left or the error for each lease."""
         refused = item_errors(answer)
         results: list[float | GarbageTruckError] = []
         for position, (lease_id, remaining_ms) in enumerate(zip(ids, answer.message.remaining_ms, strict=True)):
@@ -431,7 +583,7 @@ class Leases(ShortTracebacks):
                 self._held.note_loss(lease_id, error)
                 results.append(error)
         unknown = (ids[position] for position, error in refused.items() if isinstance(error, OutcomeUnknown))
-        self._held.doubt(unknown, answer.first_sent_ns, milliseconds(ttl, "ttl_ms"))
+        self._held.note_uncertain_renewal(unknown, answer.first_sent_ns, milliseconds(ttl, "ttl_ms"))
         return results
 
 
@@ -443,7 +595,10 @@ def lease_id_of(lease: One) -> str:
 
 
 def similar_name_warning(lease: Lease) -> str:
-    """The warning for a lease with a `similar_resource`. Names are escaped, since two Unicode forms look alike."""
+    """Return the warning for a lease that has a `similar_resource`.
+
+    The names are escaped to ASCII, because two Unicode forms of a name can look the same.
+    """
     return (
         f"the lease made a new resource {lease.resource!a} and does not protect {lease.similar_resource!a}; "
         "if you meant that one, use its exact name"
@@ -451,49 +606,52 @@ def similar_name_warning(lease: Lease) -> str:
 
 
 def kept_note(lease: Lease) -> str:
-    """What to tell the holder of a lease that is `kept`."""
+    """Return the notice for the holder of a lease whose resource or target was kept."""
     return f"{lease.resource!a} or one of its targets was kept, and what was kept will not be cleaned"
 
 
 def contains_kept_warning(lease: Lease) -> str:
-    """The warning for a lease with `contains_kept`."""
+    """Return the warning for a lease whose target contains something that was kept."""
     return f"{lease.resource!a} will not be cleaned, because its target contains something that was kept"
 
 
 @lru_cache
-def _warn_once(of_grace: str) -> None:
-    grace_logger.warning("%s", of_grace)
+def _warn_once_about_grace(warning: str) -> None:
+    grace_logger.warning("%s", warning)
 
 
 class HeldLeases:
-    """The leases acquired here, by id. References are weak, so a lease that the program drops costs nothing.
+    """Tracks the `Lease` objects that this client acquired, by id, and updates them after renewals and releases.
 
-    Any thread may call `read`, `remember` and `all`. The rest belongs to the loop of the connection.
+    The references are weak, so a lease that the program drops is freed. Any thread may call `build_lease`, `remember`
+    and `all`. The other methods must run on the connection's event loop.
     """
 
     def __init__(self, boottime_ns: Callable[[], int]) -> None:
         self._boottime_ns = boottime_ns
         self._leases: WeakValueDictionary[str, Lease] = WeakValueDictionary()
 
-    def read(self, message: lease_pb2.Lease, sent_ns: int) -> Lease:
-        """A lease as the answer to a call sent at `sent_ns` describes it."""
+    def build_lease(self, message: lease_pb2.Lease, sent_ns: int) -> Lease:
+        """Build an untracked `Lease` from the response to a call that was sent at `sent_ns`."""
         deadline = Deadline(self._boottime_ns, sent_ns + message.remaining_ms * NS_PER_MS)
         return Lease(Described(message), deadline, Lost(deadline))
 
     def remember(self, message: lease_pb2.Lease, sent_ns: int) -> Lease:
-        """A lease that was just acquired by a call sent at `sent_ns`."""
-        return self._add(self.read(message, sent_ns), message)
+        """Build and track the `Lease` that a call sent at `sent_ns` has just acquired."""
+        return self._track(self.build_lease(message, sent_ns), message)
 
     def attach(self, message: lease_pb2.Lease, sent_ns: int, deadline: Deadline, *, renewed: bool) -> Lease:
-        """Track a new lease that shares its session's deadline. `renewed`: the acquire extends that deadline."""
+        """Build and track a `Lease` that shares its session's deadline. If `renewed`, also extend that deadline."""
         if renewed:
             deadline.extend(sent_ns, message.remaining_ms)
         attached = Lease(Described(message), deadline, Lost(deadline, NO_HEARTBEAT))
-        if message.state != lease_pb2.LEASE_STATE_ACTIVE:  # the first answer to a request that was repeated
+        # A retried request returns the lease of its first attempt, which may have ended since.
+        if message.state != lease_pb2.LEASE_STATE_ACTIVE:
             attached.lost.set(f"it ended before the answer arrived ({attached.record.end_reason})")
-        return self._add(attached, message)
+        return self._track(attached, message)
 
-    def _add(self, lease: Lease, message: lease_pb2.Lease) -> Lease:
+    def _track(self, lease: Lease, message: lease_pb2.Lease) -> Lease:
+        """Log the warnings that the acquire's response calls for, and start tracking the lease."""
         if TICKET_PREFIX in message.resource and resembles_ticket(message.resource):
             logger.warning("%s", ticket_as_name_warning("write `with garbagetruck.use(ticket)`"))
         if message.similar_resource:
@@ -503,18 +661,24 @@ class HeldLeases:
         if message.contains_kept:
             logger.warning("%s; to erase all of it, acquire it with unkeep=True", contains_kept_warning(lease))
         if message.grace_warning:
-            _warn_once(message.grace_warning)
+            _warn_once_about_grace(message.grace_warning)
         self._leases[lease.id] = lease
         return lease
 
     def register_anew(self, lease: Lease, message: lease_pb2.Lease) -> None:
-        """Give a lease that a restore or an expiry took the record of its replacement. Its deadline stays."""
+        """Update a lease that was lost in a restore or an expiry with the id and record of its replacement.
+
+        The lease's deadline does not change.
+        """
         self._leases.pop(lease.id, None)
         lease.described.record = record_of(LeaseSummary, message)
         self._leases[lease.id] = lease
 
     def note_renewal(self, lease_id: str, sent_ns: int, remaining_ms: int, *, changed: bool) -> float:
-        """Record a renewal sent at `sent_ns`, and return the seconds left. `changed`: the TTL may be shorter now."""
+        """Record a renewal that was sent at `sent_ns`, and return the seconds left.
+
+        `changed` means that the renewal set a new TTL, so the deadline may move earlier.
+        """
         lease = self._leases.get(lease_id)
         if lease is not None and changed:
             lease.deadline.move(sent_ns, remaining_ms)
@@ -525,24 +689,27 @@ class HeldLeases:
 
     @contextmanager
     def renewing(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
-        """Wrap a renewal. If its outcome is unknown, it may have shortened the TTL of these leases."""
+        """Wrap a renewal. If its outcome is unknown, assume that a shorter `ttl` was applied to these leases."""
         sent_ns = self._boottime_ns()
         ttl_ms = milliseconds(ttl, "ttl_ms")
         try:
             yield
         except (OutcomeUnknown, asyncio.CancelledError):
-            self.doubt(lease_ids(), sent_ns, ttl_ms)
+            self.note_uncertain_renewal(lease_ids(), sent_ns, ttl_ms)
             raise
 
-    def doubt(self, lease_ids: Iterable[str], sent_ns: int, ttl_ms: int) -> None:
-        """Record a renewal whose outcome is unknown."""
-        for lease_id in lease_ids if ttl_ms else ():
+    def note_uncertain_renewal(self, lease_ids: Iterable[str], sent_ns: int, ttl_ms: int) -> None:
+        """Shorten the leases' deadlines in case a renewal with an unknown outcome has set the TTL to `ttl_ms`."""
+        if not ttl_ms:
+            return
+        for lease_id in lease_ids:
             lease = self._leases.get(lease_id)
-            if lease is not None and not lease.session_id:  # the TTL of a session cannot change
+            if lease is not None and not lease.session_id:  # A session's TTL cannot change.
                 lease.deadline.doubt(sent_ns, ttl_ms)
 
     @contextmanager
     def noting_loss(self, lease_id: str) -> Iterator[None]:
+        """Wrap a call, and mark the lease as lost if the call's error shows that the lease has ended."""
         try:
             yield
         except GarbageTruckError as error:
@@ -553,17 +720,20 @@ class HeldLeases:
         return self._leases.get(lease_id)
 
     def all(self) -> list[Lease]:
-        """Those that the program still refers to."""
+        """Return the tracked leases that the program still refers to."""
         return [lease for each in self._leases.valuerefs() if (lease := each())]
 
     def note_loss(self, lease_id: str, error: GarbageTruckError) -> None:
-        """Mark the lease lost if the refusal says that it has ended."""
+        """Mark the lease as lost if the error shows that the lease has ended."""
         lease = self._leases.get(lease_id)
         if lease is not None and isinstance(error, LeaseEnded | LeaseNotFound):
             lease.lost.set(error.message)
 
     def note_release(self, lease_id: str, error: GarbageTruckError | None, *, on_behalf: bool = False) -> None:
-        """Record a release, or its refusal. A release `on_behalf` is a loss for the code that holds the lease."""
+        """Record the result of a release.
+
+        After a release `on_behalf`, the code that holds the lease sees it as lost.
+        """
         lease = self._leases.get(lease_id)
         if lease is None:
             return
@@ -579,16 +749,16 @@ class HeldLeases:
 # -- Requests ----------------------------------------------------------------------------------------------------------
 
 BATCH_ITEMS_MAX = 1_000
-"""How many items the API takes in one batch."""
+"""The maximum number of items that the API accepts in one batch."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
-"""The most bytes in a batch of several items. A node accepts 4 MiB, which a thousand large items would exceed."""
+"""The maximum size of a batch with several items. A node accepts 4 MiB, which 1,000 large items would exceed."""
 
 
 class LeaseCalls(Service):
-    """The lease mutations of one namespace. Each raises the same errors as its public method."""
+    """Builds and sends the lease mutations of one namespace. Each raises the same errors as its method in `Leases`."""
 
     async def acquire(self, item: lease_pb2.AcquireItem, timeout: float | None) -> Reply[Acquired]:
-        if field := _newer_field(item):
+        if field := _find_newer_field(item):
             timeout = await self._caller.require_level(ITEM_FIELDS_LEVEL, field, timeout)
         if not item.request_id:
             item.request_id = self._caller.world.new_request_id()
@@ -597,8 +767,8 @@ class LeaseCalls(Service):
     async def acquire_many(
         self, items: Sequence[lease_pb2.AcquireItem], timeout: float | None, *, request_id: str = ""
     ) -> Reply[lease_pb2.BatchAcquireResponse]:
-        """Acquire one batch made by `batches`."""
-        if field := max(_newer_field(each) or (each.request_id and "an item's request_id") for each in items):
+        """Acquire one batch of leases, as produced by `split_into_batches`."""
+        if field := _find_newer_field_in_batch(items):
             timeout = await self._caller.require_level(ITEM_FIELDS_LEVEL, field, timeout)
         answer = await self._caller.mutate(
             lambda stubs: stubs.lease.BatchAcquire,
@@ -608,14 +778,15 @@ class LeaseCalls(Service):
             items=items,
         )
         for item, result in zip(items, answer.message.results, strict=False):
-            if item.labels and result.HasField("lease") and not result.lease.labels:  # a large answer leaves them out
+            # The node omits the labels from a response that would otherwise be too large.
+            if item.labels and result.HasField("lease") and not result.lease.labels:
                 result.lease.labels.update(item.labels)
         return answer
 
     async def renew_many(
         self, ids: Sequence[str], ttl: Duration, timeout: float | None, *, holder: str = "", page_token: str = ""
     ) -> Reply[lease_pb2.BatchRenewResponse]:
-        """Renew a batch, or one page of a holder's leases. `ttl` 0 keeps each lease's own."""
+        """Renew a batch of leases, or one page of a holder's leases. A `ttl` of 0 keeps each lease's current TTL."""
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRenew,
             timeout,
@@ -648,6 +819,7 @@ class LeaseCalls(Service):
         reason: str = "",
         is_own: bool = False,
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
+        """Release a batch of leases. With `is_own`, a release `on_behalf` is not recorded as an operator's action."""
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRelease,
             timeout,
@@ -662,7 +834,7 @@ class LeaseCalls(Service):
     async def release_acquires(
         self, session_id: str, request_ids: Sequence[str], timeout: float | None
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
-        """Release, on behalf of their holder, the leases that these acquires may have made."""
+        """Release, on behalf of their holder, any leases that the acquires with these request ids have created."""
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRelease,
             timeout,
@@ -673,12 +845,16 @@ class LeaseCalls(Service):
         )
 
 
-def batches(requests: Sequence[LeaseRequest]) -> Iterator[tuple[int, list[lease_pb2.AcquireItem]]]:
-    """Cut requests into batches, each with the position of its first item. The same list gives the same batches."""
+def split_into_batches(requests: Sequence[LeaseRequest]) -> Iterator[tuple[int, list[lease_pb2.AcquireItem]]]:
+    """Split the requests into batches, and yield each batch with the position of its first item.
+
+    The same requests always give the same batches.
+    """
     batch: list[lease_pb2.AcquireItem] = []
-    start = size_bytes = 0
+    start = 0
+    size_bytes = 0
     for position, request in enumerate(requests):
-        item = item_of(request, f"items[{position}]")
+        item = build_acquire_item(request, f"items[{position}]")
         item_bytes = item.ByteSize()
         if batch and (len(batch) == BATCH_ITEMS_MAX or size_bytes + item_bytes > BATCH_BYTES_MAX):
             yield start, batch
@@ -691,8 +867,9 @@ def batches(requests: Sequence[LeaseRequest]) -> Iterator[tuple[int, list[lease_
         yield start, batch
 
 
-def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
-    item = _item(
+def build_acquire_item(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
+    """Convert a `LeaseRequest` to the API's message. `at` is its path in the request, for error messages."""
+    item = _build_item(
         at,
         asked.ttl,
         asked.cleanup,
@@ -715,10 +892,13 @@ def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
     return item
 
 
-def _item(
+def _build_item(
     at: str, ttl: Duration, cleanup: CleanupArgument, grace: Duration | None, **fields: Any
 ) -> lease_pb2.AcquireItem:
-    """Assigns the fields that are set, which takes half the time of passing them to the constructor."""
+    """Build an `AcquireItem`.
+
+    Only non-empty fields are assigned, which takes half the time of passing all fields to the constructor.
+    """
     item = lease_pb2.AcquireItem()
     cleanups = cleanups_of(cleanup)
     for each in cleanups:
@@ -728,18 +908,32 @@ def _item(
     item.ttl_ms = milliseconds(ttl, "ttl_ms")
     if isinstance(unkeep := fields["unkeep"], str) and unkeep:
         if unkeep != "all":
-            raise invalid(f"{at and f'{at}.'}unkeep", 'must be True, False or "all"')
+            field_path = f"{at}.unkeep" if at else "unkeep"
+            raise invalid(field_path, 'must be True, False or "all"')
         fields |= {"unkeep": True, "unkeep_all": True}
     for name, value in fields.items():
         if value:
             try:
                 setattr(item, name, value)
-            except (AttributeError, TypeError, ValueError):  # a map cannot be assigned, and a fault has to be named
+            except (AttributeError, TypeError, ValueError):
+                # A map field cannot be assigned. For an invalid value, `build_message` raises a clear error.
                 item.MergeFrom(build_message(at, lease_pb2.AcquireItem, **{name: value}))
     return item
 
 
-def _newer_field(item: lease_pb2.AcquireItem) -> str:
+def _find_newer_field(item: lease_pb2.AcquireItem) -> str:
+    """Return the name of a field of the item that needs `ITEM_FIELDS_LEVEL`, or "" if there is none."""
     if item.cleanups:
         return "a list of cleanups"
     return "existing" if item.existing else ""
+
+
+def _find_newer_field_in_batch(items: Sequence[lease_pb2.AcquireItem]) -> str:
+    """Return the name of a field in the batch that needs `ITEM_FIELDS_LEVEL`, or "" if there is none."""
+    names = set()
+    for item in items:
+        if name := _find_newer_field(item):
+            names.add(name)
+        elif item.request_id:
+            names.add("an item's request_id")
+    return max(names, default="")  # Any name would do for the error message. `max` makes the choice deterministic.

@@ -1,4 +1,9 @@
-"""The calls behind `truck.sessions`, `.resources`, `.cleanups`, `.namespaces` and `.access`. They keep no state."""
+"""The calls behind `truck.sessions`, `truck.resources`, `truck.cleanups`, `truck.namespaces` and `truck.access`.
+
+These classes keep no state. Besides the errors that each method lists, any call can raise `Unavailable`,
+`InvalidArgument`, `PermissionDenied` or `Unauthenticated`. A change that times out can raise `OutcomeUnknown`, and a
+read `DeadlineExceeded`.
+"""
 
 import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
@@ -41,8 +46,11 @@ from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
 END_WAIT_LEVEL = 10
+"""The feature level that `Cleanups.resume(end_wait=True)` needs."""
 IF_SILENT_LEVEL = 12
+"""The feature level that `Sessions.close(if_silent=True)` needs."""
 SETTING_LEVELS = {"silence_wait_ms": 11, "scratch_grace_ms": 11}
+"""The feature level that each of the newer `CleanupSettings` needs."""
 PAGE_ROWS_MAX = 1_000
 
 logger = logger_of("cleanups")
@@ -50,38 +58,77 @@ logger = logger_of("cleanups")
 
 @hiding("call_open", "call_renew")
 class Sessions(Service):
-    """The sessions of one namespace."""
+    """The low-level calls for the sessions of one namespace, available as `truck.sessions`.
+
+    For a session that renews itself, use `Truck.session`.
+    """
 
     async def open(self, *, holder: str, ttl: Duration, timeout: float | None = None) -> SessionRecord:
-        """Open a session that you must renew yourself; `Truck.session` renews automatically.
+        """Open a session that you must renew yourself. For a session that renews itself, use `Truck.session`.
 
-        Raises `InvalidArgument`, `QuotaExceeded`, `NamespaceNotFound`; `Unavailable`, `OutcomeUnknown`.
+        Args:
+            holder: The name of the holder of the session and of its leases.
+            ttl: How long the session lasts without a renewal.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            The cluster's record of the new session.
+
+        Raises:
+            InvalidArgument: The holder's name or the TTL is invalid.
+            QuotaExceeded: A limit of the namespace has been reached.
+            NamespaceNotFound: The namespace does not exist.
+            Unavailable: The cluster did not answer in time, and nothing was changed.
+            OutcomeUnknown: The request was sent but not answered in time, so it may have been applied.
         """
         answer = await self.call_open(holder, ttl, timeout)
         return record_of(SessionRecord, answer.message.session)
 
     async def renew(self, session_id: str, *, timeout: float | None = None) -> float:
-        """Renew a session; returns its TTL in seconds. Raises `SessionEnded`, `SessionNotFound`."""
+        """Renew a session, and with it all its leases.
+
+        Args:
+            session_id: The session's id.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            The session's TTL, in seconds.
+
+        Raises:
+            SessionEnded: The session has ended.
+            SessionNotFound: The cluster does not know the session.
+        """
         answer = await self.call_renew(session_id, timeout)
         return answer.message.remaining_ms / 1_000
 
     async def close(
         self, session_id: str, *, on_behalf: bool = True, if_silent: bool = False, timeout: float | None = None
     ) -> int:
-        """Close a session and release its leases; returns how many it had.
+        """Close a session and release its leases. Closing a session twice is not an error.
 
-        The cleanups wait for what was left of the session. Its holder itself says `on_behalf=False`.
-        Raises `SessionNotFound`, and `SessionEnded` when it had expired. A second close is no error.
+        Args:
+            session_id: The session's id.
+            on_behalf: Whether the cleanups wait until the session would have expired. Pass False if you are the holder.
+            if_silent: Close the session only if its holder is silent, to end the cluster's wait for that holder. Files
+                that are locked stay protected. This cannot be combined with `on_behalf=False`.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
 
-        `if_silent` only ends the wait for a silent holder, and overrules no lock. If the holder is connected, or may
-        be, it raises `PreconditionFailed` with the reason `SESSION_NOT_SILENT`.
+        Returns:
+            The number of leases that the session had, or 0 if it was already closed.
+
+        Raises:
+            SessionEnded: The session had already expired.
+            SessionNotFound: The cluster does not know the session.
+            PreconditionFailed: `if_silent` was given, but the holder may be connected. The reason is
+                `SESSION_NOT_SILENT`.
         """
         if if_silent:
             if not on_behalf:
                 problem = "does not go with on_behalf=False, because a holder that calls is not silent; leave one out"
                 raise InvalidArgument(f"if_silent: {problem}", violations=(FieldViolation("if_silent", problem),))
             return await self._close_if_silent(session_id, timeout)
-        return await self.call_close(session_id, timeout, on_behalf=on_behalf, actor=user_at_host() * on_behalf)
+        actor = user_at_host() if on_behalf else ""
+        return await self.call_close(session_id, timeout, on_behalf=on_behalf, actor=actor)
 
     async def _close_if_silent(self, session_id: str, timeout: float | None) -> int:
         answer = await self._caller.mutate(
@@ -94,7 +141,11 @@ class Sessions(Service):
         return answer.message.lease_count
 
     async def call_close(self, session_id: str, timeout: float | None, *, on_behalf: bool, actor: str = "") -> int:
-        """A holder names no `actor`. That would make its close an operator's, which overrules the locks of blocks."""
+        """Send the close request, and return the number of leases that the session had. For internal use.
+
+        A holder must not pass `actor`. The close would then count as an operator's, which overrides the file locks of
+        open blocks.
+        """
         answer = await self._caller.mutate(
             lambda stubs: stubs.session.CloseSession,
             timeout,
@@ -106,7 +157,16 @@ class Sessions(Service):
         return answer.message.lease_count
 
     async def get(self, session_id: str, *, stale: bool = False, timeout: float | None = None) -> SessionRecord:
-        """Read one session, also for some time after it ended; raises `SessionNotFound`."""
+        """Read a session. A session can still be read for some time after it has ended.
+
+        Args:
+            session_id: The session's id.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            SessionNotFound: There is no such session, or it ended too long ago.
+        """
         answer = await self._caller.read(
             lambda stubs: stubs.session.GetSession,
             timeout,
@@ -119,7 +179,14 @@ class Sessions(Service):
     def list(
         self, *, holder: str = "", page_size: int = 0, stale: bool = False, timeout: float | None = None
     ) -> Listing[SessionRecord]:
-        """List the active sessions, of one holder or of all. `timeout` is for each page."""
+        """List the active sessions.
+
+        Args:
+            holder: Only the sessions of this holder.
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
+        """
         return self._caller.listing(
             lambda stubs: stubs.session.ListSessions,
             timeout,
@@ -133,12 +200,17 @@ class Sessions(Service):
     async def call_open(
         self, holder: str, ttl: Duration, timeout: float | None, *, replaces: str = "", ticket: str = ""
     ) -> Reply[session_pb2.OpenSessionResponse]:
-        """As `open`, but return the response with its send times. All calls that replace one session open one."""
+        """Open a session, and return the raw response with its send times. For internal use.
+
+        `replaces` is the id of an ended session. It determines the request id, so that repeated calls open only one
+        replacement.
+        """
+        request_id = f"after-{replaces}" if replaces else ""
         return await self._caller.mutate(
             lambda stubs: stubs.session.OpenSession,
             timeout,
             session_pb2.OpenSessionRequest,
-            request_id=replaces and f"after-{replaces}",
+            request_id=request_id,
             holder=holder,
             ttl_ms=milliseconds(ttl, "ttl_ms"),
             resumes=bool(replaces),
@@ -146,7 +218,7 @@ class Sessions(Service):
         )
 
     async def call_renew(self, session_id: str, timeout: float | None) -> Reply[session_pb2.RenewSessionResponse]:
-        """As `renew`, but return the response with its send times."""
+        """Renew a session, and return the raw response with its send times. For internal use."""
         caller = self._caller
         request = caller.request(session_pb2.RenewSessionRequest, session_id=session_id)
         request.request_id = caller.world.new_request_id()
@@ -160,10 +232,19 @@ class Sessions(Service):
 
 
 class Resources(Service):
-    """The resources of one namespace."""
+    """The calls for the resources of one namespace, available as `truck.resources`."""
 
     async def get(self, resource: str, *, stale: bool = False, timeout: float | None = None) -> Resource:
-        """Read one resource with its leases and holds; raises `ResourceNotFound`."""
+        """Read a resource, including its leases and holds.
+
+        Args:
+            resource: The name of the resource.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+        """
         answer = await self._caller.read(
             lambda stubs: stubs.resource.GetResource,
             timeout,
@@ -184,15 +265,25 @@ class Resources(Service):
         stale: bool = False,
         timeout: float | None = None,
     ) -> Listing[Resource]:
-        """List the resources that match every filter given, the oldest first. `timeout` is for each page.
+        """List the resources that match all the given filters, the oldest first. Cleaned resources are not listed.
 
-        `search`: only those with this text in their name, in a label (written `key=value`) or in the holder of an
-        active lease, whatever its case. It raises `FeatureNotBuilt` at a node before version 0.3.
+        Args:
+            states: Only resources in one of these states.
+            name_prefix: Only resources whose name starts with this text.
+            labels: Only resources that have all these labels.
+            search: Only resources that contain this text in their name, in a label (written `key=value`), or in the
+                holder of an active lease. Case is ignored.
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
+
+        Raises:
+            FeatureNotBuilt: `search` was given, and the node is older than version 0.3.
         """
 
-        def resources_of(answer: Reply[resource_pb2.ListResourcesResponse]) -> tuple[Resource, ...]:
+        def parse_resources(answer: Reply[resource_pb2.ListResourcesResponse]) -> tuple[Resource, ...]:
             page = answer.message
-            if search and page.resources and not page.searched:  # the node ignored the field, and listed everything
+            if search and page.resources and not page.searched:  # An older node ignores `search`, and lists everything.
                 raise FeatureNotBuilt(f"node {page.header.node_id} cannot search; upgrade it to version 0.3")
             return records_of(Resource, page.resources)
 
@@ -207,7 +298,7 @@ class Resources(Service):
                 labels=labels,
                 search=search,
             ),
-            resources_of,
+            parse_resources,
             page_size,
         )
 
@@ -220,11 +311,27 @@ class Resources(Service):
         duration: Duration | None = None,
         timeout: float | None = None,
     ) -> str:
-        """Forbid a resource's cleanup until `unhold`. Returns `hold_id`, which the cluster chooses if it is empty.
+        """Place a hold on a resource, which prevents its cleanup even if it has no leases.
 
-        With `duration`, in seconds, the hold ends by itself, and the resource's grace follows. The same id and reason
-        again can make it last longer, and never shorten it. Raises `ResourceNotFound`, `ResourceBeingCleaned`,
-        `HoldConflict`, `QuotaExceeded`, `FeatureNotEnabled`.
+        Placing a hold again with the same id and reason can extend the hold, but never shortens it.
+
+        Args:
+            resource: The name of the resource.
+            reason: Why the resource must not be cleaned.
+            hold_id: The id of the hold. If it is empty, the cluster generates one.
+            duration: How long the hold lasts. The resource's grace starts afterwards. None means until `unhold`.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            The id of the hold, which `unhold` takes.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            ResourceBeingCleaned: The resource's cleanup has already started.
+            HoldConflict: The resource has a hold with this id and a different reason.
+            QuotaExceeded: The resource has too many holds.
+            FeatureNotEnabled: `duration` was given, and a node of the cluster is too old for it.
+            GarbageTruckError: A node older than version 0.4 ignored `duration`, and placed the hold without an end.
         """
         duration_ms = 0 if duration is None else milliseconds(duration, "duration")
         if duration is not None and duration_ms <= 0:
@@ -248,7 +355,17 @@ class Resources(Service):
         return placed.hold_id
 
     async def unhold(self, resource: str, hold_id: str, *, timeout: float | None = None) -> None:
-        """Take a hold away; raises `ResourceNotFound`, `HoldNotFound`."""
+        """Remove a hold from a resource.
+
+        Args:
+            resource: The name of the resource.
+            hold_id: The id that `hold` returned.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            HoldNotFound: The resource has no hold with this id.
+        """
         await self._caller.mutate(
             lambda stubs: stubs.resource.Unhold, timeout, resource_pb2.UnholdRequest, resource=resource, hold_id=hold_id
         )
@@ -262,10 +379,20 @@ class Resources(Service):
         force: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Stop tracking a resource, so that it is never cleaned. A leased one needs `force`, which ends its leases.
+        """Remove a resource from the cluster's records without running its cleanup.
 
-        `generation` 0 means the current one. Raises `ResourceNotFound`, `ResourceInUse`, `ResourceBeingCleaned`,
-        `HoldConflict`.
+        Args:
+            resource: The name of the resource.
+            reason: Why the resource is forgotten, for the audit trail.
+            generation: Forget only this generation of the resource. 0 means the current one.
+            force: Forget the resource even if it has leases, which ends them.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            ResourceInUse: The resource has leases, and `force` is False.
+            ResourceBeingCleaned: The resource's cleanup has already started.
+            HoldConflict: The resource has a hold.
         """
         await self._caller.mutate(
             lambda stubs: stubs.resource.Forget,
@@ -279,7 +406,19 @@ class Resources(Service):
         )
 
     async def explain(self, resource: str, *, stale: bool = False, timeout: float | None = None) -> Story:
-        """Explain why a resource was, was not, or will be cleaned; raises `ResourceNotFound` if nothing is known."""
+        """Explain why a resource was cleaned, will be cleaned, or is not being cleaned.
+
+        Args:
+            resource: The name of the resource.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            The resource's state, what blocks its cleanup, and its recent events.
+
+        Raises:
+            ResourceNotFound: The cluster has no record of this name.
+        """
         answer = await self._caller.read(
             lambda stubs: stubs.resource.Explain,
             timeout,
@@ -290,7 +429,14 @@ class Resources(Service):
         return record_of(Story, answer.message)
 
     async def bound_stories(self, age: Duration, *, timeout: float | None = None) -> None:
-        """Forget what ended more than `age` seconds ago, in the whole cluster. `Truck.status` shows the setting."""
+        """Set how long the whole cluster remembers cleaned resources, ended leases and sessions, and failures.
+
+        `Truck.status` shows the setting as `bounds.stories_ms_max`.
+
+        Args:
+            age: The retention time, from a minute to ten years.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+        """
         await self._caller.mutate(
             lambda stubs: stubs.resource.BoundStories,
             timeout,
@@ -300,12 +446,22 @@ class Resources(Service):
 
 
 class Cleanups(Service):
-    """The cleanups of one namespace, each keyed by the name of its resource."""
+    """The calls for the cleanups of one namespace, available as `truck.cleanups`.
+
+    A cleanup has no id of its own. It is identified by the name of its resource.
+    """
 
     async def get(self, resource: str, *, stale: bool = False, timeout: float | None = None) -> PendingCleanup:
-        """Read the cleanup of one orphan.
+        """Read the cleanup of a resource whose last lease has ended.
 
-        Raises `ResourceNotFound`, or `CleanupNotFound` if the resource has holders or no cleanup.
+        Args:
+            resource: The name of the resource.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            CleanupNotFound: The resource still has leases, or has no cleanup.
         """
         answer = await self._caller.read(
             lambda stubs: stubs.cleanup.GetCleanup,
@@ -316,7 +472,7 @@ class Cleanups(Service):
         )
         return record_of(PendingCleanup, answer.message.cleanup)
 
-    def list(  # noqa: PLR0913  # one keyword for each filter
+    def list(  # noqa: PLR0913  # Each filter is a keyword argument.
         self,
         *,
         states: Collection[ResourceState] = (),
@@ -334,14 +490,27 @@ class Cleanups(Service):
         stale: bool = False,
         timeout: float | None = None,
     ) -> Listing[PendingCleanup]:
-        """List cleanups, the oldest resource first.
+        """List the cleanups that match all the given filters, in the order in which their resources were created.
 
-        `states`: any of ORPHANED, DUE, CLAIMED, DEAD_LETTER; empty means all but ORPHANED. `orphaned_for`: only those
-        whose last lease ended at least this many seconds ago. `target`: only those whose target contains this text, or
-        is a folder or prefix above it. `timeout` is for each page.
+        With `states=[ResourceState.CLEANED]`, this lists the recently finished cleanups instead, the oldest first. The
+        cluster forgets old ones. Each `Page`, and `Truck.status`, shows how far back its record reaches.
 
-        CLEANED alone lists the record of deletions, the oldest first, between `since` and `until` (local time unless
-        they have a zone). Old ones are forgotten: each `Page`, and `Truck.status`, says how far back it reaches.
+        Args:
+            states: Any of ORPHANED, DUE, CLAIMED and DEAD_LETTER, or CLEANED by itself. Empty means DUE, CLAIMED and
+                DEAD_LETTER.
+            handler: Only cleanups of this handler.
+            name_prefix: Only cleanups of resources whose name starts with this text.
+            error_contains: Only cleanups whose last error contains this text. Case is ignored.
+            orphaned_for: Only cleanups of resources whose last lease ended at least this long ago.
+            resource: Only cleanups of the resource with this name.
+            target: Only cleanups whose target contains this text, or is a folder or prefix above it.
+            outcomes: Only cleanups with one of these outcomes.
+            since: With CLEANED, only cleanups that finished at or after this time. A naive datetime is local time.
+            until: With CLEANED, only cleanups that finished at or before this time. A naive datetime is local time.
+            all_namespaces: List the cleanups of all namespaces.
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
         """
         return self._caller.listing(
             lambda stubs: stubs.cleanup.ListCleanups,
@@ -358,15 +527,15 @@ class Cleanups(Service):
                 resource=resource,
                 target=target,
                 outcomes=map(cleanup_outcome_value, outcomes),
-                since_wall_ms=_wall_ms(since),
-                until_wall_ms=_wall_ms(until),
+                since_wall_ms=_to_wall_ms(since),
+                until_wall_ms=_to_wall_ms(until),
             ),
             lambda answer: records_of(PendingCleanup, answer.message.cleanups),
             page_size,
             reach=lambda response: (response.record_since_ms, response.record_since_wall_ms),
         )
 
-    async def history(  # noqa: PLR0913  # one keyword for each filter
+    async def history(  # noqa: PLR0913  # Each filter is a keyword argument.
         self,
         resource: str = "",
         *,
@@ -381,17 +550,33 @@ class Cleanups(Service):
         page_token: str = "",
         timeout: float | None = None,
     ) -> History:
-        """Search the storage's record of how cleanups ended, the latest first. The filters are those of `list`.
+        """Search the history of finished cleanups in the backup storage, the latest first.
 
-        It reads every match, or `limit` of them; `page_token` continues such a search. `timeout` is for each call.
-        Raises `PreconditionFailed` without a storage, and `FeatureNotBuilt` at a node before version 0.3, or with
-        `causes` before 0.4.
+        Args:
+            resource: Only cleanups of the resource with this name.
+            name_prefix: Only cleanups of resources whose name starts with this text.
+            target: Only cleanups whose target contains this text, or is a folder or prefix above it.
+            outcomes: Only cleanups with one of these outcomes.
+            causes: Only cleanups with one of these causes.
+            since: Only cleanups that ended at or after this time. A naive datetime is local time.
+            until: Only cleanups that ended at or before this time. A naive datetime is local time.
+            all_namespaces: Search all namespaces.
+            limit: The maximum number of rows to return. None returns all matches.
+            page_token: The `next_page_token` of an earlier result, to continue that search.
+            timeout: The timeout for each request, in seconds. None uses the client's default.
+
+        Returns:
+            The matching rows, and the period that the history covers.
+
+        Raises:
+            PreconditionFailed: The node has no storage, or the storage refused the request.
+            FeatureNotBuilt: The node is older than version 0.3, or `causes` was given and the node is older than 0.4.
         """
         if limit is not None and limit < 1:
             raise invalid("limit", f"is {limit}; give at least 1, or None for every match")
         rows: list[HistoryRow] = []
         try:
-            wanted = [history_pb2.HistoryOutcome.Value(f"HISTORY_OUTCOME_{each.upper()}") for each in outcomes]
+            outcome_values = [history_pb2.HistoryOutcome.Value(f"HISTORY_OUTCOME_{each.upper()}") for each in outcomes]
         except ValueError as error:
             raise invalid("outcomes", f"is {outcomes!r}; give a list of HistoryOutcome") from error
         try:
@@ -399,6 +584,7 @@ class Cleanups(Service):
         except ValueError as error:
             raise invalid("causes", f"is {causes!r}; give a list of HistoryCause") from error
         while True:
+            page_size = PAGE_ROWS_MAX if limit is None else min(PAGE_ROWS_MAX, limit - len(rows))
             try:
                 answer = await self._caller.read(
                     lambda stubs: stubs.cleanup.ListHistory,
@@ -408,11 +594,11 @@ class Cleanups(Service):
                     resource=resource,
                     name_prefix=name_prefix,
                     target=target,
-                    outcomes=wanted,
+                    outcomes=outcome_values,
                     causes=[history_pb2.HistoryCause.Value(f"HISTORY_CAUSE_{name}") for name in names],
-                    since_wall_ms=_wall_ms(since),
-                    until_wall_ms=_wall_ms(until),
-                    page_size=PAGE_ROWS_MAX if limit is None else min(PAGE_ROWS_MAX, limit - len(rows)),
+                    since_wall_ms=_to_wall_ms(since),
+                    until_wall_ms=_to_wall_ms(until),
+                    page_size=page_size,
                     page_token=page_token,
                 )
             except FeatureNotBuilt as error:
@@ -421,7 +607,8 @@ class Cleanups(Service):
                 raise FeatureNotBuilt("the node cannot search by cause; upgrade it to version 0.4, or ask another")
             page = record_of(History, answer.message)
             rows += page.rows
-            if not (page_token := page.next_page_token) or len(rows) == limit:
+            page_token = page.next_page_token
+            if not page_token or len(rows) == limit:
                 return replace(page, rows=tuple(rows))
 
     def preview(
@@ -434,14 +621,25 @@ class Cleanups(Service):
         stale: bool = False,
         timeout: float | None = None,
     ) -> Listing[PendingCleanup]:
-        """List what is being cleaned, or would be `within` seconds if nothing changed, the oldest resource first.
+        """List the cleanups that are running, or would start within a given time if nothing changed.
 
-        `blocked_by` names an obstacle that lasts longer than that. `with_timers` includes what is still leased, if its
-        timer or ticket ends in time. A node before version 0.4 lists none of those, which is logged, and `labels`
-        raises `FeatureNotBuilt` there. `timeout` is for each page.
+        The oldest resource comes first. If something blocks a cleanup for longer than `within`, its `blocked_by` is
+        set.
+
+        Args:
+            within: How far to look ahead.
+            labels: Only cleanups of resources that have all these labels.
+            with_timers: Include resources that are still leased, if their timer or ticket runs out in time. A node
+                older than version 0.4 omits them, and the client logs a warning.
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
+
+        Raises:
+            FeatureNotBuilt: `labels` was given, and the node is older than version 0.4.
         """
 
-        def cleanups_of(answer: Reply[cleanup_pb2.PreviewResponse]) -> tuple[PendingCleanup, ...]:
+        def parse_cleanups(answer: Reply[cleanup_pb2.PreviewResponse]) -> tuple[PendingCleanup, ...]:
             page = answer.message
             if labels and not all(each.HasField("expected_end") for each in page.cleanups):
                 raise FeatureNotBuilt(f"node {page.header.node_id} cannot preview by label; upgrade it to version 0.4")
@@ -459,17 +657,28 @@ class Cleanups(Service):
                 with_timers=with_timers,
                 labels=dict(labels or {}),
             ),
-            cleanups_of,
+            parse_cleanups,
             page_size,
         )
 
     async def retry(
         self, resource: str, *, actor: str = "", retarget: bool = False, timeout: float | None = None
     ) -> None:
-        """Make a dead letter due again and reset its attempts; raises `ResourceNotFound`, `NotDeadLetter`.
+        """Retry a dead letter: make its cleanup due again, and reset its count of attempts.
 
-        `retarget`: clean its `new_target` instead, if it has one; whatever lies at the old target stays. That also
-        raises `TargetInUse`, `TargetOverlaps`, `ResourceBeingCleaned` and `ResourceChanged`.
+        Args:
+            resource: The name of the resource.
+            actor: The operator's name, for the audit trail.
+            retarget: Clean the cleanup's `new_target` instead, if it has one. The old target is not deleted.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            NotDeadLetter: The cleanup is not a dead letter.
+            TargetInUse: With `retarget`, another resource owns the new target.
+            TargetOverlaps: With `retarget`, the new target overlaps the target of another resource.
+            ResourceBeingCleaned: With `retarget`, an attempt may still be running.
+            ResourceChanged: With `retarget`, the cleanup changed during this call.
         """
         if retarget:
             seen = [await self.get(resource, timeout=timeout)]
@@ -484,7 +693,19 @@ class Cleanups(Service):
         )
 
     async def discard(self, resource: str, *, reason: str = "", actor: str = "", timeout: float | None = None) -> None:
-        """Abandon a dead letter and forget its resource; raises `ResourceNotFound`, `NotDeadLetter`."""
+        """Give up on a dead letter. The cluster forgets the resource, and does not delete its target.
+
+        Args:
+            resource: The name of the resource.
+            reason: Why the cleanup is discarded, for the audit trail.
+            actor: The operator's name, for the audit trail.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            NotDeadLetter: The cleanup is not a dead letter.
+            HoldConflict: The resource has a hold.
+        """
         await self._caller.mutate(
             lambda stubs: stubs.cleanup.Discard,
             timeout,
@@ -504,11 +725,26 @@ class Cleanups(Service):
         generation: int = 0,
         timeout: float | None = None,
     ) -> bool:
-        """Apply an operator's verdict to a cleanup that is due, claimed or a dead letter. No handler runs.
+        """Apply an operator's decision to a cleanup that is due, claimed or a dead letter. This call runs no handler.
 
-        Returns whether the verdict waits: while an attempt may still take effect, DONE and ABANDONED apply only after
-        the claim's deadline. `generation` 0 means the current one. Raises `ResourceNotFound`, `ResourceChanged`,
-        `ResourceInUse`, `HoldConflict`, and `NotDeadLetter` (during the grace, or for RETRY of anything else).
+        Args:
+            resource: The name of the resource.
+            verdict: The decision.
+            reason: Why, for the audit trail.
+            actor: The operator's name, for the audit trail.
+            generation: Apply the decision only to this generation of the resource. 0 means the current one.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            True if the decision is delayed. While an attempt may still be running, DONE and ABANDONED take effect only
+            after the claim's deadline.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            ResourceChanged: The resource is in another generation.
+            ResourceInUse: The resource has leases.
+            HoldConflict: The resource has a hold.
+            NotDeadLetter: The cleanup's state does not allow this decision, for example during the grace.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cleanup.Settle,
@@ -525,10 +761,23 @@ class Cleanups(Service):
     async def now(
         self, resource: str, *, reason: str, actor: str = "", generation: int = 0, timeout: float | None = None
     ) -> None:
-        """End the grace of an orphan; for many, use `settle_many` with `Verdict.NOW`.
+        """End the grace of an orphan, so that its cleanup can start now. The cleanup bypasses any trash.
 
-        Holds, pauses, brakes and circuit breakers still count. Raises `ResourceNotFound`, `ResourceChanged`,
-        `ResourceInUse`, `NotInGrace`.
+        Holds, pauses, brakes and circuit breakers still apply. For many resources, use `settle_many` with
+        `Verdict.NOW`.
+
+        Args:
+            resource: The name of the resource.
+            reason: Why, for the audit trail.
+            actor: The operator's name, for the audit trail. The default is `user@host`.
+            generation: End the grace only of this generation of the resource. 0 means the current one.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            ResourceNotFound: There is no such resource.
+            ResourceChanged: The resource is in another generation.
+            ResourceInUse: The resource has leases.
+            NotInGrace: The resource has no cleanup, or no grace that could be ended.
         """
         actor = actor or user_at_host()
         await self.settle(resource, Verdict.NOW, reason=reason, actor=actor, generation=generation, timeout=timeout)
@@ -543,9 +792,18 @@ class Cleanups(Service):
         retarget: bool = False,
         timeout: float | None = None,
     ) -> Sequence[GarbageTruckError | None]:
-        """Apply one verdict to up to a thousand cleanups. A cleanup that changed since it was listed is left alone.
+        """Apply one decision to many cleanups. A cleanup that has changed since it was read is refused.
 
-        `retarget` goes with RETRY, as for `retry`. Returns an error, or None, for each.
+        Args:
+            cleanups: Up to 1,000 cleanups, as returned by `list` or `get`.
+            verdict: The decision.
+            reason: Why, for the audit trail.
+            actor: The operator's name, for the audit trail.
+            retarget: With `Verdict.RETRY`, clean each cleanup's `new_target` instead, if it has one.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            For each cleanup, in order, None or the error that `settle` would have raised.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cleanup.BatchSettle,
@@ -568,7 +826,13 @@ class Cleanups(Service):
         return [refused.get(position) for position in range(len(cleanups))]
 
     async def pause(self, *, all_namespaces: bool = False, reason: str = "", timeout: float | None = None) -> None:
-        """Stop new claims, in this namespace or in the whole cluster. Running attempts continue."""
+        """Pause cleanups, so that no new attempts start. Running attempts continue.
+
+        Args:
+            all_namespaces: Pause the whole cluster instead of only this namespace.
+            reason: Why cleanups are paused.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+        """
         await self._caller.mutate(
             lambda stubs: stubs.cleanup.Pause,
             timeout,
@@ -586,12 +850,22 @@ class Cleanups(Service):
         reason: str = "",
         timeout: float | None = None,
     ) -> None:
-        """Allow claims again; raises `NotPaused`.
+        """Resume cleanups after a pause.
 
-        `release_brake` also approves the cleanups that a brake holds back: it releases this namespace's brake, or with
-        `all_namespaces` the fleet's. `end_wait` only ends the wait after a restore, here or in all namespaces.
+        Args:
+            all_namespaces: Apply to the whole cluster instead of only this namespace. Namespaces that were paused
+                individually stay paused.
+            release_brake: Also release the namespace's brake, or with `all_namespaces` the cluster-wide brake. This
+                approves the deletions that the brake holds back.
+            end_wait: Instead of lifting a pause, end the waiting period that follows a restore.
+            reason: Why, for the audit trail.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            NotPaused: There is no pause, brake or wait to end.
+            FeatureNotEnabled: `end_wait` was given, and a node of the cluster is too old for it.
         """
-        if end_wait:  # an older node would lift a pause instead
+        if end_wait:  # An older node would ignore the field, and lift a pause instead.
             timeout = await self._caller.require_level(END_WAIT_LEVEL, "end_wait", timeout)
         await self._caller.mutate(
             lambda stubs: stubs.cleanup.Resume,
@@ -604,7 +878,16 @@ class Cleanups(Service):
         )
 
     async def close_breaker(self, handler: str, *, reason: str = "", timeout: float | None = None) -> None:
-        """Close a handler's circuit breaker in the whole cluster; raises `NotPaused`."""
+        """Close a handler's circuit breaker, so that its cleanups continue in the whole cluster.
+
+        Args:
+            handler: The handler's name.
+            reason: Why, for the audit trail.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            NotPaused: The handler's breaker is not open.
+        """
         await self._caller.mutate(
             lambda stubs: stubs.cleanup.CloseBreaker,
             timeout,
@@ -614,7 +897,20 @@ class Cleanups(Service):
         )
 
     async def accept_stores(self, *handlers: str, timeout: float | None = None) -> tuple[AcceptedStores, ...]:
-        """Let these handlers clean where they lead now, because their things have moved. Raises `StoresDiffer`."""
+        """Confirm that the data of these handlers has moved to the stores that are now configured for them.
+
+        The cluster records the new stores, and cleans existing resources there.
+
+        Args:
+            *handlers: The handlers' names.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            What was recorded for each handler, in order.
+
+        Raises:
+            StoresDiffer: The voting nodes do not all see the same stores.
+        """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cleanup.AcceptStores, timeout, cleanup_pb2.AcceptStoresRequest, handlers=handlers
         )
@@ -628,7 +924,17 @@ class Cleanups(Service):
         share: float | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Change the given settings of the fleet's brake. Returns its revision."""
+        """Configure the cluster-wide brake, which pauses cleanups when many holders go missing at the same time.
+
+        Args:
+            enabled: Whether the brake may engage. None leaves this setting unchanged, as for the next two.
+            holders_min: The minimum number of missing holders that engages the brake.
+            share: The fraction of all holders that the missing holders must also exceed, between 0 and 1.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            The new revision of the brake's settings.
+        """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cleanup.SetFleetBrake,
             timeout,
@@ -640,15 +946,30 @@ class Cleanups(Service):
         return answer.message.revision
 
 
-def _wall_ms(moment: dt.datetime | None) -> int:
-    return 0 if moment is None else max(1, milliseconds(moment.timestamp(), "since"))
+def _to_wall_ms(moment: dt.datetime | None) -> int:
+    """Convert a time filter to milliseconds since 1970.
+
+    None becomes 0, which means no limit, so any time is at least 1.
+    """
+    if moment is None:
+        return 0
+    return max(1, milliseconds(moment.timestamp(), "since"))
 
 
 class Namespaces(Service):
-    """The namespaces of the cluster."""
+    """The calls that manage the cluster's namespaces, available as `truck.namespaces`."""
 
     async def get(self, name: str = "", *, stale: bool = False, timeout: float | None = None) -> Namespace:
-        """Read one namespace; raises `NamespaceNotFound`. Empty: the one that this truck is in."""
+        """Read a namespace's settings and usage.
+
+        Args:
+            name: The name of the namespace. The default is this client's namespace.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            NamespaceNotFound: There is no such namespace.
+        """
         answer = await self._caller.read(
             lambda stubs: stubs.namespace.Get,
             timeout,
@@ -659,7 +980,13 @@ class Namespaces(Service):
         return record_of(Namespace, answer.message.namespace)
 
     def list(self, *, page_size: int = 0, stale: bool = False, timeout: float | None = None) -> Listing[Namespace]:
-        """List all namespaces, ordered by name. `timeout` is for each page."""
+        """List all namespaces, ordered by name.
+
+        Args:
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            stale: Let the node answer from its own state, which needs no leader but may be out of date.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
+        """
         return self._caller.listing(
             lambda stubs: stubs.namespace.List,
             timeout,
@@ -680,13 +1007,29 @@ class Namespaces(Service):
         revision: int = 0,
         timeout: float | None = None,
     ) -> int:
-        """Change the given settings, and create the namespace if it does not exist. Returns its revision.
+        """Change a namespace's settings, and create the namespace if it does not exist.
 
-        `revision`: only if the namespace has this one, else `NamespaceChanged`; 0 = whichever it has. Raises
-        `InvalidArgument`.
+        Settings that are None stay unchanged.
+
+        Args:
+            name: The name of the namespace. The default is this client's namespace.
+            limits: The quotas to change.
+            cleanup: The cleanup settings to change.
+            brake: The brake settings to change.
+            revision: Apply the change only if the namespace still has this revision. 0 means any revision.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            The new revision of the namespace.
+
+        Raises:
+            NamespaceChanged: The namespace has another revision than `revision`.
+            InvalidArgument: A setting is out of range.
+            QuotaExceeded: The cluster has too many namespaces.
+            FeatureNotEnabled: A node of the cluster is too old for one of the settings.
         """
         for setting, level in SETTING_LEVELS.items():
-            if getattr(cleanup, setting, None) is not None:  # an older node would ignore it
+            if getattr(cleanup, setting, None) is not None:  # An older node would silently ignore the setting.
                 timeout = await self._caller.require_level(level, setting, timeout)
         answer = await self._caller.mutate(
             lambda stubs: stubs.namespace.Set,
@@ -701,7 +1044,16 @@ class Namespaces(Service):
         return answer.message.revision
 
     async def delete(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove a namespace without resources and sessions. Raises `NamespaceNotFound`, `NamespaceNotEmpty`."""
+        """Delete an empty namespace.
+
+        Args:
+            name: The name of the namespace.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            NamespaceNotFound: There is no such namespace.
+            NamespaceNotEmpty: The namespace still has resources or sessions.
+        """
         await self._caller.mutate(
             lambda stubs: stubs.namespace.Delete, timeout, namespace_pb2.NamespaceServiceDeleteRequest, namespace=name
         )
@@ -716,9 +1068,19 @@ class Namespaces(Service):
         keeps_mib_max: int | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Change the given limits of the whole cluster. `Truck.status` shows them in `bounds`.
+        """Change limits that apply to the whole cluster. `Truck.status` shows them in `bounds`.
 
-        Lowering `keeps_mib_max` forgets the oldest keeps, and 0 forgets all.
+        Limits that are None stay unchanged.
+
+        Args:
+            namespaces_max: The maximum number of namespaces.
+            leases_per_resource_max: The maximum number of leases on one resource.
+            holds_per_resource_max: The maximum number of holds on one resource.
+            history_mib_max: The MiB of memory that each node uses to remember deletions, ended leases and resources'
+                events.
+            keeps_mib_max: The MiB of memory that each node uses to remember keeps. Lowering it makes the cluster forget
+                the oldest keeps, and 0 makes it forget all.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
         """
         await self._caller.mutate(
             lambda stubs: stubs.cluster.SetLimits,
@@ -733,15 +1095,30 @@ class Namespaces(Service):
 
 
 class Access(Service):
-    """The grants of the answering node."""
+    """The calls that inspect access control on the node that answers, available as `truck.access`."""
 
     async def who(self, *, timeout: float | None = None) -> Identity:
-        """Show this client's grant. Raises `Unauthenticated`."""
+        """Return the grant with which the node has authenticated this client.
+
+        Args:
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            Unauthenticated: The node enforces access control, and the client has no valid token or certificate.
+        """
         answer = await self._caller.read(lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest)
         return record_of(Identity, answer.message)
 
     async def check(self, content: bytes, *, timeout: float | None = None) -> GrantsCheck:
-        """Say what a grants file with this content would do. Changes nothing. Raises `InvalidArgument`."""
+        """Report how a new grants file would affect the existing leases, without changing anything.
+
+        Args:
+            content: The content of the grants file, at most 1 MiB.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Raises:
+            InvalidArgument: The file is not a valid grants file.
+        """
         answer = await self._caller.read(
             lambda stubs: stubs.access.CheckGrants, timeout, access_pb2.CheckGrantsRequest, content=content
         )

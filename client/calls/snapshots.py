@@ -1,6 +1,7 @@
-"""The calls of ClusterService that create, list and verify snapshots in the storage.
+"""The calls of ClusterService that create, list, verify and download snapshots.
 
-A retry of `create` names the same node, so it joins the snapshot in progress and does not start another.
+A retry of `create` names the same node and request id, so it waits for the snapshot in progress instead of starting
+another.
 """
 
 import asyncio
@@ -14,51 +15,60 @@ from garbagetruck.client.records.translate import record_of, records_of
 from garbagetruck.v1 import cluster_pb2
 
 PATIENCE_S_DEFAULT = 600.0
-"""A snapshot of millions of leases is slow."""
-REPEAT_S = 0.05
+"""How long to wait for a snapshot by default. A snapshot of millions of leases takes minutes."""
+RETRY_DELAY_S = 0.05
 SILENCE_S_MAX = 60.0
-"""While a snapshot is read back there is a response for every few chunks; a storage may be slow."""
+"""The timeout between two responses of a snapshot stream.
+
+A verification sends a response only for every few chunks, and the storage may be slow.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """A snapshot that is whole in the storage."""
+    """A complete snapshot of the cluster's state in the backup storage."""
 
     id: str
     node_id: str
-    """The node that took it."""
+    """The id of the node that took the snapshot."""
     applied_index: int
-    """The log up to this index is in it."""
+    """The index of the last log entry that the snapshot includes."""
     term: int
+    """The Raft term of the last log entry that the snapshot includes."""
     clock_ms: int
-    """Cluster time in it."""
+    """The cluster time of the snapshot, in milliseconds."""
     incarnation: int
+    """The cluster's incarnation at that time: 1 at first, and higher after each restore."""
     size_bytes: int
     chunks: int
+    """The number of chunks in which the snapshot is stored."""
     digest: bytes
-    """Of its state."""
+    """The hash of the state in the snapshot."""
     format_version: int
     created_wall_ms: int
-    """Milliseconds since 1970, by that node's clock; for people."""
+    """The time at which the snapshot was taken, in milliseconds since 1970 by the node's clock.
+
+    For display only.
+    """
     location: str
-    """A folder or a database; for people."""
+    """The folder or database in which the snapshot is stored. For display only."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotCheck:
-    """How far a snapshot was read back."""
+    """A progress report from `Snapshots.verify`."""
 
     snapshot: Snapshot
     chunks_verified: int
     bytes_verified: int
     done: bool
-    """Whether this is the final result."""
+    """True in the final report, when the whole snapshot has been read or damage was found."""
     damage: str
-    """The damage found so far; empty if there is none."""
+    """A description of the damage, or "" if none was found."""
 
 
 class Snapshots(Service):
-    """The snapshots of the cluster."""
+    """The calls that manage the cluster's snapshots, available as `truck.snapshots`."""
 
     async def create(
         self,
@@ -68,10 +78,24 @@ class Snapshots(Service):
         request_id: str = "",
         timeout: float | None = None,
     ) -> Snapshot:
-        """Have a node take a snapshot and copy it to the storage. The default is the node that answers first.
+        """Have a node take a snapshot and copy it to the backup storage.
 
-        After `patience` seconds it raises `OutcomeUnknown`, and the node continues. `timeout` is for each call. Raises
-        `StorageAbsent`, `StorageRefused`, `MemberNotFound`, `FeatureNotEnabled`, `Unavailable`.
+        Args:
+            member_id: The id of the node that takes the snapshot. By default it is the first node that answers.
+            patience: How many seconds to wait for the snapshot in total.
+            request_id: An idempotency key. Repeating the call with the same key and node returns the same snapshot.
+            timeout: The timeout for each request, in seconds. None uses the client's default.
+
+        Returns:
+            The stored snapshot.
+
+        Raises:
+            OutcomeUnknown: The snapshot was not finished within `patience`. The node continues with it.
+            StorageAbsent: The node has no storage configured.
+            StorageRefused: The storage refused the request.
+            MemberNotFound: There is no node with this id.
+            FeatureNotEnabled: A node of the cluster is too old for this call.
+            Unavailable: The node or the storage is unreachable, or the snapshot could not be taken.
         """
         if not member_id:
             status = await self._caller.read(
@@ -91,16 +115,23 @@ class Snapshots(Service):
                     member_id=member_id,
                 )
             except OutcomeUnknown:
-                if loop.time() + REPEAT_S >= deadline:
+                if loop.time() + RETRY_DELAY_S >= deadline:
                     raise
-                await asyncio.sleep(REPEAT_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
                 return record_of(Snapshot, answer.message.snapshot)
 
     def list(self, *, page_size: int = 0, timeout: float | None = None) -> Listing[Snapshot]:
-        """List the snapshots of all nodes, the most advanced first. `timeout` is for each page.
+        """List the stored snapshots of all nodes, the most up-to-date first.
 
-        Raises `StorageAbsent`, `StorageRefused`, `Unavailable`.
+        Args:
+            page_size: The maximum number of items on a page, up to 1,000. 0 means 100.
+            timeout: The timeout for each page, in seconds. None uses the client's default.
+
+        Raises:
+            StorageAbsent: The node has no storage configured.
+            StorageRefused: The storage refused the request.
+            Unavailable: The cluster or the storage is unreachable.
         """
         return self._caller.listing(
             lambda stubs: stubs.cluster.ListSnapshots,
@@ -111,10 +142,19 @@ class Snapshots(Service):
         )
 
     async def verify(self, snapshot_id: str) -> AsyncGenerator[SnapshotCheck, None]:
-        """Have a node read a snapshot back and compare every chunk with what was written. Yields the progress.
+        """Have a node read a stored snapshot, and check every chunk against what was written.
 
-        The snapshot is intact if the last check has no `damage`. A broken stream is not retried. Raises
-        `SnapshotNotFound`, `StorageAbsent`, `StorageRefused`, `Unavailable`.
+        Args:
+            snapshot_id: The id of the snapshot.
+
+        Yields:
+            Progress reports. The snapshot is intact if the last report has no `damage`.
+
+        Raises:
+            SnapshotNotFound: The storage has no such snapshot.
+            StorageAbsent: The node has no storage configured.
+            StorageRefused: The storage refused the request.
+            Unavailable: The node or the storage is unreachable, or the stream broke. A broken stream is not retried.
         """
         request = self._caller.request(cluster_pb2.VerifySnapshotRequest, snapshot_id=snapshot_id)
         responses = self._caller.connection.stream(
@@ -130,9 +170,18 @@ class Snapshots(Service):
                     return
 
     async def save(self, *, timeout: float | None = None) -> AsyncGenerator[bytes, None]:
-        """Yield the parts of a file that `snapshot restore` reads. It needs no storage.
+        """Download a snapshot of the cluster's state, as a file that `garbagetruck snapshot restore` can read.
 
-        The file is complete only if no exception follows. `timeout` is for finding a node. Raises `Unavailable`.
+        This works without a backup storage.
+
+        Args:
+            timeout: The timeout for finding a node that answers, in seconds. None uses the client's default.
+
+        Yields:
+            The file's content in chunks. The file is complete only if the iteration ends without an exception.
+
+        Raises:
+            Unavailable: No node could send a snapshot, or the stream broke.
         """
         await self._caller.read(lambda stubs: stubs.cluster.GetStatus, timeout, cluster_pb2.GetStatusRequest)
         responses = self._caller.connection.stream(

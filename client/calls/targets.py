@@ -1,4 +1,7 @@
-"""`Truck.inspect_targets`, and its records. It serves millions of items, so it does little for each."""
+"""The implementation of `Truck.inspect_targets`, and the records that it returns.
+
+A scan may inspect millions of targets, so this module does as little work as possible for each target.
+"""
 
 from collections.abc import Sequence
 from enum import StrEnum
@@ -16,79 +19,86 @@ REQUEST_BYTES_MAX = 1 << 20
 
 
 class Standing(StrEnum):
-    """What the cluster knows of a target. `TRACKED` goes before `KEPT`."""
+    """Whether the cluster tracks or keeps a target. If both apply, the standing is `TRACKED`."""
 
     UNSPECIFIED = "unspecified"
-    """Not looked up, because of `names_only`."""
+    """The target was not looked up, because the call had `names_only`."""
     UNTRACKED = "untracked"
-    """The cluster knows nothing of it. It may well be in use."""
+    """The cluster has no record of the target. The target may still be in use."""
     TRACKED = "tracked"
-    """A resource of any namespace owns it, a folder above it, or something within it."""
+    """A resource in any namespace owns the target, a folder above it, or something inside it."""
     KEPT = "kept"
-    """The cluster remembers a keep of it, of a folder above it, or of something within it."""
+    """The cluster remembers a keep of the target, of a folder above it, or of something inside it."""
     INVALID = "invalid"
-    """An acquire would refuse the cleanup's parameters."""
+    """The cleanup's parameters are invalid, so an acquire would refuse them."""
 
 
 class TargetStanding(NamedTuple):
-    """What one cleanup would delete, and what the cluster knows of that."""
+    """The target that one cleanup would delete, and whether the cluster tracks or keeps that target."""
 
     target: str
-    """Canonical; empty if the standing is `INVALID`."""
+    """The target in its canonical form, or "" if the standing is `INVALID`."""
     standing: Standing
     problem: str = ""
-    """Why the standing is `INVALID`."""
+    """The reason why the standing is `INVALID`, and otherwise ""."""
 
 
 class Inspection(list[TargetStanding]):
-    """The standings in the order of the cleanups, and how far the memory of keeps reached for all of them."""
+    """The result of `Truck.inspect_targets`: a list with one `TargetStanding` for each cleanup, in the same order.
+
+    Its attributes show how complete the cluster's record of keeps was.
+    """
 
     keeps_remembered: bool = True
-    """If not, a kept target is `UNTRACKED`."""
+    """True if the cluster remembers keeps. If it does not, a kept target is reported as `UNTRACKED`."""
     keeps_since_ms: int = 0
-    """A target that was kept before this cluster time may be `UNTRACKED`. 0: no keep was ever forgotten."""
+    """The cluster time from which all keeps are remembered, or 0 if no keep was ever forgotten.
+
+    A target that was kept earlier may be reported as `UNTRACKED`.
+    """
     keeps_since_wall_ms: int = 0
-    """The same in milliseconds since 1970; 0: not known."""
+    """`keeps_since_ms` in milliseconds since 1970, or 0 if unknown."""
 
 
 _STANDINGS = {resource_pb2.Standing.Value(f"STANDING_{each.name}"): each for each in Standing}
-_NOT_TEXT = TargetStanding("", Standing.INVALID, "cleanup.parameters: is not valid UTF-8; use names that are")
+_INVALID_UTF8 = TargetStanding("", Standing.INVALID, "cleanup.parameters: is not valid UTF-8; use names that are")
 
 
 async def inspect_targets(
     caller: Caller, given: Sequence[OneCleanup], timeout: float | None, *, names_only: bool
 ) -> Inspection:
+    """Look up the cleanups' targets in as many requests as needed. See `Truck.inspect_targets`."""
     cleanups = cleanups_of(given)
-    found = Inspection()
-    is_text = [_is_text(each) for each in cleanups]
-    sent = list(compress(cleanups, is_text))
-    while len(found) < len(sent):
-        request = _request(sent[len(found) : len(found) + ITEMS_PER_REQUEST_MAX], names_only=names_only)
+    inspection = Inspection()
+    is_sendable = [_is_valid_utf8(each) for each in cleanups]
+    sent = list(compress(cleanups, is_sendable))
+    while len(inspection) < len(sent):
+        request = _build_request(sent[len(inspection) : len(inspection) + ITEMS_PER_REQUEST_MAX], names_only=names_only)
         try:
             answer = await caller.connection.call(
                 lambda stubs: stubs.resource.InspectTargets, request, timeout_s=caller.within_s(timeout), mutates=False
             )
         except FeatureNotBuilt as error:
             raise FeatureNotBuilt("the node cannot inspect targets; upgrade every node to version 0.3") from error
-        _add(found, answer.message)
-    answers = iter(found.copy())
-    found[:] = [next(answers) if was_sent else _NOT_TEXT for was_sent in is_text]
-    return found
+        _append_standings(inspection, answer.message)
+    answers = iter(inspection.copy())
+    inspection[:] = [next(answers) if was_sent else _INVALID_UTF8 for was_sent in is_sendable]
+    return inspection
 
 
-def _is_text(cleanup: Cleanup) -> bool:
-    """False for a file's name with odd bytes, which protobuf cannot send."""
+def _is_valid_utf8(cleanup: Cleanup) -> bool:
+    """Return False if a parameter cannot be encoded as UTF-8, as with some file names. Protobuf cannot send it."""
     try:
         "".join(cleanup.parameters.values()).encode()
     except UnicodeEncodeError:
         return False
     except TypeError:
-        pass  # a mistake of the program, which `_request` raises
+        pass  # A parameter is not a string. `_build_request` raises a clear error for that.
     return True
 
 
-def _request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource_pb2.InspectTargetsRequest:
-    """A request for as many of the first cleanups as fit. Raises `InvalidArgument`."""
+def _build_request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource_pb2.InspectTargetsRequest:
+    """Build a request for as many of the first cleanups as fit. Raises `InvalidArgument` for an invalid cleanup."""
     request = resource_pb2.InspectTargetsRequest(names_only=names_only)
     items = request.items
     for each in cleanups:
@@ -98,11 +108,13 @@ def _request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource_pb2.I
     return request
 
 
-def _add(found: Inspection, response: resource_pb2.InspectTargetsResponse) -> None:
+def _append_standings(inspection: Inspection, response: resource_pb2.InspectTargetsResponse) -> None:
+    """Append a response's standings to `inspection`, and update its information about remembered keeps."""
     if not response.standings or not _STANDINGS.keys() >= set(response.standings):
         raise ServerFault(f"node {response.header.node_id} gave no standing that this client knows; upgrade the client")
     standings = map(_STANDINGS.__getitem__, response.standings)
-    found += map(TargetStanding._make, zip(response.targets, standings, response.problems, strict=True))
-    found.keeps_remembered &= response.keeps_remembered
-    if response.keeps_since_ms > found.keeps_since_ms:
-        found.keeps_since_ms, found.keeps_since_wall_ms = response.keeps_since_ms, response.keeps_since_wall_ms
+    inspection += map(TargetStanding._make, zip(response.targets, standings, response.problems, strict=True))
+    inspection.keeps_remembered &= response.keeps_remembered
+    if response.keeps_since_ms > inspection.keeps_since_ms:
+        inspection.keeps_since_ms = response.keeps_since_ms
+        inspection.keeps_since_wall_ms = response.keeps_since_wall_ms

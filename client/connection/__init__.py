@@ -1,8 +1,14 @@
-"""How calls reach the cluster. The package offers `Connection`, and the `Reply` and `Incarnation` of its answers.
+"""The transport that carries the client's calls to the cluster.
 
-`connection` retries a call across the `endpoints` and learned `members`, with `credentials`. `caller` builds requests,
-and `coalescing` batches them. `failures` and `tracebacks` make errors. `portal` and `process` run the client's thread.
-`outage` knows when the cluster does not answer, `probe` looks for its return, and `postponed` has the calls that wait.
+The package exports `Connection`, and the `Reply` and `Incarnation` of its responses. Its modules are:
+
+- `connection`: sends a call, and retries it on other nodes.
+- `endpoints` and `members`: the gRPC channels to the configured nodes, and the discovery of further nodes.
+- `credentials`: the client's token and TLS files.
+- `caller` and `coalescing`: build requests, and combine concurrent requests into batches.
+- `failures` and `tracebacks`: convert gRPC errors to the client's exceptions, and shorten their tracebacks.
+- `portal` and `process`: run the client's background thread, and handle forks.
+- `outage`, `probe` and `postponed`: detect an outage, poll for its end, and queue calls until then.
 """
 
-from garbagetruck.client.connection.connection import *  # noqa: F403  # releases had all of its names here
+from garbagetruck.client.connection.connection import *  # noqa: F403  # Earlier releases defined these names here.

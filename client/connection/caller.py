@@ -1,7 +1,7 @@
-"""Builds the client's requests, sends them through the connection, and pages through lists.
+"""Builds the client's requests, sends them through the connection, and paginates lists.
 
-Every mutation carries a request id. A value that protobuf cannot store (a number out of range, text that is not UTF-8)
-raises `InvalidArgument` with the field's name. The server checks all other bounds.
+Every mutation gets a request id. A value that protobuf cannot store, such as a number out of range or text that is not
+UTF-8, raises `InvalidArgument` with the field's name. The server validates all other limits.
 """
 
 import asyncio
@@ -35,28 +35,33 @@ from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 P = ParamSpec("P")
 MadeT = TypeVar("MadeT")
 
-MIN_MAX: Mapping[int, tuple[int, int]] = {
+INTEGER_RANGES: Mapping[int, tuple[int, int]] = {
     FieldDescriptor.TYPE_INT32: (-(1 << 31), (1 << 31) - 1),
     FieldDescriptor.TYPE_INT64: (-(1 << 63), (1 << 63) - 1),
     FieldDescriptor.TYPE_UINT64: (0, (1 << 64) - 1),
 }
-"""The range of each integer type."""
+"""The minimum and maximum value of each protobuf integer type."""
 
 
 def build_message(at: str, make: Callable[P, MadeT], *args: P.args, **kwargs: P.kwargs) -> MadeT:
-    """Build the message for the request's field `at`; an empty `at` means the request itself.
+    """Call the protobuf constructor `make`, and raise `InvalidArgument` if it rejects a value.
 
-    Raises `InvalidArgument` with the field, the problem, and what can be sent.
+    `at` is the path of the message within the request, or "" for the request itself. The error names the field, the
+    problem, and the values that can be sent.
     """
     try:
         return make(*args, **kwargs)
     except (TypeError, ValueError) as error:
-        name, value = _rejected_field(make, kwargs)
-        raise invalid(".".join(filter(None, (at, name))), _problem(make, name, value, error)) from error
+        name, value = _find_rejected_field(make, kwargs)
+        field_path = ".".join(filter(None, (at, name)))
+        raise invalid(field_path, _describe_rejected_value(make, name, value, error)) from error
 
 
 def seconds(duration: Any, field: str) -> float:
-    """Read a `Duration` in any of its forms. Raises `InvalidArgument`."""
+    """Convert a `Duration` (a number, a string or a `timedelta`) to seconds.
+
+    Raises `InvalidArgument` for `field` if the value is not a duration.
+    """
     if isinstance(duration, float):
         return duration
     if isinstance(duration, dt.timedelta):
@@ -69,8 +74,8 @@ def seconds(duration: Any, field: str) -> float:
         raise invalid(field, f'{duration!r} is not a duration; write seconds, or a text such as "30s"') from error
 
 
-def _rejected_field(make: Callable[..., object], fields: Mapping[str, object]) -> tuple[str, object]:
-    """Find the first field that protobuf rejects on its own. The name is empty if there is none."""
+def _find_rejected_field(make: Callable[..., object], fields: Mapping[str, object]) -> tuple[str, object]:
+    """Return the name and value of the first field that protobuf rejects by itself, or ("", None)."""
     for name, value in fields.items():
         try:
             make(**{name: value})
@@ -79,19 +84,23 @@ def _rejected_field(make: Callable[..., object], fields: Mapping[str, object]) -
     return "", None
 
 
-def _problem(make: Any, name: str, value: object, error: Exception) -> str:
+def _describe_rejected_value(make: Any, name: str, value: object, error: Exception) -> str:
+    """Return a message that explains why protobuf rejected the value, and what to pass instead."""
     if isinstance(error, TypeError) and name:
-        for key, each in value.items() if isinstance(value, Mapping) else ():
+        entries = value.items() if isinstance(value, Mapping) else ()
+        for key, each in entries:
             if not (isinstance(key, str) and isinstance(each, str)):
                 return f"{key!r} is {each!r}, but keys and values are strings; write {str(key)!r}: {str(each)!r}"
         is_text = make.DESCRIPTOR.fields_by_name[name].type == FieldDescriptor.TYPE_STRING
-        return f"cannot be of type {type(value).__name__}" + ("; write it as a string" if is_text else "")
+        advice = "; write it as a string" if is_text else ""
+        return f"cannot be of type {type(value).__name__}{advice}"
     if isinstance(error, UnicodeEncodeError):
         return f"{error.object!r} cannot be written as UTF-8; write it in characters of Unicode"
     if isinstance(value, int):
-        bounds = MIN_MAX.get(make.DESCRIPTOR.fields_by_name[name].type)
+        bounds = INTEGER_RANGES.get(make.DESCRIPTOR.fields_by_name[name].type)
         if bounds is not None:
-            bound = f"at most {bounds[1]}" if value > bounds[1] else f"at least {bounds[0]}"
+            minimum, maximum = bounds
+            bound = f"at most {maximum}" if value > maximum else f"at least {minimum}"
             return f"is {value}, more than can be sent; write {bound}, which the server may bound further"
     return str(error)
 
@@ -117,27 +126,41 @@ MethodT = TypeVar("MethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 @dataclass(frozen=True, slots=True)
 class Page(Generic[ItemT]):
-    """A part of a list."""
+    """One page of a `Listing`."""
 
     items: tuple[ItemT, ...]
     next_page_token: str
-    """The token of the next page; empty on the last page."""
+    """The token to pass to `Listing.page` for the next page, or "" on the last page."""
     record_since_ms: int = 0
-    """Only in the record of deletions: how far back it reaches, in cluster time; 0: it is empty."""
+    """The cluster time of the oldest deletion that the cluster remembers, or 0 if it remembers none.
+
+    Only set when listing cleanups in the state CLEANED.
+    """
     record_since_wall_ms: int = 0
-    """The same in milliseconds since 1970; 0: not known."""
+    """`record_since_ms` in milliseconds since 1970, or 0 if unknown."""
 
 
 class Listing(ShortTracebacks, Generic[ItemT]):
-    """A list on the cluster. `async for` goes through all of it, page by page; `page` gets one page."""
+    """A paginated list, whose pages are fetched from the cluster on demand.
 
-    def __init__(self, fetch: Callable[[int, str], Awaitable[Page[ItemT]]], page_size: int) -> None:
-        self._fetch = fetch
+    Iterate over it with `async for` to get all items, or call `page` to get one page at a time. Errors are raised when
+    a page is fetched, not when the listing is created.
+    """
+
+    def __init__(self, fetch_page: Callable[[int, str], Awaitable[Page[ItemT]]], page_size: int) -> None:
+        self._fetch_page = fetch_page
         self._page_size = page_size
 
     async def page(self, page_token: str = "") -> Page[ItemT]:
-        """Get the page that an earlier page's `next_page_token` names. Without a token, get the first."""
-        return await self._fetch(self._page_size, page_token)
+        """Fetch one page of the list. A page may be short or empty even if more pages follow.
+
+        Args:
+            page_token: The `next_page_token` of the previous page, or "" for the first page.
+
+        Raises:
+            InvalidArgument: The page token, the page size or a filter is invalid.
+        """
+        return await self._fetch_page(self._page_size, page_token)
 
     async def __aiter__(self) -> AsyncIterator[ItemT]:
         page_token = ""
@@ -152,15 +175,15 @@ class Listing(ShortTracebacks, Generic[ItemT]):
 
 @dataclass(slots=True, eq=False)
 class Caller:
-    """A connection bound to one namespace."""
+    """Builds and sends requests for one namespace over a connection."""
 
     connection: Connection
     namespace: str
-    """Empty: the default one."""
+    """The namespace of the requests. "" means the default namespace."""
     timeout_s: float
-    """The default for calls without a timeout."""
+    """The timeout for calls that do not specify one."""
     lanes: dict[Any, Any] = field(default_factory=dict)
-    """The state of `coalescing`."""
+    """The queues in which `coalescing` collects concurrent calls into batches."""
     _holder: str = ""
 
     @property
@@ -168,7 +191,7 @@ class Caller:
         return self.connection.world
 
     def request(self, make: Callable[P, RequestT], *args: P.args, **kwargs: P.kwargs) -> RequestT:
-        """Build a request. If it can name a namespace, and names neither one nor all, it gets this caller's."""
+        """Build a request, and fill in this caller's namespace unless `namespace` or `all_namespaces` is given."""
         has_namespace = "namespace" in cast("type[Message]", make).DESCRIPTOR.fields_by_name
         if has_namespace and not kwargs.get("namespace") and not kwargs.get("all_namespaces"):
             kwargs["namespace"] = self.namespace
@@ -182,7 +205,7 @@ class Caller:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Reply[ResponseT]:
-        """Build and send a mutation. It gets a request id unless it has one."""
+        """Build and send a request that changes the cluster's state, adding a request id if it has none."""
         request = self.request(make, *args, **kwargs)
         if not request.request_id:
             request.request_id = self.world.new_request_id()
@@ -196,7 +219,7 @@ class Caller:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Reply[ResponseT]:
-        """Build and send a request that changes nothing."""
+        """Build and send a read-only request."""
         request = self.request(make, *args, **kwargs)
         return await self.connection.call(select, request, timeout_s=self.within_s(timeout), mutates=False)
 
@@ -210,25 +233,36 @@ class Caller:
         *,
         reach: Callable[[ResponseT], tuple[int, int]] = lambda _: (0, 0),
     ) -> Listing[ItemT]:
-        """Page through a list method. `request` builds the request but for its page size and token.
+        """Return a `Listing` that fetches the pages of a list RPC.
 
-        It is called for each page, so an invalid filter raises where the list is read. `reach` gives a page's
-        `record_since_ms` and `record_since_wall_ms`.
+        Args:
+            select: A function that picks the RPC from a node's stubs.
+            timeout: The timeout for each page.
+            request: A function that builds the request without page size and token. It is called for each page, so an
+                invalid filter raises only when the list is read.
+            items: A function that extracts the items from a reply.
+            page_size: The number of items to request for each page.
+            reach: A function that extracts `record_since_ms` and `record_since_wall_ms` from a response.
         """
 
-        async def fetch(size: int, token: str) -> Page[ItemT]:
+        async def fetch_page(size: int, token: str) -> Page[ItemT]:
             paged = request()
             paged.MergeFrom(build_message("", type(paged), page_size=size, page_token=token))
-            answer = await self.connection.call(select, paged, timeout_s=self.within_s(timeout), mutates=False)
-            return Page(items(answer), cast("_PageResponse", answer.message).next_page_token, *reach(answer.message))
+            reply = await self.connection.call(select, paged, timeout_s=self.within_s(timeout), mutates=False)
+            next_page_token = cast("_PageResponse", reply.message).next_page_token
+            return Page(items(reply), next_page_token, *reach(reply.message))
 
-        return Listing(fetch, page_size)
+        return Listing(fetch_page, page_size)
 
     def within_s(self, timeout: float | None) -> float:
+        """Return `timeout` in seconds, or the default timeout if it is None."""
         return self.timeout_s if timeout is None else seconds(timeout, "timeout")
 
     async def require_level(self, level: int, feature: str, timeout: float | None) -> float:
-        """Raise `FeatureNotEnabled` if a node might ignore the field `feature`. Returns what is left of the timeout."""
+        """Check that the cluster has reached feature level `level`, and return the seconds left of `timeout`.
+
+        Raises `FeatureNotEnabled` otherwise, because an older node would silently ignore the field named by `feature`.
+        """
         refuse_if_forked()
         within_s = self.within_s(timeout)
         if (self.connection.feature_level or 0) >= level:
@@ -236,10 +270,11 @@ class Caller:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
         try:
-            response = await self._ask_first(
+            response = await self._read_before_mutation(
                 lambda stubs: stubs.cluster.ListMembers, within_s, cluster_pb2.ListMembersRequest
             )
-        except Unauthenticated:  # such a node knows the field, and must see the call as a sign of life (I12)
+        except Unauthenticated:
+            # A node that enforces access supports the field. It must receive the call, as a sign of life (I12).
             return deadline - loop.time()
         if response.header.feature_level < level:
             voters = [each for each in response.members if each.role != cluster_pb2.MEMBER_ROLE_LEARNER]
@@ -247,25 +282,31 @@ class Caller:
         return deadline - loop.time()
 
     def set_default_holder(self, holder: str) -> None:
-        """Name the holder of all later calls and blocks, as `lease exec --holder` does."""
+        """Set the default holder name for all later calls and blocks. `lease exec --holder` uses this."""
         self._holder = holder
 
     async def default_holder(self, timeout: float | None) -> str:
-        """See `Truck.default_holder`."""
+        """Return the default holder name, which is determined on first use and cached. See `Truck.default_holder`."""
         if not self._holder:
             allowed: Sequence[str] = ()
             if self.connection.has_credentials:
                 with suppress(FeatureNotBuilt):
-                    who = await self._ask_first(lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest)
+                    who = await self._read_before_mutation(
+                        lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest
+                    )
                     allowed = who.grant.holders
             names = [each[:-1] + own_holder() for each in allowed if each.endswith("*")]
-            self._holder = next(iter(names or allowed), own_holder())
+            candidates = names or allowed
+            self._holder = next(iter(candidates), own_holder())
         return self._holder
 
-    async def _ask_first(
+    async def _read_before_mutation(
         self, select: Unary[RequestT, ResponseT], timeout: float | None, make: Callable[[], RequestT]
     ) -> ResponseT:
-        """Read what a mutation depends on. If that gets no answer, the mutation was certainly not applied."""
+        """Send a read that must precede a mutation, and return its response.
+
+        A timeout is raised as `Unavailable`, because the mutation has certainly not been applied.
+        """
         try:
             return (await self.read(select, timeout, make)).message
         except (DeadlineExceeded, OutcomeUnknown) as error:
@@ -273,35 +314,41 @@ class Caller:
 
 
 class Service(ShortTracebacks):
-    """A group of calls."""
+    """The base class for a group of related calls, such as `truck.sessions`."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
 
 
 class Openable(ShortTracebacks):
-    """Lets a context manager be used without a block, as in a notebook: `await` opens it, and `close` closes it."""
+    """A mixin that lets an asynchronous context manager be used without `async with`, as in a notebook.
+
+    Awaiting the object opens it, and `close` closes it.
+    """
 
     def __await__(self) -> Generator[Any, None, Self]:
         return cast("AbstractAsyncContextManager[Self]", self).__aenter__().__await__()
 
     async def close(self) -> None:
-        """Do what leaving `async with` does."""
+        """Close this object, exactly as leaving its `async with` block would."""
         await cast("AbstractAsyncContextManager[Self]", self).__aexit__(None, None, None)
 
 
 def on_client_thread(method: MethodT) -> MethodT:
-    """Run a whole method in `Connection.run`, because heartbeats use the same state. Its object needs a `_caller`."""
+    """Decorate an async method so that it runs entirely on the client's thread.
+
+    Use this for methods that share state with the heartbeats. The method's object must have a `_caller` attribute.
+    """
 
     @wraps(method)
-    async def moved(self: Any, *args: Any, **kwargs: Any) -> Any:
+    async def run_on_client_thread(self: Any, *args: Any, **kwargs: Any) -> Any:
         return await self._caller.connection.run(method(self, *args, **kwargs))
 
-    return cast("MethodT", moved)
+    return cast("MethodT", run_on_client_thread)
 
 
 def hiding(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
-    """Keep attributes that only the client itself uses out of `dir`, and so out of interactive completion."""
+    """Return a class decorator that hides these internal attributes from `dir`, and so from interactive completion."""
 
     def decorate(kind: Any) -> Any:
         kind.__dir__ = lambda self: [name for name in object.__dir__(self) if name not in names]
@@ -311,9 +358,13 @@ def hiding(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
 
 
 def declared(kind: type[ItemT]) -> ItemT:
-    """Declare an attribute that `__init__` sets to a `kind`, so that `create_autospec` finds it on the class."""
+    """Return a class-level placeholder for an attribute of type `kind` that `__init__` sets.
+
+    `unittest.mock.create_autospec` only finds attributes that exist on the class.
+    """
     return cast("ItemT", kind)
 
 
 def consistency(*, stale: bool) -> header_pb2.ReadConsistency.ValueType:
+    """Return the API's read consistency for the `stale` argument of a call."""
     return header_pb2.READ_CONSISTENCY_STALE if stale else header_pb2.READ_CONSISTENCY_LINEARIZABLE

@@ -1,9 +1,12 @@
-"""Sends concurrent acquires, renewals or releases as one batch, and gives each caller the result of its own call.
+"""Combines concurrent acquires, renewals or releases into batch requests, and returns each caller its own result.
 
-- Calls of one kind, namespace, timeout and event loop share a lane. Lanes never wait for each other.
-- An idle lane sends in the next turn of its loop; a lone call goes out as the unary RPC. A busy lane collects calls
-  until its batch is answered, or for `WAIT_S_MAX`.
-- An item that may be retried is retried alone, and remembers whether the batch may have applied it.
+Calls with the same RPC, namespace, timeout, options and event loop share a queue, which is called a *lane*.
+
+- Lanes never wait for each other.
+- An idle lane sends its calls in the next iteration of the event loop. A single call is sent as the unary RPC.
+- While a batch is in flight, the lane collects calls until the response arrives, or for at most `WAIT_S_MAX`.
+- An item that fails with a retryable error is retried by itself. The retry takes into account that the batch may
+  already have applied the item.
 - A cancelled call is not sent again.
 """
 
@@ -24,35 +27,52 @@ from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.v1 import header_pb2, lease_pb2
 
 ITEMS_MAX = 256
+"""The maximum number of calls in one batch."""
 ITEM_BYTES_MAX = 8 * 1024
-"""A larger item goes alone, so that a full batch fits a message."""
+"""The maximum size of an item in a batch.
+
+A larger item is sent by itself, so that a full batch fits in a message.
+"""
 WAIT_S_MAX = 0.02
+"""The longest time that a call waits for an earlier batch to finish."""
 WAIT_SHARE_MAX = 0.1
-"""A call waits for an earlier batch for at most `WAIT_S_MAX`, and at most this share of its timeout."""
+"""The largest fraction of its timeout that a call spends waiting for an earlier batch."""
 ITEM_FIELDS_LEVEL = 7
-"""The feature level of `existing`, `cleanups` and an item's `request_id`. Older nodes ignore them silently."""
+"""The feature level that the fields `existing`, `cleanups` and an item's `request_id` need.
+
+Older nodes silently ignore these fields.
+"""
 
 ResponseT = TypeVar("ResponseT")
 Options = tuple[tuple[str, object], ...]
-"""Fields of the request that apply to every item."""
+"""The request fields that apply to every item of a batch, as (name, value) pairs."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BatchedCall(Generic[ResponseT]):
-    """A unary RPC of LeaseService, and how it maps to the RPC whose name begins with `Batch`."""
+    """Describes how a unary RPC of LeaseService maps to its batch RPC, such as `Renew` to `BatchRenew`."""
 
     method: str
+    """The name of the unary RPC."""
     items_field: str
-    fields_alone: Callable[[Any], dict[str, Any]]
-    """The fields of the unary request for an item."""
+    """The name of the batch request's field that holds the items."""
+    unary_fields: Callable[[Any], dict[str, Any]]
+    """A function that returns the fields of the unary request for one item."""
     split: Callable[[Any, int], Sequence[Any]]
-    """Turns the response to so many items into a unary response, or a `Status`, for each."""
+    """A function that splits a batch response into a unary response or a `Status` for each item.
+
+    Its second argument is the number of items.
+    """
     feature_level: int = 0
+    """The feature level that the cluster needs before these calls can be batched."""
 
 
 @dataclass(slots=True)
 class Acquired:
-    """The fields of an `AcquireResponse`. That message would copy both for each item of a batch."""
+    """A lightweight substitute for `AcquireResponse`.
+
+    Building the real message would copy the header and the lease for each item of a batch.
+    """
 
     header: header_pb2.ResponseHeader
     lease: lease_pb2.Lease
@@ -64,12 +84,13 @@ def _split_acquires(response: lease_pb2.BatchAcquireResponse, _: int) -> list[An
 
 
 def _split_renewals(response: lease_pb2.BatchRenewResponse, _: int) -> list[Any]:
-    return _with_errors(response, [lease_pb2.RenewResponse(remaining_ms=each) for each in response.remaining_ms])
+    return _insert_errors(response, [lease_pb2.RenewResponse(remaining_ms=each) for each in response.remaining_ms])
 
 
-def _with_errors(
+def _insert_errors(
     response: lease_pb2.BatchRenewResponse | lease_pb2.BatchReleaseResponse, results: list[Any]
 ) -> list[Any]:
+    """Replace the result of each failed item with its error status, and return `results`."""
     for each in response.errors:
         results[each.index] = each.status
     return results
@@ -91,8 +112,8 @@ RENEW: BatchedCall[lease_pb2.RenewResponse] = BatchedCall(
 RELEASE: BatchedCall[lease_pb2.ReleaseResponse] = BatchedCall(
     "Release",
     "lease_ids",
-    RENEW.fields_alone,
-    lambda batch, count: _with_errors(batch, [lease_pb2.ReleaseResponse()] * count),
+    RENEW.unary_fields,
+    lambda batch, count: _insert_errors(batch, [lease_pb2.ReleaseResponse()] * count),
 )
 
 
@@ -105,13 +126,16 @@ async def send(
     *,
     alone: bool = False,
 ) -> Reply[ResponseT]:
-    """Return or raise what the unary call for `item`, an `AcquireItem` or a lease id, would."""
+    """Send one item, in a batch with concurrent calls if possible, and return or raise what the unary RPC would.
+
+    `item` is an `AcquireItem` or a lease id. With `alone`, the item is never batched.
+    """
     refuse_if_forked()
     within_s = caller.within_s(timeout)
     level = caller.connection.feature_level
     size_bytes = len(item) if isinstance(item, str) else item.ByteSize()
     if alone or size_bytes > ITEM_BYTES_MAX or (level is not None and level < kind.feature_level):
-        return await _send_alone(caller, kind, item, within_s, options)
+        return await _send_unary(caller, kind, item, within_s, options)
     key = (asyncio.get_running_loop(), kind, within_s, options)
     lane: _Lane | None = caller.lanes.get(key)
     if lane is None:
@@ -126,7 +150,7 @@ async def send(
         raise
 
 
-async def _send_alone(
+async def _send_unary(
     caller: Caller,
     kind: BatchedCall[ResponseT],
     item: Any,
@@ -135,7 +159,7 @@ async def _send_alone(
     *,
     uncertain_ns: int | None = None,
 ) -> Reply[ResponseT]:
-    request = caller.request(getattr(lease_pb2, f"{kind.method}Request"), **kind.fields_alone(item), **dict(options))
+    request = caller.request(getattr(lease_pb2, f"{kind.method}Request"), **kind.unary_fields(item), **dict(options))
     request.request_id = request.request_id or caller.world.new_request_id()
     return await caller.connection.call(
         lambda stubs: getattr(stubs.lease, kind.method),
@@ -149,16 +173,21 @@ async def _send_alone(
 
 @dataclass(slots=True)
 class _Call:
+    """One caller's item, and the future on which the caller waits."""
+
     item: Any
     result: asyncio.Future[Reply[Any]]
     task: asyncio.Task[None] | None = None
-    """The task that sends it."""
+    """The task that is sending this call, or None while the call is queued."""
     uncertain_ns: int | None = None
-    """When a batch that may have applied it was sent."""
+    """The send time of an earlier batch that may already have applied this call, or None."""
 
 
 class _Lane:
-    """Calls that may share a batch. It lives on its callers' loop, until none is waiting or in flight."""
+    """A queue of calls that can share a batch.
+
+    A lane runs on its callers' event loop, and is removed when no call is queued or in flight.
+    """
 
     def __init__(self, caller: Caller, key: tuple[asyncio.AbstractEventLoop, BatchedCall[Any], float, Options]) -> None:
         self._caller = caller
@@ -171,6 +200,7 @@ class _Lane:
         self.in_flight: dict[asyncio.Task[None], list[_Call]] = {}
 
     def add(self, item: Any) -> _Call:
+        """Queue an item, and schedule the next flush."""
         if not self._waiting:
             self._waiting_since = self._loop.time()
             if self.in_flight:
@@ -184,25 +214,29 @@ class _Lane:
         return call
 
     def _flush(self) -> None:
+        """Start sending the queued calls. If the lane has nothing left to do, remove the lane."""
         if self._timer is not None:
             self._timer.cancel()
         calls = [each for each in self._waiting if not each.result.done()]
         self._waiting = []
         if calls:
-            # Time in which the program blocked its loop does not count: the last call may have only just begun.
-            self._start(calls, self._timeout_s - min(self._wait_s_max, self._loop.time() - self._waiting_since))
+            # The wait is capped, because the program may have blocked its loop and the last call may be very recent.
+            self._start_sending(calls, self._timeout_s - min(self._wait_s_max, self._loop.time() - self._waiting_since))
         elif not self.in_flight:
             del self._caller.lanes[self._key]
 
-    def _start(self, calls: list[_Call], within_s: float) -> None:
+    def _start_sending(self, calls: list[_Call], within_s: float) -> None:
         task = self._loop.create_task(self._send(calls, within_s))
         self.in_flight[task] = calls
         for call in calls:
             call.task = task
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        """Runs after the callers that the task woke, so their next calls join the next batch."""
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Pass a finished task's failure or cancellation on to its calls, and flush the queue.
+
+        This callback runs after the callers that the task woke up, so their next calls join the next batch.
+        """
         error = None if task.cancelled() else task.exception()
         calls = self.in_flight.pop(task)
         for call in calls:
@@ -215,29 +249,30 @@ class _Lane:
         self._flush()
 
     async def _send(self, calls: list[_Call], within_s: float) -> None:
+        """Send the calls as one request, and give each call its result."""
         if len(calls) == 1:
             (call,) = calls
-            answer = await _send_alone(
+            reply = await _send_unary(
                 self._caller, self._kind, call.item, within_s, self._options, uncertain_ns=call.uncertain_ns
             )
             if not call.result.done():
-                call.result.set_result(answer)
+                call.result.set_result(reply)
             return
         deadline = self._loop.time() + within_s
         try:
-            answer = await self._send_batch(calls, within_s)
-        except (errors.InvalidArgument, errors.FeatureNotEnabled):  # one malformed id fails the whole batch
+            reply = await self._send_batch(calls, within_s)
+        except (errors.InvalidArgument, errors.FeatureNotEnabled):  # One malformed id fails the whole batch.
             for call in calls:
                 if not call.result.done():
-                    self._start([call], deadline - self._loop.time())
+                    self._start_sending([call], deadline - self._loop.time())
             return
-        for call, result in zip(calls, self._kind.split(answer.message, len(calls)), strict=True):
+        for call, result in zip(calls, self._kind.split(reply.message, len(calls)), strict=True):
             if call.result.done():
                 continue
             if isinstance(result, Status):
-                self._refused(call, error_of_status(result), answer, deadline - self._loop.time())
+                self._handle_item_error(call, error_of_status(result), reply, deadline - self._loop.time())
             else:
-                call.result.set_result(Reply(result, answer.sent_ns, answer.first_sent_ns))
+                call.result.set_result(Reply(result, reply.sent_ns, reply.first_sent_ns))
 
     async def _send_batch(self, calls: list[_Call], within_s: float) -> Reply[Any]:
         caller = self._caller
@@ -247,8 +282,12 @@ class _Lane:
         make = getattr(lease_pb2, f"Batch{kind.method}Request")
         request = caller.request(make, request_id=caller.world.new_request_id(), **fields)
 
-        def select(stubs: Stubs) -> Any:
-            """Before each attempt, replace cancelled items by repeating a wanted one. That keeps the positions."""
+        def prepare_attempt(stubs: Stubs) -> Any:
+            """Return the RPC for the next attempt, after removing the cancelled items from the request.
+
+            Each cancelled item is overwritten with a copy of a pending item, so that the other items keep their
+            positions.
+            """
             wanted = [each.item for each in calls if not each.result.done()]
             if 0 < len(wanted) < len(calls):
                 items = [wanted[0] if each.result.done() else each.item for each in calls]
@@ -256,15 +295,22 @@ class _Lane:
                 getattr(request, kind.items_field).extend(items)
             return getattr(stubs.lease, f"Batch{kind.method}")
 
-        return await caller.connection.call(select, request, timeout_s=within_s, mutates=True, renews=kind is RENEW)
+        return await caller.connection.call(
+            prepare_attempt, request, timeout_s=within_s, mutates=True, renews=kind is RENEW
+        )
 
-    def _refused(self, call: _Call, error: errors.GarbageTruckError, answer: Reply[Any], remaining_s: float) -> None:
-        too_old = isinstance(error, errors.RequestTooOld) and not answer.uncertain
-        if (too_old or isinstance(error, errors.Unavailable)) and remaining_s > LAST_ATTEMPT_S_MIN:
-            call.uncertain_ns = answer.first_sent_ns if answer.uncertain else None
-            self._start([call], remaining_s)
+    def _handle_item_error(
+        self, call: _Call, error: errors.GarbageTruckError, reply: Reply[Any], remaining_s: float
+    ) -> None:
+        """Retry an item that failed within a batch, or pass the error to its caller if it cannot be retried."""
+        too_old = isinstance(error, errors.RequestTooOld) and not reply.uncertain
+        is_retryable = too_old or isinstance(error, errors.Unavailable)
+        if is_retryable and remaining_s > LAST_ATTEMPT_S_MIN:
+            call.uncertain_ns = reply.first_sent_ns if reply.uncertain else None
+            self._start_sending([call], remaining_s)
             return
         if isinstance(error, errors.LeaseNotFound | errors.SessionNotFound | errors.LeaseEnded | errors.SessionEnded):
-            header: header_pb2.ResponseHeader = answer.message.header  # sessions recognize a restore by these
+            # A session needs the cluster id and the incarnation to detect a restore.
+            header: header_pb2.ResponseHeader = reply.message.header
             error.metadata = {"cluster_id": header.cluster_id, "incarnation": str(header.incarnation), **error.metadata}
-        call.result.set_exception(final_error(error, unknown=answer.uncertain))
+        call.result.set_exception(final_error(error, unknown=reply.uncertain))

@@ -1,13 +1,17 @@
-"""Sends a call, and retries it on other nodes while that is safe and time remains.
+"""Sends a call to the cluster, and retries it on other nodes while that is safe and the timeout has not passed.
+
+An *attempt* is one gRPC request to one node. An *incarnation* is the life of a cluster from its founding or a restore
+until the next restore. An *empty* node has no cluster state yet, for example because it is waiting to join.
 
 - A retry sends the same message, with the same request id.
-- Only these are retried: UNAVAILABLE, an unanswered attempt, the refusal of a certificate that was replaced since, and
-  REQUEST_TOO_OLD if no attempt may have been applied.
+- Only these failures are retried: UNAVAILABLE, an unanswered attempt, the refusal of a certificate that has since been
+  replaced, and REQUEST_TOO_OLD if no attempt can have been applied.
 - A mutation that may have been applied is never reported as not applied.
-- An answer carries the time at which its own attempt was sent, because a lease counts from then (I1).
-- Once an incarnation of the cluster has answered, nodes of earlier incarnations count as unavailable.
-- An empty node's answer to a read counts only if no other node answers.
-- It does not know what the messages mean.
+- A reply includes the send time of the attempt that was answered, because a lease's TTL counts from then (I1).
+- Once an incarnation has answered, nodes of earlier incarnations are treated as unavailable.
+- An empty node's response to a read is used only if no other node answers.
+
+This module does not interpret the messages, apart from their headers.
 """
 
 import asyncio
@@ -27,12 +31,12 @@ from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.connection.failures import (
     OUT_OF_SERVICE,
+    connection_error,
     error_of_call,
     error_of_status,
     is_repeatable,
     may_have_effect,
-    not_connected,
-    not_sent,
+    not_sent_error,
 )
 from garbagetruck.client.connection.members import Members
 from garbagetruck.client.connection.outage import BriefWait, Outage
@@ -60,10 +64,11 @@ ResponseT = TypeVar("ResponseT")
 
 
 class Attempts(Generic[ResponseT]):
-    """Tracks which attempts of one call may have been applied. Leaving the block cancels those in flight.
+    """Runs the attempts of one call, and tracks which of them may have been applied.
 
-    With one given endpoint, earlier attempts stay in flight beside the latest: the node may be busy rather than the
-    connection dead. Times come from `World.boottime_ns`.
+    Leaving the `async with` block cancels the attempts that are still in flight. With a single given endpoint, earlier
+    attempts stay in flight when a new one starts, because the node may only be slow. All times come from
+    `World.boottime_ns`.
     """
 
     def __init__(self, uncertain_ns: int | None = None) -> None:
@@ -78,61 +83,67 @@ class Attempts(Generic[ResponseT]):
             attempt.cancel()
         if self._in_flight:
             await asyncio.gather(*self._in_flight, return_exceptions=True)
-            self._in_flight.clear()  # a cancelled task refers to its gRPC call
+            self._in_flight.clear()  # A cancelled task would keep its gRPC call alive.
 
     @property
     def uncertain_since_ns(self) -> int | None:
-        """When the first unanswered attempt that may have had an effect was sent; None if there is none."""
+        """The send time of the first unanswered attempt that may have been applied, or None if there is none."""
         return min((*self._in_flight.values(), *self._uncertain), default=None)
 
-    async def one(self, asking: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
-        """Make one attempt, and wait for it alone."""
+    async def one(self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
+        """Run one attempt to completion, and return its response and send time."""
         try:
-            return await asking, sent_ns
+            return await attempt_call, sent_ns
         except grpc.aio.AioRpcError as failure:
-            self._failed(failure, sent_ns)
+            self._record_failure(failure, sent_ns)
             raise
 
     async def first(
-        self, asking: Coroutine[Any, Any, ResponseT], sent_ns: int, within_s: float, may_leave: Callable[[], bool]
+        self,
+        attempt_call: Coroutine[Any, Any, ResponseT],
+        sent_ns: int,
+        within_s: float,
+        may_give_up: Callable[[], bool],
     ) -> tuple[ResponseT, int]:
-        """Start another attempt. Return the first answer to any attempt, and when that attempt was sent.
+        """Start another attempt, and return the first response to any attempt in flight, with that attempt's send time.
 
-        Raises the new attempt's error, or DEADLINE_EXCEEDED after `within_s` seconds of silence. It keeps waiting
-        while `may_leave` is false, as when gRPC still connects to the only node: another attempt would wait for the
-        same connection, and would hide that no node was reached.
+        Raises the new attempt's error, or DEADLINE_EXCEEDED after `within_s` seconds without a response. The wait is
+        extended while `may_give_up` returns False, as when gRPC is still connecting to the only node. Another attempt
+        would then wait for the same connection, and would hide the fact that no node was reached.
         """
-        latest = asyncio.create_task(asking)
+        latest = asyncio.create_task(attempt_call)
         self._in_flight[latest] = sent_ns
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
         while True:
-            ended = await self._ended(until - loop.time())
-            if not ended and not may_leave():
+            ended = await self._wait_for_any(until - loop.time())
+            if not ended and not may_give_up():
                 until = loop.time() + within_s
                 continue
             if not ended:
                 nothing = grpc.aio.Metadata()
                 raise grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, nothing, nothing, "Deadline Exceeded")
-            if (answer := self._answer_of(ended)) is not None:
+            if (answer := self._collect_finished(ended)) is not None:
                 return answer
             if latest in ended:
-                latest.result()
+                latest.result()  # The latest attempt failed, so this raises its error.
 
     async def rest(self, within_s: float) -> tuple[ResponseT, int] | None:
-        """Wait up to `within_s` seconds for the attempts in flight. Return the first answer, if any."""
+        """Wait up to `within_s` seconds for the attempts in flight, and return the first response or None."""
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
-        while self._in_flight and (ended := await self._ended(until - loop.time())):
-            if (answer := self._answer_of(ended)) is not None:
+        while self._in_flight and (ended := await self._wait_for_any(until - loop.time())):
+            if (answer := self._collect_finished(ended)) is not None:
                 return answer
         return None
 
-    async def _ended(self, within_s: float) -> set[asyncio.Task[ResponseT]]:
+    async def _wait_for_any(self, within_s: float) -> set[asyncio.Task[ResponseT]]:
+        """Wait up to `within_s` seconds for an attempt to finish, and return the finished attempts."""
         ended, _ = await asyncio.wait(self._in_flight, timeout=max(0.0, within_s), return_when=asyncio.FIRST_COMPLETED)
         return ended
 
-    def _answer_of(self, ended: Iterable[asyncio.Task[ResponseT]]) -> tuple[ResponseT, int] | None:
+    def _collect_finished(self, ended: Iterable[asyncio.Task[ResponseT]]) -> tuple[ResponseT, int] | None:
+        """Record the results of finished attempts. Return a response and its send time if any attempt succeeded."""
         answer = None
         for attempt in ended:
             sent_ns = self._in_flight.pop(attempt)
@@ -140,10 +151,11 @@ class Attempts(Generic[ResponseT]):
             if failure is None:
                 answer = (attempt.result(), sent_ns)
             else:
-                self._failed(failure, sent_ns)
+                self._record_failure(failure, sent_ns)
         return answer
 
-    def _failed(self, failure: BaseException, sent_ns: int) -> None:
+    def _record_failure(self, failure: BaseException, sent_ns: int) -> None:
+        """Remember the send time of a failed attempt if the attempt may have been applied."""
         if may_have_effect(failure):
             self._uncertain.append(sent_ns)
 
@@ -153,14 +165,17 @@ class Attempts(Generic[ResponseT]):
 
 @dataclass(frozen=True, slots=True)
 class Incarnation:
-    """One incarnation of one cluster. A restored cluster may lack what an earlier incarnation acknowledged."""
+    """Identifies the life of one cluster from its founding or a restore until the next restore.
+
+    A restored cluster may lack writes that an earlier incarnation acknowledged.
+    """
 
     cluster_id: str
     number: int
-    """Starts at 1 and rises with each restore. 0: unknown."""
+    """The incarnation's number, which starts at 1 and increases with each restore. 0 means unknown."""
 
     def follows(self, earlier: "Incarnation") -> bool:
-        """Whether this is a later incarnation of the same cluster. False if either is unknown."""
+        """Return True if this is a later incarnation of the same cluster as `earlier`, and both are known."""
         return bool(self.cluster_id) and self.cluster_id == earlier.cluster_id and 0 < earlier.number < self.number
 
 
@@ -168,19 +183,22 @@ UNKNOWN_INCARNATION = Incarnation("", 0)
 
 
 def incarnation_of_answer(message: object) -> Incarnation:
-    """Read the incarnation from a response's header."""
+    """Return the incarnation in a response's header, or `UNKNOWN_INCARNATION` if there is no header."""
     header = getattr(message, "header", None)
     return UNKNOWN_INCARNATION if header is None else Incarnation(header.cluster_id, header.incarnation)
 
 
 def is_from_empty_node(message: object) -> bool:
-    """Whether the answering node has no state of a cluster yet, like one that waits to join."""
+    """Return True if the response comes from a node without cluster state, such as a node that is waiting to join."""
     header: ResponseHeader | None = getattr(message, "header", None)
     return header is not None and bool(header.node_id) and not header.cluster_id
 
 
 def incarnation_of_refusal(error: GarbageTruckError) -> Incarnation:
-    """Read the incarnation from a refusal. Only those about a missing lease, session or namespace carry it."""
+    """Return the incarnation in an error's metadata, or `UNKNOWN_INCARNATION` if there is none.
+
+    Only errors about a missing lease, session or namespace include the incarnation.
+    """
     incarnation = error.metadata.get("incarnation", "")
     if not (incarnation.isascii() and incarnation.isdigit()):
         return UNKNOWN_INCARNATION
@@ -188,7 +206,10 @@ def incarnation_of_refusal(error: GarbageTruckError) -> Incarnation:
 
 
 class LatestIncarnation:
-    """The latest incarnation that has answered a connection. An operator has abandoned all earlier ones."""
+    """Tracks the latest incarnation of the cluster that has answered a connection.
+
+    An operator has abandoned all earlier incarnations, so their responses must be ignored.
+    """
 
     def __init__(self) -> None:
         self._incarnation = UNKNOWN_INCARNATION
@@ -198,15 +219,16 @@ class LatestIncarnation:
     def number(self) -> int:
         return self._incarnation.number
 
-    def is_foreign(self, incarnation: Incarnation) -> bool:
-        """Whether it is of another cluster than the one that answered first."""
+    def is_other_cluster(self, incarnation: Incarnation) -> bool:
+        """Return True if `incarnation` belongs to a different cluster than the one that answered first."""
         return bool(self._incarnation.cluster_id) and incarnation.cluster_id not in ("", self._incarnation.cluster_id)
 
     def precludes_answer(self, response: object) -> bool:
+        """Return True if the response comes from a superseded incarnation. Otherwise record its incarnation."""
         return self.precludes(incarnation_of_answer(response))
 
     def precludes(self, incarnation: Incarnation) -> bool:
-        """Return whether a later incarnation has answered before. Otherwise remember this one."""
+        """Return True if a later incarnation has already answered. Otherwise record `incarnation` if it is newer."""
         if self._incarnation.follows(incarnation):
             return True
         if incarnation.number and (self._incarnation is UNKNOWN_INCARNATION or incarnation.follows(self._incarnation)):
@@ -222,13 +244,19 @@ RETRY_DELAY_S_MAX = 1.0
 ATTEMPT_S_MIN = 0.2
 ATTEMPT_S_MAX = 2.0
 RENEWAL_ATTEMPTS = 8
-"""A renewal at a single address shares its time among so many attempts, each on a new connection."""
+"""The number of attempts among which a renewal divides its timeout if there is only one address.
+
+Each attempt uses a new connection.
+"""
 LAST_ATTEMPT_S_MIN = 0.1
-"""With less time left there is no retry: its answer would come too late, and make a known outcome unknown."""
+"""The minimum remaining time for which a retry is still started.
+
+With less time the response would come too late, which would turn a known outcome into an unknown one.
+"""
 
 
 class CallBackoff:
-    """The retry delays of one call: a backoff with jitter, unless the server asks for a delay."""
+    """Computes the retry delays of one call: exponential backoff with jitter, or the delay that the server requests."""
 
     def __init__(self, source: random.Random) -> None:
         self._backoff = Backoff(RETRY_DELAY_S_MIN, RETRY_DELAY_S_MAX, jitter=source)
@@ -244,17 +272,18 @@ class CallBackoff:
 
 
 def attempt_s(timeout_s: float, remaining_s: float, endpoints: int, *, renews: bool = False) -> float:
-    """Return how many seconds one attempt may take.
+    """Return the timeout of one attempt, in seconds.
 
-    Each endpoint gets a share, so that a hanging node cannot use up the whole timeout. One share is spare: if all
-    connections died silently, the first node is asked again on a new one. The request id makes that harmless. A single
-    node may still answer an earlier attempt (see `Attempts`).
+    The call's timeout is divided among the endpoints, so that a hanging node cannot use all of it. There is one extra
+    share: if all connections have died silently, the first node is tried again on a new connection. The request id
+    makes that safe. With a single node, an earlier attempt may still be answered (see `Attempts`).
 
-    A single address may be a balancer that leads to a cut-off node several times. A call that `renews` tries more
-    often there, because it is cheap, and its failure deletes things (I15).
+    A single address may be a load balancer that routes to a partitioned node several times in a row. A call that
+    `renews` therefore makes more attempts there: a renewal is cheap, and its failure leads to deletions (I15).
     """
-    share = max(ATTEMPT_S_MIN, timeout_s / (RENEWAL_ATTEMPTS if renews and endpoints == 1 else endpoints + 1))
-    if endpoints > 1:  # a single node has no faster alternative
+    attempt_count = RENEWAL_ATTEMPTS if renews and endpoints == 1 else endpoints + 1
+    share = max(ATTEMPT_S_MIN, timeout_s / attempt_count)
+    if endpoints > 1:  # A short timeout only helps if there is another node to try.
         share = min(ATTEMPT_S_MAX, share)
     return min(remaining_s, share)
 
@@ -262,20 +291,26 @@ def attempt_s(timeout_s: float, remaining_s: float, endpoints: int, *, renews: b
 # -- Connection --------------------------------------------------------------------------------------------------------
 
 LEADER_KEY = "garbagetruck-leader"
-"""Trailing metadata in which a node that is not the leader names the leader's endpoint."""
+"""The key of the trailing metadata in which a follower returns the leader's address."""
 
-ABOUT_ONE_NODE = frozenset({"NOT_LEADER", "DRAINING", "STARTING", "REQUEST_TOO_OLD", "INTERNAL", ""})
-"""Reasons that concern only the answering node, so their `RetryInfo` does not delay an attempt on another.
+NODE_LOCAL_REASONS = frozenset({"NOT_LEADER", "DRAINING", "STARTING", "REQUEST_TOO_OLD", "INTERNAL", ""})
+"""The error reasons that concern only the answering node, so a retry on another node can ignore their `RetryInfo`.
 
 REQUEST_TOO_OLD comes from a node that is catching up and stamps requests with an old clock. INTERNAL is a bug that
 other nodes may not hit. An empty reason comes from the transport or a proxy.
 """
 
-BY_GRANTS = frozenset({"PERMISSION_DENIED", "UNAUTHENTICATED"})
-"""Each node has its own grants file, so another one may accept the next call."""
+ACCESS_REASONS = frozenset({"PERMISSION_DENIED", "UNAUTHENTICATED"})
+"""The error reasons of access control.
 
-BEFORE_THE_LOG = BY_GRANTS | {"MEMORY_LOW", "STORAGE_LOW", "FEATURE_NOT_ENABLED", "UNKNOWN_HANDLER"}
-"""These refusals come before the request id is looked up, so they say nothing about an earlier attempt."""
+Each node has its own grants file, so another node may accept the next call.
+"""
+
+EARLY_REFUSAL_REASONS = ACCESS_REASONS | {"MEMORY_LOW", "STORAGE_LOW", "FEATURE_NOT_ENABLED", "UNKNOWN_HANDLER"}
+"""The reasons for which a node refuses a request before it looks up the request id.
+
+Such a refusal does not show whether an earlier attempt was applied.
+"""
 
 NO_MEMBER = "no longer answers as a member of this cluster"
 
@@ -285,25 +320,28 @@ RequestT = TypeVar("RequestT")
 if TYPE_CHECKING:
     Unary = Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]
     ServerStream = Callable[[Stubs], grpc.aio.UnaryStreamMultiCallable[RequestT, ResponseT]]
-else:  # gRPC is not imported yet
+else:  # gRPC is imported lazily, so its types are not available at run time.
     Unary = ServerStream = Callable[[Stubs], Callable[[RequestT], ResponseT]]
 
 
 @dataclass(slots=True)
 class Reply(Generic[ResponseT]):
-    """A response, and when its request went out."""
+    """A response, together with the times at which its request was sent."""
 
     message: ResponseT
     sent_ns: int
-    """When the attempt that was answered was sent, by `World.boottime_ns`."""
+    """The send time of the attempt that was answered, from `World.boottime_ns`."""
     first_sent_ns: int
-    """When the first attempt that may have been applied was sent."""
+    """The send time of the first attempt that may have been applied."""
     uncertain: bool = False
-    """Whether another attempt may have been applied."""
+    """True if another attempt than the answered one may also have been applied."""
 
 
 class Connection:
-    """Calls whichever node answers. Its state, and all state built on it, changes only inside `run`."""
+    """A connection to a cluster, which sends each call to any node that is available.
+
+    The connection's state, and all state that is built on it, must only be changed inside `run`.
+    """
 
     def __init__(
         self,
@@ -319,20 +357,23 @@ class Connection:
         self._endpoints = Endpoints(addresses, world, credentials)
         self.members = Members(self._endpoints, addresses, credentials)
         self._credentials = credentials
-        self._foreign: set[str] = set()
+        self._foreign_addresses: set[str] = set()
         self._portal = Portal(self._endpoints) if world.own_thread else None
         self.world = world
         self._prefer_leader = prefer_leader
         self.incarnation = LatestIncarnation()
         self.answers = 0
-        """How many calls were answered."""
+        """The number of responses that this connection has received."""
         self.is_closing = False
         self.works_for = ""
-        """The id of the cluster that has accepted a worker of this client. Empty until one has."""
+        """The id of the cluster that has accepted a worker of this client, or "" if none has."""
         self.feature_level: int | None = None
-        """The cluster's, by the latest answer. None before the first one."""
+        """The cluster's feature level according to the latest response, or None before the first response."""
         self.closers: set[Callable[[], Awaitable[object]]] = set()
-        """What has to end before the connection does: open sessions, their releases under way, and workers."""
+        """The callbacks that are awaited before the connection closes.
+
+        They end open sessions and workers, and wait for releases in flight.
+        """
         self.observer = observer_of(addresses) if world.own_thread else Observer()
         self.outage = outage or Outage()
         self.postponed = Postponed(self.outage, self._portal)
@@ -340,21 +381,24 @@ class Connection:
 
     @property
     def access(self) -> tuple[str, bool]:
-        """For a command in a message: the given endpoints, and whether a token or TLS was given, too."""
+        """The given endpoints, joined by commas, and whether a token or TLS was configured.
+
+        Error messages use both to suggest a command.
+        """
         return ",".join(self._addresses), self._credentials.are_given
 
     def sibling(self) -> "Connection":
-        """Make another connection to the same cluster, with its own channels and its own choice of node."""
-        made = Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
-        made.members.known = self.members.known
-        return made
+        """Create a second connection to the same cluster, with separate channels and its own current node."""
+        connection = Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
+        connection.members.known = self.members.known
+        return connection
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
             self.is_closing = False
             self._endpoints.open()
             self.outage.add_client(self._probe)
-            if self.members.known.addresses:  # the given nodes may be gone by now
+            if self.members.known.addresses:  # The given nodes may have been removed since the last use.
                 self.members.start()
 
         if self._portal is not None:
@@ -391,7 +435,10 @@ class Connection:
 
     @contextmanager
     def staying_open(self) -> Iterator[None]:
-        """Make closing wait for the body, whose calls must have a timeout. Use it inside `run`."""
+        """Keep the connection open until the `with` body has finished.
+
+        Every call in the body must have a timeout. Use this only inside `run`.
+        """
         ended = asyncio.Event()
         self.closers.add(ended.wait)
         try:
@@ -405,27 +452,29 @@ class Connection:
         return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
 
     def brief_wait(self, *, falls_back: bool = False) -> BriefWait:
-        """Begin the time that a block with `fallback` gives the cluster."""
+        """Create the short time budget within which a block with `fallback` waits for the cluster."""
         return BriefWait(self.outage, falls_back=falls_back, is_simulated=bool(self.observer.outage))
 
     def run(self, work: Awaitable[T]) -> Awaitable[T]:
-        """Do something on the client's thread, where it goes on while the program's loop is blocked."""
+        """Run `work` on the client's thread, where it continues even while the program's event loop is blocked."""
         return work if self._portal is None else self._portal.run_async(work)
 
     def run_blocking(self, work: Awaitable[T]) -> T:
-        """As `run`, for a caller that does not await."""
+        """Run `work` on the client's thread, and block until it has finished."""
         assert self._portal is not None, "a client without a thread of its own serves only `async with`"
         return self._portal.run(work)
 
     def leave_blocking(self, leave: Leave, error: BaseException | None) -> None:
-        """As `run_blocking`, for the exit of a block: see `Portal.leave`."""
+        """Run the exit of a synchronous `with` block on the client's thread. See `Portal.leave`."""
         assert self._portal is not None, "a client without a thread of its own serves only `async with`"
         self._portal.leave(leave, error)
 
     async def sends_exit(self, leave: Leave, error: BaseException | None) -> bool:
-        """Send the exit of an `async with` block that cannot await it any more, and return whether it did that.
+        """Run the exit of an `async with` block in the background if the block can no longer await it.
 
-        That is so if its coroutine is being closed, or in a scope of anyio, which cancels every `await` anew.
+        Return True if the exit was started in the background. A block cannot await when its coroutine is being closed,
+        or within a cancelled anyio scope, which cancels every `await` again. In the second case this method starts the
+        exit and re-raises the cancellation.
         """
         portal = self._portal
         if portal is None or not portal.is_open:
@@ -443,18 +492,19 @@ class Connection:
 
     @property
     def route(self) -> tuple[int, object]:
-        """Changes when calls take another channel, or other credentials."""
+        """A value that changes whenever calls start to use another channel or another token."""
         return self._endpoints.current.number, self._credentials.metadata
 
     async def listen(
         self, select: ServerStream[RequestT, ResponseT], request: RequestT, on_message: Callable[[ResponseT], None]
     ) -> str:
-        """Read a stream from the current node, and return the reason of its failure, if any. Use it inside `run`.
+        """Read a stream from the current node, and pass each message to `on_message`. Use this only inside `run`.
 
-        It has no timeout, and gRPC's threads connect for it, so it works however long this process stalls.
+        Return the reason of the error that ended the stream, or "" if there is none. The stream has no timeout, and
+        gRPC's own threads establish its connection, so it works however long this process is stalled.
         """
         current = self._endpoints.current
-        endpoint = self._endpoints.with_room_for_stream()
+        endpoint = self._endpoints.endpoint_for_stream()
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata, wait_for_ready=True)
         endpoint.streams.add(call)
         try:
@@ -462,7 +512,7 @@ class Connection:
                 on_message(message)
         except grpc.aio.AioRpcError as failure:
             if (reason := error_of_call(failure).reason) in OUT_OF_SERVICE and is_repeatable(failure):
-                self._endpoints.failed(current)
+                self._endpoints.mark_failed(current)
             return reason
         else:
             return ""
@@ -484,11 +534,21 @@ class Connection:
         renews: bool = False,
         uncertain_ns: int | None = None,
     ) -> Reply[ResponseT]:
-        """Make one unary call, with retries, within `timeout_s` seconds.
+        """Make one unary call, and retry it for up to `timeout_s` seconds.
 
-        Raises a `Refused` as soon as a node says so; at the deadline `OutcomeUnknown` when it `mutates` and may have
-        been applied, otherwise `Unavailable`, or `DeadlineExceeded` if its node was only silent. `uncertain_ns`: when
-        an earlier call was sent that may have applied the same request. `renews`: see `attempt_s`.
+        Args:
+            select: A function that picks the RPC from a node's stubs. It is called before each attempt.
+            request: The request message.
+            timeout_s: The timeout for all attempts together.
+            mutates: Whether the call changes the cluster's state.
+            renews: Whether the call is a renewal, which gets more attempts (see `attempt_s`).
+            uncertain_ns: The send time of an earlier call that may already have applied the same request.
+
+        Raises:
+            Refused: A node refused the request. This is raised immediately.
+            OutcomeUnknown: The timeout passed, and the mutation may have been applied.
+            Unavailable: The timeout passed, and nothing was applied.
+            DeadlineExceeded: The timeout passed, and the node reported no error but did not answer.
         """
 
         async def send() -> Reply[ResponseT]:
@@ -496,19 +556,21 @@ class Connection:
                 outage = Unavailable(f"{self.observer.outage}; nothing was applied")
                 raise final_error(outage, unknown=mutates and uncertain_ns is not None)
             deadline = asyncio.get_running_loop().time() + timeout_s
-            with _errors_without_channels():
+            with _clearing_error_frames():
                 attempts: Attempts[ResponseT]
                 async with Attempts(uncertain_ns) as attempts:
-                    reply = await self._retry(select, request, attempts, timeout_s, mutates=mutates, renews=renews)
+                    reply = await self._call_with_retries(
+                        select, request, attempts, timeout_s, mutates=mutates, renews=renews
+                    )
                 if not mutates and self._may_have_better_answer(reply.message):
-                    reply = await self._reply_of_member(select, request, deadline) or reply
-            if mutates:  # a node without a leader still answers some reads
+                    reply = await self._read_from_other_nodes(select, request, deadline) or reply
+            if mutates:  # A read does not prove that an outage is over: some reads need no leader.
                 self.outage.note_answer()
             return reply
 
         return await self.run(send())
 
-    async def _retry(
+    async def _call_with_retries(
         self,
         select: Unary[RequestT, ResponseT],
         request: RequestT,
@@ -518,10 +580,11 @@ class Connection:
         mutates: bool,
         renews: bool,
     ) -> Reply[ResponseT]:
+        """Make attempts until one succeeds, one fails with a non-retryable error, or the timeout passes."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         backoff = CallBackoff(self.world.random)
-        errors: dict[str, GarbageTruckError] = {}  # by address, the latest last
+        errors: dict[str, GarbageTruckError] = {}  # The keys are addresses, and the latest error is last.
         failures = 0
         remaining_s = timeout_s
         while remaining_s > 0:
@@ -532,100 +595,111 @@ class Connection:
             error: GarbageTruckError | None
             try:
                 if len(self._endpoints) - len(self._endpoints.learned) > 1:
-                    answer = await attempts.one(self._attempt(endpoint, select, request, within_s), sent_ns)
+                    answer = await attempts.one(self._send_attempt(endpoint, select, request, within_s), sent_ns)
                 else:
-                    asking = self._attempt(endpoint, select, request, remaining_s)
-                    answer = await attempts.first(asking, sent_ns, within_s, partial(self._may_leave, endpoint))
+                    attempt = self._send_attempt(endpoint, select, request, remaining_s)
+                    answer = await attempts.first(attempt, sent_ns, within_s, partial(self._may_give_up_on, endpoint))
                 error = self._error_if_superseded(endpoint, incarnation_of_answer(answer[0]))
                 if error is None:
-                    return _reply(*answer, attempts)
+                    return _build_reply(*answer, attempts)
             except grpc.aio.AioRpcError as failed:
                 error = error_of_call(failed)
-                former = self._error_if_superseded(endpoint, incarnation_of_refusal(error))
-                former = former or self._error_if_foreign(endpoint, incarnation_of_refusal(error), failures)
-                error, failure = (error, failed) if former is None else (former, None)
+                override = self._error_if_superseded(endpoint, incarnation_of_refusal(error))
+                override = override or self._error_if_other_cluster(endpoint, incarnation_of_refusal(error), failures)
+                error = override or error
+                failure = failed if override is None else None
             # If an attempt was applied, the cluster may have forgotten its request id. A retry would apply it twice.
             unknown = mutates and attempts.uncertain_since_ns is not None
-            stale = isinstance(error, RequestTooOld) and not unknown
-            stale |= error.reason in BY_GRANTS and self._endpoints.retire(endpoint)
-            if failure is not None and not (stale or is_repeatable(failure)):
-                if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
-                    self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
-                raise final_error(self._explained(error), unknown=unknown) from failure
-            errors[endpoint.address] = _error_of_node(errors.pop(endpoint.address, None), error)
+            may_retry = isinstance(error, RequestTooOld) and not unknown
+            may_retry |= error.reason in ACCESS_REASONS and self._endpoints.replace_refused_channel(endpoint)
+            if failure is not None and not (may_retry or is_repeatable(failure)):
+                if error.reason in NODE_LOCAL_REASONS | ACCESS_REASONS:
+                    self._endpoints.mark_failed(endpoint)  # The next call, perhaps a heartbeat, must try another node.
+                raise final_error(self._add_token_problem(error), unknown=unknown) from failure
+            errors[endpoint.address] = _merge_node_errors(errors.pop(endpoint.address, None), error)
             self.outage.note_failed_attempt(error)
             failures += 1
-            delay_s = self._move_on(endpoint, error, backoff, failures)
+            delay_s = self._select_next_node(endpoint, error, backoff, failures)
             if delay_s + LAST_ATTEMPT_S_MIN > deadline - loop.time():
                 break
             await asyncio.sleep(delay_s)
             remaining_s = deadline - loop.time()
         late = await attempts.rest(deadline - loop.time())
         if late is not None and not self.incarnation.precludes_answer(late[0]):
-            return _reply(*late, attempts)
+            return _build_reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.note_timeout(last, timeout_s, deadline, renews=renews)
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
     def _may_have_better_answer(self, response: object) -> bool:
+        """Return True if the response comes from an empty node, and there are other nodes to try."""
         return is_from_empty_node(response) and len(self._endpoints) > 1
 
-    def _waits_to_join(self, response: Any) -> bool:
-        """Whether a watch should begin elsewhere. From version 0.7 on, an empty node refuses it by itself."""
+    def _is_waiting_to_join(self, response: Any) -> bool:
+        """Return True if the response comes from a node that has not joined yet, so a watch should use another node.
+
+        From version 0.7 on, such a node refuses the watch itself.
+        """
         return self._may_have_better_answer(response) and not response.header.leader_id
 
-    async def _reply_of_member(
+    async def _read_from_other_nodes(
         self, select: Unary[RequestT, ResponseT], request: RequestT, deadline: float
     ) -> Reply[ResponseT] | None:
-        """Send a read to each node once, and return the first answer of one that is not empty. Raises a refusal."""
+        """Send a read to each node once, and return the first reply from a node that is not empty.
+
+        Return None if there is no such reply. A refusal is raised immediately.
+        """
         loop = asyncio.get_running_loop()
         timeout_s = deadline - loop.time()
-        for endpoint in self._endpoints.in_turn():
+        for endpoint in self._endpoints.all_from_current():
             remaining_s = deadline - loop.time()
             if remaining_s < LAST_ATTEMPT_S_MIN:
                 break
             sent_ns = self.world.boottime_ns()
             within_s = attempt_s(timeout_s, remaining_s, len(self._endpoints))
             try:
-                message = await self._attempt(endpoint, select, request, within_s)
+                message = await self._send_attempt(endpoint, select, request, within_s)
             except grpc.aio.AioRpcError as failure:
                 error = error_of_call(failure)
                 if not is_repeatable(failure):
-                    raise self._explained(error) from failure
-                self._endpoints.failed(endpoint, silent=isinstance(error, DeadlineExceeded))
+                    raise self._add_token_problem(error) from failure
+                self._endpoints.mark_failed(endpoint, silent=isinstance(error, DeadlineExceeded))
                 continue
             is_superseded = self._error_if_superseded(endpoint, incarnation_of_answer(message)) is not None
             if not is_superseded and not is_from_empty_node(message):
                 return Reply(message, sent_ns, sent_ns)
-            self._endpoints.failed(endpoint)
+            self._endpoints.mark_failed(endpoint)
         return None
 
-    def _may_leave(self, endpoint: Endpoint) -> bool:
+    def _may_give_up_on(self, endpoint: Endpoint) -> bool:
+        """Return True if an unanswered attempt may time out, which it may not while the only node is still
+        connecting.
+        """
         return endpoint.is_connected() or len(self._endpoints) > 1
 
     async def poll(self, select: Unary[RequestT, ResponseT], request: RequestT, *, within_s: float) -> ResponseT:
-        """Make one attempt at a call that the node may hold for nearly `within_s` seconds.
+        """Make a single attempt at a long poll, which the node may keep open for nearly `within_s` seconds.
 
-        Any error selects the next node. The caller retries, with a request that is up to date.
+        Any error selects the next node and is raised. The caller retries, so that it can send an up-to-date request.
         """
 
         async def send() -> ResponseT:
             endpoint = self._endpoints.current
             try:
-                if not endpoint.is_connected():  # a frozen node must not get all the time
+                if not endpoint.is_connected():  # Connecting to a frozen node must not use up the whole timeout.
                     await self._connect(endpoint, min(within_s, ATTEMPT_S_MAX))
-                message = await self._attempt(endpoint, select, request, within_s)
+                message = await self._send_attempt(endpoint, select, request, within_s)
                 error: GarbageTruckError | None = self._error_if_superseded(endpoint, incarnation_of_answer(message))
                 if error is None:
                     return message
             except grpc.aio.AioRpcError as failure:
-                error = self._explained(error_of_call(failure))
-            self._move_on(endpoint, error, CallBackoff(self.world.random), 1)
-            if error.reason in BY_GRANTS:
-                self._endpoints.retire(endpoint)
+                error = self._add_token_problem(error_of_call(failure))
+            self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
+            if error.reason in ACCESS_REASONS:
+                self._endpoints.replace_refused_channel(endpoint)
             raise error
 
-        with _errors_without_channels():
+        with _clearing_error_frames():
             return await self.run(send())
 
     async def stream(
@@ -638,16 +712,23 @@ class Connection:
         finite: bool = False,
         at_follower: bool = False,
     ) -> AsyncGenerator[ResponseT, None]:
-        """Yield the messages of one stream, then raise the error that ended it.
+        """Yield the messages of one server stream, and then raise the error that ended the stream.
 
-        Silence for `silence_s_max` seconds (`first_s_max` before the first message) ends it. A broken stream selects
-        the next node, and the caller opens a new one. The end of a `finite` stream is no error. A stream `at_follower`
-        ends without an error when another node would serve it better.
+        A broken stream selects the next node, and the caller is responsible for opening a new stream.
+
+        Args:
+            select: A function that picks the RPC from a node's stubs.
+            request: The request message.
+            first_s_max: The timeout for the first message, in seconds.
+            silence_s_max: The timeout for each further message, in seconds.
+            finite: Whether the stream is expected to end. If so, its end is not an error.
+            at_follower: Whether to prefer a follower. The stream then ends without an error when another node would
+                serve it better.
         """
         messages = self._stream(select, request, first_s_max, silence_s_max, finite=finite, at_follower=at_follower)
         if self._portal is not None:
             messages = self._portal.iterate_async(messages)
-        with _errors_without_channels():
+        with _clearing_error_frames():
             async with aclosing(messages):
                 async for message in messages:
                     yield message
@@ -663,7 +744,8 @@ class Connection:
         at_follower: bool,
     ) -> AsyncGenerator[ResponseT, None]:
         avoids_leader = at_follower and self._prefer_leader
-        endpoint = (avoids_leader and self._endpoints.follower()) or self._endpoints.current
+        follower = self._endpoints.pick_follower() if avoids_leader else None
+        endpoint = follower or self._endpoints.current
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
         messages = aiter(call)
         within_s = first_s_max
@@ -673,15 +755,15 @@ class Connection:
                 async with asyncio.timeout(within_s):
                     message = await anext(messages)
                 within_s = silence_s_max
-                former = self._error_if_superseded(endpoint, incarnation_of_answer(message))
-                if former is not None:
-                    self._endpoints.failed(endpoint)
-                    raise former
-                if at_follower and is_first and self._waits_to_join(message):
-                    self._endpoints.failed(endpoint)
+                superseded = self._error_if_superseded(endpoint, incarnation_of_answer(message))
+                if superseded is not None:
+                    self._endpoints.mark_failed(endpoint)
+                    raise superseded
+                if at_follower and is_first and self._is_waiting_to_join(message):
+                    self._endpoints.mark_failed(endpoint)
                     raise Unavailable(f"{endpoint.address} has not joined the cluster yet")
                 yield message
-                if avoids_leader and self._should_leave(endpoint, message, is_first=is_first):
+                if avoids_leader and self._should_switch_node(endpoint, message, is_first=is_first):
                     return
                 is_first = False
         except StopAsyncIteration:
@@ -690,116 +772,140 @@ class Connection:
         except grpc.aio.AioRpcError as failure:
             error = error_of_call(failure)
             if is_repeatable(failure):
-                self._move_on(endpoint, error, CallBackoff(self.world.random), 1)
-            raise self._explained(error) from failure
+                self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
+            raise self._add_token_problem(error) from failure
         except TimeoutError as silence:
-            self._endpoints.failed(endpoint, silent=True)
+            self._endpoints.mark_failed(endpoint, silent=True)
             raise Unavailable(f"{endpoint.address} sent nothing for {within_s:g} s") from silence
         finally:
             call.cancel()
-        self._endpoints.failed(endpoint)
+        self._endpoints.mark_failed(endpoint)
         raise Unavailable(f"{endpoint.address} ended the stream")
 
-    def _should_leave(self, endpoint: Endpoint, response: Any, *, is_first: bool) -> bool:
-        """Leave the leader at once, and later a node without a leader: it may be cut off, and see no events."""
-        self._note(endpoint, response)
+    def _should_switch_node(self, endpoint: Endpoint, response: Any, *, is_first: bool) -> bool:
+        """Record a stream's response, and return True if the stream should move to another node.
+
+        After the first response, a stream moves from the leader to a follower. Later it moves away from a node that has
+        no leader, because that node may be partitioned and receive no events.
+        """
+        self._record_response(endpoint, response)
         if is_first:
-            return self._endpoints.leads(endpoint) and self._endpoints.follower() is not None
+            return self._endpoints.is_leader(endpoint) and self._endpoints.pick_follower() is not None
         header: ResponseHeader = response.header
         if header.node_id and not header.leader_id:
-            self._endpoints.failed(endpoint)
-            self._endpoints.unavailable(endpoint)
+            self._endpoints.mark_failed(endpoint)
+            self._endpoints.mark_unavailable(endpoint)
             return True
         return False
 
-    async def _attempt(
+    async def _send_attempt(
         self, endpoint: Endpoint, select: Unary[RequestT, ResponseT], request: RequestT, within_s: float
     ) -> ResponseT:
+        """Send the request to one node, connecting first if necessary, and return the response."""
         if not endpoint.is_connected():
             within_s = await self._connect(endpoint, within_s)
         call = select(endpoint.stubs)(request, timeout=grpc_timeout(within_s), metadata=self._credentials.metadata)
         message = await call
-        self._note(endpoint, message)
-        if self._prefer_leader and not self._endpoints.leads(endpoint):
+        self._record_response(endpoint, message)
+        if self._prefer_leader and not self._endpoints.is_leader(endpoint):
             leader = (await call.trailing_metadata()).get(LEADER_KEY)
             if leader or self._credentials.uses_tls:
-                self._endpoints.seek_leader(str(leader))
+                self._endpoints.switch_to_leader(str(leader))
         return message
 
     async def _connect(self, endpoint: Endpoint, within_s: float) -> float:
-        """Connect with a health check, and return the time left. gRPC does not say whether a failed call was sent."""
+        """Establish the connection with a health check, and return the seconds that are left of `within_s`.
+
+        Connecting is a separate step because gRPC does not report whether a failed request was sent.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
         check: Any = endpoint.channel.unary_unary("/grpc.health.v1.Health/Check")
         try:
-            async with self._probe.connecting():
+            async with self._probe.interruptible_connect():
                 await check(b"", timeout=grpc_timeout(within_s))
         except grpc.aio.AioRpcError as failure:
             if is_repeatable(failure):
-                raise not_connected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
-        if endpoint.address in self._endpoints.learned:  # the new connection may lead to another cluster
-            await self.members.ask(endpoint, deadline - loop.time())
+                raise connection_error(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
+        if endpoint.address in self._endpoints.learned:  # The address may belong to another cluster by now.
+            await self.members.fetch_from(endpoint, deadline - loop.time())
             if endpoint.address not in self._endpoints.learned:
-                raise not_sent(f"{endpoint.address} {NO_MEMBER}")
+                raise not_sent_error(f"{endpoint.address} {NO_MEMBER}")
         return deadline - loop.time()
 
-    def _explained(self, error: GarbageTruckError) -> GarbageTruckError:
-        """The node cannot know why a call came without its token."""
+    def _add_token_problem(self, error: GarbageTruckError) -> GarbageTruckError:
+        """Extend an `Unauthenticated` error with the reason why no token was sent, which only the client knows."""
         if isinstance(error, Unauthenticated) and (problem := self._credentials.token_problem):
             return Unauthenticated(f"{problem} ({error.message})", reason=error.reason, metadata=error.metadata)
         return error
 
-    def _note(self, endpoint: Endpoint, response: Any) -> None:
-        header: ResponseHeader = response.header  # every response has one
+    def _record_response(self, endpoint: Endpoint, response: Any) -> None:
+        """Update the feature level and the known leader from a response's header, and start member discovery."""
+        header: ResponseHeader = response.header  # Every response has a header.
         if not is_from_empty_node(response):
             self.feature_level = header.feature_level
         self.answers += 1
-        self._endpoints.answered(endpoint, header)
+        self._endpoints.record_response(endpoint, header)
         if not self.members.is_started and header.cluster_id and not self.is_closing:
             self.members.start()
 
     def _error_if_superseded(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
-        """Return an error if a later incarnation has answered before, or if a learned address has changed hands."""
+        """Return a retryable error if a response must be ignored, and otherwise None.
+
+        A response is ignored if a later incarnation has already answered, or if a learned address now serves another
+        cluster.
+        """
         is_learned = endpoint.address in self._endpoints.learned
         if is_learned and incarnation.cluster_id not in ("", self.members.known.cluster_id):
-            self._endpoints.forget(endpoint.address)
+            self._endpoints.remove_learned(endpoint.address)
             return Unavailable(f"{endpoint.address} {NO_MEMBER}")
         if not self.incarnation.precludes(incarnation):
             return None
         return Unavailable(
-            f"{endpoint.address} answers for incarnation {incarnation.number} of cluster {incarnation.cluster_id}, and a later one"
-            " has answered before: stop that node"
+            f"{endpoint.address} answers for incarnation {incarnation.number} of cluster {incarnation.cluster_id}, "
+            "and a later one has answered before: stop that node"
         )
 
-    def _error_if_foreign(self, endpoint: Endpoint, incarnation: Incarnation, failures: int) -> Unavailable | None:
-        """A retired member's address may serve another cluster. Its refusal counts once all given addresses do so."""
-        if not self.incarnation.is_foreign(incarnation):
-            return None
-        self._foreign.add(endpoint.address)
-        count = len(self._endpoints)
-        is_replaced = len(self._foreign) >= count - len(self._endpoints.learned) and failures + 1 >= count
-        return None if is_replaced else Unavailable(f"{endpoint.address} {NO_MEMBER}")
+    def _error_if_other_cluster(
+        self, endpoint: Endpoint, incarnation: Incarnation, failures: int
+    ) -> Unavailable | None:
+        """Return a retryable error if a refusal comes from another cluster, and otherwise None.
 
-    def _move_on(self, endpoint: Endpoint, error: GarbageTruckError, backoff: CallBackoff, failures: int) -> float:
-        """Choose the node for the next attempt. Return the seconds to wait before it."""
-        self._endpoints.failed(endpoint, silent=isinstance(error, DeadlineExceeded))
+        The address of a removed member may have been reused. Once all given addresses answer for another cluster, this
+        returns None, so that the refusal itself is raised.
+        """
+        if not self.incarnation.is_other_cluster(incarnation):
+            return None
+        self._foreign_addresses.add(endpoint.address)
+        count = len(self._endpoints)
+        given_count = count - len(self._endpoints.learned)
+        has_tried_all = failures + 1 >= count
+        if len(self._foreign_addresses) >= given_count and has_tried_all:
+            return None
+        return Unavailable(f"{endpoint.address} {NO_MEMBER}")
+
+    def _select_next_node(
+        self, endpoint: Endpoint, error: GarbageTruckError, backoff: CallBackoff, failures: int
+    ) -> float:
+        """Select the node for the next attempt, and return the seconds to wait before that attempt."""
+        self._endpoints.mark_failed(endpoint, silent=isinstance(error, DeadlineExceeded))
         if error.reason in OUT_OF_SERVICE:
-            self._endpoints.unavailable(endpoint)
+            self._endpoints.mark_unavailable(endpoint)
         leader = error.metadata.get("leader")
         if error.reason == "NOT_LEADER" and leader and leader != endpoint.address:
             self._endpoints.prefer(leader)
-        untried = failures % len(self._endpoints) != 0
-        if untried and (error.retry_after_s is None or error.reason in ABOUT_ONE_NODE):
+        has_untried_node = failures % len(self._endpoints) != 0
+        if has_untried_node and (error.retry_after_s is None or error.reason in NODE_LOCAL_REASONS):
             return 0.0
         return backoff.next_delay_s(error.retry_after_s)
 
 
 @contextmanager
-def _errors_without_channels() -> Iterator[None]:
-    """Drop the local variables from the traceback of an error and of its causes.
+def _clearing_error_frames() -> Iterator[None]:
+    """Clear the local variables in the traceback of an error that the body raises, and in those of its causes.
 
-    They refer to channels. gRPC's threads run as long as any channel exists, even a closed one, so an error that the
-    program keeps would make it unsafe to fork after closing.
+    The variables refer to channels. gRPC's threads run as long as any channel exists, even a closed one. So if the
+    program kept the error, it would be unsafe to fork even after closing the client.
     """
     try:
         yield
@@ -811,30 +917,39 @@ def _errors_without_channels() -> Iterator[None]:
         raise
 
 
-def _reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Reply[ResponseT]:
+def _build_reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Reply[ResponseT]:
     uncertain_since_ns = attempts.uncertain_since_ns
     if uncertain_since_ns is None:
         return Reply(message, sent_ns, sent_ns)
     return Reply(message, sent_ns, min(sent_ns, uncertain_since_ns), uncertain=True)
 
 
-def _error_of_node(earlier: GarbageTruckError | None, latest: GarbageTruckError) -> GarbageTruckError:
-    """Choose what to report of one node. If it is back from an outage too late to answer, that outage is the cause."""
+def _merge_node_errors(earlier: GarbageTruckError | None, latest: GarbageTruckError) -> GarbageTruckError:
+    """Return the error to report for a node that failed more than once.
+
+    This is usually the latest error. But if the node was unavailable and then timed out, the outage is reported as the
+    cause.
+    """
     if isinstance(earlier, Unavailable) and isinstance(latest, DeadlineExceeded):
         return Unanswered.like(earlier)
     return latest
 
 
 def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
-    """Choose the call's error. `last` ended the last attempt; `unknown`: some attempt may have been applied."""
-    decided = not isinstance(last, Unavailable | DeadlineExceeded | OutcomeUnknown | RequestTooOld)
-    if not unknown or (decided and last.reason not in BEFORE_THE_LOG) or isinstance(last, OutcomeUnknown):
+    """Return the error that a failed call should raise.
+
+    `last` is the error of the last attempt, and `unknown` is True if some attempt may have been applied. In that case
+    the result is `OutcomeUnknown`, unless `last` is a definite answer to the request.
+    """
+    is_undecided = isinstance(last, Unavailable | DeadlineExceeded | OutcomeUnknown | RequestTooOld)
+    is_definite = not is_undecided and last.reason not in EARLY_REFUSAL_REASONS
+    if not unknown or is_definite or isinstance(last, OutcomeUnknown):
         return last
     message = f"it may have been applied: no answer before the deadline, and then: {last.message}"
     return OutcomeUnknown(message, metadata=last.metadata)
 
 
 def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
-    """Choose the error of each item of a batch that has one, by position."""
+    """Return the errors of the failed items in a batch response, by the items' positions."""
     errors: Sequence[ItemError] = answer.message.errors
     return {each.index: final_error(error_of_status(each.status), unknown=answer.uncertain) for each in errors}

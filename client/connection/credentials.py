@@ -1,7 +1,8 @@
-"""The client's token and TLS files. Files are read again while it runs, so both can be replaced under a session.
+"""Loads the client's token and TLS files, and reloads them so that they can be rotated while a session is open.
 
-The last good content stays in use while a file is missing or half written. Without any good token, calls go out
-without one: the cluster takes a refused call as a sign of life (I12). No message contains a token.
+While a file is missing or half written, its last valid content stays in use. If there has never been a valid token,
+calls are sent without one, because the cluster treats even a refused call as a sign of life (I12). No error or log
+message contains a token.
 """
 
 import os
@@ -16,24 +17,28 @@ from garbagetruck.base.forking import grpc
 from garbagetruck.base.reading import FileError, pem_path, read_first_line, read_pem
 from garbagetruck.client.logs import logger_of
 
-TOKEN_PREFIX = "gtk_"  # noqa: S105  # it is the same in every token
+TOKEN_PREFIX = "gtk_"  # noqa: S105  # The prefix is not secret: every token starts with it.
 
 Token = str | os.PathLike[str]
-"""The token itself, or the `Path` of a file that holds it."""
+"""An access token: either the token itself as a string, or the `Path` of a file that contains it."""
 
 logger = logger_of("credentials")
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """The paths of the PEM files for a node's TLS port."""
+    """The PEM files with which the client connects to a node's TLS port.
+
+    Raises:
+        ValueError: Only one of `certificate` and `key` is given, or a file's content is given instead of its path.
+    """
 
     authority: str | os.PathLike[str] | None = None
-    """Who signed the nodes' certificates. None: the system's authorities."""
+    """The path of the CA certificate that signed the nodes' certificates. None uses the system's CAs."""
     certificate: str | os.PathLike[str] | None = None
-    """The client's own, for the port that requires one."""
+    """The path of the client certificate, for a port that requires mutual TLS."""
     key: str | os.PathLike[str] | None = None
-    """The key of `certificate`, without a passphrase."""
+    """The path of the private key of `certificate`. The key must not have a passphrase."""
 
     def __post_init__(self) -> None:
         if bool(self.certificate) != bool(self.key):
@@ -43,7 +48,11 @@ class Tls:
 
 
 class Credentials:
-    """What one connection presents. An argument that is None comes from the environment. Raises `ValueError`."""
+    """The token and TLS files of one connection.
+
+    An argument that is None is read from the environment. Raises `ValueError` for a malformed token or an unusable TLS
+    file.
+    """
 
     def __init__(self, *, token: Token | None, tls: Tls | bool | None) -> None:
         if token is None:
@@ -51,12 +60,12 @@ class Credentials:
             token = Path(file) if file else os.environ.get("GARBAGETRUCK_TOKEN", "")
         if tls is None:
             files = [os.environ.get(f"GARBAGETRUCK_TLS_{name}") for name in ("AUTHORITY", "CERTIFICATE", "KEY")]
-            tls = any(files) and Tls(*files)
+            tls = Tls(*files) if any(files) else False
         if not isinstance(tls, Tls | bool):
             raise TypeError('tls: write True, or garbagetruck.Tls(authority="authority.pem")')
         if tls is True:
             tls = Tls()
-        # Absolute paths, because the program may change its working directory.
+        # The paths are made absolute, because the program may change its working directory.
         self._token = token if isinstance(token, str) else Path(token).absolute()
         self._files: dict[str, Path] | None = None
         if tls:
@@ -66,12 +75,15 @@ class Credentials:
         self._pem: dict[str, bytes] = {}
         self._problems: list[str] = []
         self.metadata: tuple[tuple[str, str], ...] = ()
-        """Goes with every call."""
+        """The gRPC metadata that is sent with every call. It contains the token, if there is one."""
         self.token_problem = ""
-        """Why calls go without a token although its file was given. Empty: they do not."""
+        """The reason why the token file is unusable and calls are sent without a token, or "" if there is no
+        problem.
+        """
         try:
             self._read_token()
         except ValueError as error:
+            # A token file may appear later. A malformed token, or a token that was given as a path, stays wrong.
             if isinstance(self._token, str) or (self._token.name.startswith(TOKEN_PREFIX) and not self._token.exists()):
                 raise
             self.token_problem = str(error)
@@ -79,8 +91,12 @@ class Credentials:
 
     @property
     def sources(self) -> tuple[object, ...]:
-        """The token or its file, and the TLS files. Clients with equal sources are treated alike by the cluster."""
-        return self._token, self.uses_tls, *(self._files or {}).values()
+        """A hashable key of the token or its file, and the TLS files.
+
+        The cluster treats clients with equal keys alike.
+        """
+        tls_files = self._files or {}
+        return self._token, self.uses_tls, *tls_files.values()
 
     @property
     def uses_tls(self) -> bool:
@@ -88,18 +104,19 @@ class Credentials:
 
     @property
     def are_given(self) -> bool:
+        """True if a token or TLS is configured."""
         return self.has_token or self.uses_tls
 
     @property
     def has_token(self) -> bool:
-        """Whether a token or its file was given. The file may be unusable."""
+        """True if a token or a token file was given, even if the file is unusable."""
         return bool(self._token)
 
-    def for_channel(self) -> "grpc.ChannelCredentials":
+    def channel_credentials(self) -> "grpc.ChannelCredentials":
         return grpc.ssl_channel_credentials(*map(self._pem.get, ("authority", "key", "certificate")))
 
     def reload(self) -> bool:
-        """Read the files again. Returns whether those for TLS have changed, which takes new channels."""
+        """Reload the files, and return True if the TLS files have changed, so that new channels are needed."""
         before = self._pem
         logged = self._problems
         self._problems = []
@@ -117,13 +134,14 @@ class Credentials:
     def _read_token(self) -> None:
         if not self._token:
             return
-        # `access token` prints the proof on a second line.
+        # Only the first line is the token. `garbagetruck access token` prints the token's proof on a second line.
         if isinstance(self._token, str):
             token = self._token.strip().partition("\n")[0].strip()
         else:
-            token = _read("token file", read_first_line, self._token)
+            token = _read_file("token file", read_first_line, self._token)
         if not re.fullmatch(r"[!-~]{1,4096}", token):
-            file = "" if isinstance(self._token, str) or TOKEN_PREFIX in str(self._token) else f" in {self._token}"
+            may_be_secret = isinstance(self._token, str) or TOKEN_PREFIX in str(self._token)
+            file = "" if may_be_secret else f" in {self._token}"
             remedy = "use the first line that `garbagetruck access token` prints"
             raise ValueError(f"token: is empty or malformed{file}; {remedy}")
         self.metadata = (("authorization", f"Bearer {token}"),)
@@ -131,10 +149,10 @@ class Credentials:
 
     def _read_tls(self) -> None:
         files = self._files or {}
-        pem = {name: _read(f"tls {name}", read_pem, path) for name, path in files.items()}
+        pem = {name: _read_file(f"tls {name}", read_pem, path) for name, path in files.items()}
         if pem == self._pem:
             return
-        # gRPC accepts any bytes, and then fails every connection without naming the file.
+        # The files are validated here: gRPC accepts any bytes, and then fails every connection without naming the file.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             if "authority" in files:
@@ -154,7 +172,8 @@ class Credentials:
         self._pem = pem
 
 
-def _read(what: str, read: Callable[[Path], AnyStr], path: Path) -> AnyStr:
+def _read_file(what: str, read: Callable[[Path], AnyStr], path: Path) -> AnyStr:
+    """Read a credentials file with `read`. Raises a `ValueError` whose message never contains a token."""
     try:
         return read(path)
     except FileError as error:

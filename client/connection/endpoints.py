@@ -1,8 +1,8 @@
-"""Keeps one channel for each known node, and selects the node to call.
+"""Keeps one gRPC channel for each known node, and selects the node to call.
 
-While open, exactly one endpoint is current. All calls of a connection share it, so a failed node is discovered only
-once. A channel that is silent, or unavailable again and again, is replaced: its address may lead elsewhere by now. This
-module does not classify failures.
+Exactly one endpoint is *current* while the connection is open. All calls of a connection use it, so a failed node is
+discovered only once. A channel that gets no response, or is repeatedly unavailable, is replaced, because its address
+may lead to another host by now. This module does not classify failures.
 """
 
 import itertools
@@ -24,37 +24,43 @@ if TYPE_CHECKING:
     from grpc.aio import Channel
 
 ENDPOINTS_MAX = 32
-"""How many endpoints are known at once, learned ones included; leaders beyond that are not learned."""
+"""The maximum number of endpoints, including learned ones. Further members and leaders are not added."""
 
 AVOID_NS = 10 * NS_PER_S
-"""How long a failed node is not preferred, even as the leader: it may be unreachable from this client."""
+"""How long a failed node is avoided even if it is the leader, because it may be unreachable from this client."""
 
 AVOID_FOLLOWER_NS = 60 * NS_PER_S
-"""The same for watches. It is longer than trying all followers takes, so that a watch ends up at the leader."""
+"""How long watches avoid a failed follower.
+
+This is longer than it takes to try all followers, so that a watch ends up at the leader if they all fail.
+"""
 
 RECONNECT_NS = NS_PER_S // 4
-"""A channel that has been unavailable for this long, times the number of endpoints, is replaced."""
+"""A channel is replaced after it has been unavailable for this time multiplied by the number of endpoints."""
 
 RELOAD_NS = NS_PER_S
-"""The credentials' files are read again before a call, at most this often."""
+"""The minimum interval between two reloads of the token and TLS files. They are reloaded before a call."""
 
 STREAMS_PER_CHANNEL_MAX = 50
-"""A proxy allows about 100 calls on a connection. If sessions' streams took them all, heartbeats would starve."""
+"""The maximum number of session streams on one channel.
+
+A proxy allows about 100 concurrent calls on a connection. If streams used them all, heartbeats would be blocked.
+"""
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
-"""A page of 1,000 leases with all their labels is larger than gRPC's default of 4 MiB."""
+"""The maximum size of a response. A page of 1,000 leases with all their labels exceeds gRPC's default of 4 MiB."""
 
 CHANNEL_OPTIONS = (
     # Only `Connection` retries, because it uses request ids.
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
-    # A name may stand for several nodes, and resolvers sort them. Each new channel would begin with the same one.
+    # A host name may resolve to a sorted list of nodes. Without shuffling, every new channel would try the same one.
     ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'),
     # A node that comes back should be found within a second; gRPC's defaults go up to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-    # Despite its name, this is how long connecting may take, with all handshakes.
+    # Despite its name, this option sets how long connecting may take, with all handshakes.
     ("grpc.min_reconnect_backoff_ms", 5_000),
     # `http_proxy` is meant for the web, and gRPC would use it even for loopback.
     ("grpc.enable_http_proxy", 0),
@@ -67,10 +73,10 @@ logger = logger_of("endpoints")
 
 
 class Stubs:
-    """The services of one node."""
+    """The gRPC stubs for all services of one node."""
 
     def __init__(self, channel: "grpc.aio.Channel") -> None:
-        from garbagetruck.v1 import (  # these import gRPC
+        from garbagetruck.v1 import (  # These modules import gRPC, which is loaded lazily.
             access_pb2_grpc,
             cleanup_pb2_grpc,
             cluster_pb2_grpc,
@@ -97,25 +103,28 @@ class Stubs:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Endpoint:
-    """One node, as this client reaches it."""
+    """A node's address, with the channel and the stubs through which this client calls the node."""
 
     address: str
-    channel: "Channel"  # Python 3.15 would load gRPC to look up `grpc.aio.Channel`
+    channel: "Channel"  # With `grpc.aio.Channel`, Python 3.15 would import gRPC to evaluate the annotation.
     stubs: Stubs
     number: int = field(default_factory=itertools.count().__next__)
-    """Tells channels apart without keeping them alive."""
+    """A unique number, which identifies the channel without holding a reference to it."""
     streams: set[object] = field(default_factory=set)
-    """The open streams of sessions."""
+    """The session streams that are open on this channel."""
     spares: list["Endpoint"] = field(default_factory=list)
-    """More channels to that address, for the streams that do not fit."""
+    """Extra channels to the same address, for the streams beyond `STREAMS_PER_CHANNEL_MAX`."""
 
     def is_connected(self) -> bool:
-        """Whether its connection is established, as far as is known here."""
+        """Return True if gRPC considers the channel connected. A connection that died silently still counts."""
         return self.channel.get_state() is grpc.ChannelConnectivity.READY
 
 
 def addresses_of(endpoints: str | Sequence[str]) -> tuple[str, ...]:
-    """Read `"host:port,host:port"` or a sequence of such; a `ValueError` says what is wrong."""
+    """Parse `"host:port,host:port"` or a sequence of `"host:port"` into unique addresses.
+
+    Raises `ValueError` if an address is malformed, or if there are none or too many.
+    """
     parts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     addresses = tuple(dict.fromkeys(part.strip() for part in parts if part.strip()))
     if not addresses:
@@ -129,21 +138,22 @@ def addresses_of(endpoints: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def is_endpoint(address: str) -> bool:
+    """Return True if `address` is a valid `host:port`."""
     try:
         host, _ = split_address(address)
     except AddressError:
         return False
-    return "/" not in host  # gRPC would read a URL as the name of a resolver
+    return "/" not in host  # gRPC would interpret a URL's scheme as the name of a resolver.
 
 
 class Endpoints:
-    """The known nodes. Belongs to the loop on which it was opened."""
+    """The endpoints of all known nodes, one of which is current. Use it only on the event loop that opened it."""
 
     def __init__(self, addresses: Sequence[str], world: World, credentials: Credentials) -> None:
         self._credentials = credentials
         self._reloaded_ns = world.boottime_ns()
         self._successors: dict[str, Endpoint] = {}
-        """Channels with new TLS files that have not connected yet, by address."""
+        """The replacement channels that use new TLS files and have not connected yet, by address."""
         self._node_ids: dict[str, str] = {}
         self._term = (0, 0)
         self._leader_id = ""
@@ -152,16 +162,19 @@ class Endpoints:
         self._endpoints: list[Endpoint] = []
         self._failed_ns: dict[str, int] = {}
         self._unavailable_ns: dict[str, int] = {}
-        """Since when each channel has been unavailable, by address."""
+        """The time since which each channel has been unavailable, by address."""
         self._current = 0
         self.learned: set[str] = set()
-        """The addresses that `members` has added. Calls and watches go there only after a given one has failed."""
+        """The addresses that member discovery has added.
+
+        Calls and watches use them only after a given address failed.
+        """
 
     def open(self) -> None:
-        """Make the channels; connecting happens with the first call."""
+        """Create the channels. Each channel connects when it is first used."""
         assert not self._endpoints, "opened twice"
         with small_stack_for_poller():
-            self._endpoints += map(self.make, self._addresses)
+            self._endpoints += map(self.create_endpoint, self._addresses)
         if (
             self._credentials.has_token
             and not self._credentials.uses_tls
@@ -174,26 +187,29 @@ class Endpoints:
         self._current = self._world.random.randrange(len(self._endpoints))
 
     async def close(self) -> None:
-        """Close every channel; calls that are under way are cancelled."""
+        """Close every channel, which cancels the calls in flight."""
         endpoints = [*self._endpoints, *self._successors.values()]
-        self._endpoints, self._successors, self.learned = [], {}, set()
-        for endpoint in (each for first in endpoints for each in (first, *first.spares)):
-            await endpoint.channel.close()
+        self._endpoints = []
+        self._successors = {}
+        self.learned = set()
+        for endpoint in endpoints:
+            for each in (endpoint, *endpoint.spares):
+                await each.channel.close()
 
     def __len__(self) -> int:
         return len(self._endpoints)
 
     @property
     def current(self) -> Endpoint:
-        """The node to ask next."""
+        """The endpoint for the next call. Raises `RuntimeError` if the connection is not open."""
         if not self._endpoints:
             raise RuntimeError("not connected; use `async with garbagetruck.connect(...)`")
-        return self._at(self._current)
+        return self._endpoint_at(self._current)
 
     @property
     def addresses(self) -> list[str]:
-        """The given and the learned addresses. As every use of an endpoint does, it notices changed credentials."""
-        known = [self._at(position).address for position in range(len(self._endpoints))]
+        """The given and the learned addresses. Like every access to an endpoint, this may reload the credentials."""
+        known = [self._endpoint_at(position).address for position in range(len(self._endpoints))]
         return known or list(self._addresses)
 
     @property
@@ -201,70 +217,84 @@ class Endpoints:
         return [each for each in self._endpoints if each.is_connected()]
 
     @property
-    def is_well(self) -> bool:
-        """Whether the current node is connected, and has not failed lately."""
-        return self.current.is_connected() and not self._failed_within(self.current.address, AVOID_NS)
+    def is_current_healthy(self) -> bool:
+        """True if the current endpoint is connected and has not failed recently."""
+        return self.current.is_connected() and not self._has_failed_within(self.current.address, AVOID_NS)
 
-    def in_turn(self) -> list[Endpoint]:
-        """All nodes, beginning with the one to ask next."""
+    def all_from_current(self) -> list[Endpoint]:
+        """Return all endpoints in round-robin order, starting with the current one."""
         count = len(self._endpoints)
-        return [self._at((self._current + offset) % count) for offset in range(count)]
+        return [self._endpoint_at((self._current + offset) % count) for offset in range(count)]
 
     def find(self, address: str) -> Endpoint | None:
         return next((each for each in self._endpoints if each.address == address), None)
 
-    def learn(self, endpoint: Endpoint, header: header_pb2.ResponseHeader) -> None:
-        """Add a member that has just answered, unless it is known."""
+    def add_learned(self, endpoint: Endpoint, header: header_pb2.ResponseHeader) -> None:
+        """Add the endpoint of a member that has just answered, unless its address is known or there is no room."""
         if not self.find(endpoint.address) and 0 < len(self._endpoints) < ENDPOINTS_MAX:
             self._endpoints.append(endpoint)
             self.learned.add(endpoint.address)
-            self.answered(endpoint, header)
+            self.record_response(endpoint, header)
 
-    def forget(self, address: str) -> None:
-        """Drop the address if it was learned. Calls in flight keep its channel until they end."""
+    def remove_learned(self, address: str) -> None:
+        """Remove the endpoint of `address` if it was learned. Calls in flight keep its channel until they end."""
         if address in self.learned:
             position = [each.address for each in self._endpoints].index(address)
             self.learned.remove(address)
             self._successors.pop(address, None)
             del self._endpoints[position]
-            self._current = (self._current - (position < self._current)) % len(self._endpoints)
+            if position < self._current:
+                self._current -= 1
+            self._current %= len(self._endpoints)
 
-    def with_room_for_stream(self) -> Endpoint:
-        """The current endpoint, or a spare one of it."""
+    def endpoint_for_stream(self) -> Endpoint:
+        """Return an endpoint of the current node that has room for another stream, adding a channel if necessary."""
         current = self.current
         for each in (current, *current.spares):
             if len(each.streams) < STREAMS_PER_CHANNEL_MAX:
                 return each
-        current.spares.append(self.make(current.address))
+        current.spares.append(self.create_endpoint(current.address))
         return current.spares[-1]
 
-    def follower(self) -> Endpoint | None:
-        """A node that is not known to lead and has not failed lately; the current one if possible."""
-        others = [
+    def pick_follower(self) -> Endpoint | None:
+        """Return the endpoint of a node that is not known to be the leader and has not failed recently, or None.
+
+        The current endpoint is preferred. Otherwise the choice is random.
+        """
+        candidates = [
             position
             for position, each in enumerate(self._endpoints)
-            if not self.leads(each) and not self._failed_within(each.address, AVOID_FOLLOWER_NS)
+            if not self.is_leader(each) and not self._has_failed_within(each.address, AVOID_FOLLOWER_NS)
             if each.address not in self.learned or position == self._current
         ]
-        if not others:
+        if not candidates:
             return None
-        return self._at(self._current if self._current in others else others[self._world.random.randrange(len(others))])
+        if self._current in candidates:
+            return self._endpoint_at(self._current)
+        return self._endpoint_at(candidates[self._world.random.randrange(len(candidates))])
 
-    def _at(self, position: int) -> Endpoint:
-        """After the TLS files changed, the old channel serves until the new one has connected."""
+    def _endpoint_at(self, position: int) -> Endpoint:
+        """Return the endpoint at `position`, after reloading the credentials if a reload is due.
+
+        When the TLS files have changed, the old channel stays in use until the new channel has connected.
+        """
         now_ns = self._world.boottime_ns()
         if now_ns - self._reloaded_ns >= RELOAD_NS:
             self._reloaded_ns = now_ns
             if self._credentials.reload():
-                self._successors = {each.address: self.make(each.address) for each in self._endpoints}
-            for index, each in enumerate(self._endpoints):  # or a failover would use a certificate of long ago
+                self._successors = {each.address: self.create_endpoint(each.address) for each in self._endpoints}
+            # Idle channels are switched too. Otherwise a failover could use a long outdated certificate.
+            for index, each in enumerate(self._endpoints):
                 if each.address in self._successors and each.is_connected():
                     self._switch_to_successor(index)
         self._switch_to_successor(position)
         return self._endpoints[position]
 
     def _switch_to_successor(self, position: int) -> None:
-        """Connect the channel with the new TLS files, if there is one, and use it as soon as that loses nothing."""
+        """Start connecting the endpoint's replacement channel, if it has one.
+
+        The replacement takes over once it is connected, or immediately if the old channel is not connected either.
+        """
         old = self._endpoints[position]
         new = self._successors.get(old.address)
         if new is not None:
@@ -272,88 +302,103 @@ class Endpoints:
             if new.is_connected() or not old.is_connected():
                 self._endpoints[position] = self._successors.pop(old.address)
 
-    def retire(self, endpoint: Endpoint) -> bool:
-        """Stop using a channel whose certificate was refused, if there is a newer one. Returns whether there is."""
+    def replace_refused_channel(self, endpoint: Endpoint) -> bool:
+        """Replace a channel whose certificate was refused with the channel that has newer TLS files, if there is one.
+
+        Return True if `endpoint` has been replaced, by this call or earlier.
+        """
         if endpoint in self._endpoints and endpoint.address in self._successors:
             self._endpoints[self._endpoints.index(endpoint)] = self._successors.pop(endpoint.address)
         return endpoint not in self._endpoints
 
-    def answered(self, endpoint: Endpoint, header: header_pb2.ResponseHeader) -> None:
-        """Note which node is behind an endpoint, and which one leads."""
+    def record_response(self, endpoint: Endpoint, header: header_pb2.ResponseHeader) -> None:
+        """Record from a response's header which node is behind the endpoint, and which node is the leader."""
         if header.node_id:
             self._node_ids[endpoint.address] = header.node_id
-        if header.leader_id:  # a node that is cut off still answers stale reads
+        if header.leader_id:  # A response alone is not enough: a partitioned node still answers stale reads.
             self._unavailable_ns.pop(endpoint.address, None)
         if header.leader_id and (header.incarnation, header.term) >= self._term:
-            self._term, self._leader_id = (header.incarnation, header.term), header.leader_id
+            self._term = (header.incarnation, header.term)
+            self._leader_id = header.leader_id
 
-    def leads(self, endpoint: Endpoint) -> bool:
+    def is_leader(self, endpoint: Endpoint) -> bool:
         return self._node_ids.get(endpoint.address) == self._leader_id
 
-    def seek_leader(self, address: str) -> None:
-        """Ask the leader next. If its `address` is no endpoint, as with TLS ports, try each until its id answers."""
-        found = [named] if (named := self.find(address)) else list(filter(self.leads, self._endpoints))
+    def switch_to_leader(self, address: str) -> None:
+        """Make the leader's endpoint current, unless it failed recently.
+
+        `address` is the leader's address as a follower reported it. If no endpoint has that address, as with TLS ports,
+        the endpoints are tried in turn until one answers with the leader's node id.
+        """
+        named = self.find(address)
+        found = [named] if named else list(filter(self.is_leader, self._endpoints))
         if not found and self._leader_id:
             found = [each for each in self._endpoints if each.address not in self._node_ids]
         has_left_given = self._endpoints[self._current].address in self.learned
         for each in found:
-            if (has_left_given or each.address not in self.learned) and not self._failed_within(each.address, AVOID_NS):
+            is_allowed = has_left_given or each.address not in self.learned
+            if is_allowed and not self._has_failed_within(each.address, AVOID_NS):
                 self._current = self._endpoints.index(each)
                 return
 
-    def _failed_within(self, address: str, span_ns: int) -> bool:
+    def _has_failed_within(self, address: str, span_ns: int) -> bool:
         return address in self._failed_ns and self._world.boottime_ns() - self._failed_ns[address] < span_ns
 
-    def failed(self, endpoint: Endpoint, *, silent: bool = False) -> None:
-        """Select the next node, unless another call already did.
+    def mark_failed(self, endpoint: Endpoint, *, silent: bool = False) -> None:
+        """Record that a call to `endpoint` failed, and make the next endpoint current unless another call already did.
 
-        `silent`: the node did not answer at all. A firewall or a power loss may have killed the connection, which TCP
-        takes minutes to notice, so the next call opens a new one. Calls in flight keep the old one until they end. A
-        connection that is still being made is kept; otherwise a slow handshake would never finish.
+        `silent` means that the node did not answer at all. A firewall or a power loss may have killed the connection,
+        which TCP takes minutes to notice, so the channel is replaced. Calls in flight keep the old channel until they
+        end. A channel that is still connecting is not replaced, because a slow handshake would then never finish.
         """
         self._failed_ns[endpoint.address] = self._world.boottime_ns()
         if endpoint not in self._endpoints:
             return
         position = self._endpoints.index(endpoint)
         if silent and endpoint.is_connected():
-            self._endpoints[position] = self.make(endpoint.address)
+            self._endpoints[position] = self.create_endpoint(endpoint.address)
         if position == self._current:
             self._current = (position + 1) % len(self._endpoints)
 
-    def unavailable(self, endpoint: Endpoint) -> None:
-        """Reconnect if this has happened for a while. A connection that is still being made is kept.
+    def mark_unavailable(self, endpoint: Endpoint) -> None:
+        """Record that the node is out of service, and replace its channel if that has lasted for a while.
 
-        A balancer would keep the connection at a node that is cut off. A new channel also resolves the name again, and
-        connects without gRPC's backoff.
+        A load balancer would otherwise keep the connection pinned to a partitioned node. A new channel also resolves
+        the host name again, and connects without gRPC's backoff. A channel that is still connecting is not replaced.
         """
         if endpoint not in self._endpoints or endpoint.channel.get_state() is grpc.ChannelConnectivity.CONNECTING:
             return
         now_ns = self._world.boottime_ns()
-        if now_ns - self._unavailable_ns.setdefault(endpoint.address, now_ns) >= RECONNECT_NS * len(self._endpoints):
+        since_ns = self._unavailable_ns.setdefault(endpoint.address, now_ns)
+        if now_ns - since_ns >= RECONNECT_NS * len(self._endpoints):
             self._unavailable_ns[endpoint.address] = now_ns
-            self._endpoints[self._endpoints.index(endpoint)] = self.make(endpoint.address)
+            self._endpoints[self._endpoints.index(endpoint)] = self.create_endpoint(endpoint.address)
 
     def reconnect(self, address: str) -> None:
-        """After an outage, replace all channels, and ask the node at this address next."""
-        self._endpoints = [self.make(each.address) for each in self._endpoints]
+        """Replace all channels after an outage, and make the endpoint of `address` current."""
+        self._endpoints = [self.create_endpoint(each.address) for each in self._endpoints]
         if found := self.find(address):
             self._current = self._endpoints.index(found)
 
     def prefer(self, address: str) -> None:
-        """Ask this node next, unless it failed lately. Credentials never follow such a hint to a new address."""
-        if self._failed_within(address, AVOID_NS):
+        """Make the endpoint of `address` current, unless it failed recently.
+
+        An unknown address is added only if the client has no credentials, so that a redirect cannot leak them.
+        """
+        if self._has_failed_within(address, AVOID_NS):
             return
         may_add = not self._credentials.are_given and 0 < len(self._endpoints) < ENDPOINTS_MAX
         if may_add and is_endpoint(address) and not self.find(address):
-            self._endpoints.append(self.make(address))
+            self._endpoints.append(self.create_endpoint(address))
         if found := self.find(address):
             self._current = self._endpoints.index(found)
 
-    def make(self, address: str) -> Endpoint:
-        proxied = bool(os.environ.get("grpc_proxy")) and not _is_loopback(address)  # noqa: SIM112  # gRPC's name
+    def create_endpoint(self, address: str) -> Endpoint:
+        """Create an endpoint with a new channel to `address`, without adding it to the known endpoints."""
+        proxied = bool(os.environ.get("grpc_proxy")) and not _is_loopback(address)  # noqa: SIM112  # gRPC's spelling
         options = tuple({**dict(CHANNEL_OPTIONS), "grpc.enable_http_proxy": int(proxied)}.items())
         if self._credentials.uses_tls:
-            channel = grpc.aio.secure_channel(address, self._credentials.for_channel(), options=options)
+            channel = grpc.aio.secure_channel(address, self._credentials.channel_credentials(), options=options)
         else:
             channel = grpc.aio.insecure_channel(address, options=options)
         return Endpoint(address, channel, Stubs(channel))

@@ -1,6 +1,6 @@
-"""Turns a gRPC status and its `google.rpc` details into one of the client's exceptions.
+"""Converts gRPC errors and their `google.rpc` details to the client's exceptions, and classifies failures.
 
-No input makes these functions raise: unreadable details are ignored.
+These functions never raise on malformed input. Details that cannot be parsed are ignored.
 """
 
 import re
@@ -18,22 +18,29 @@ from garbagetruck.client import errors
 DETAILS_KEY = "grpc-status-details-bin"
 DOMAIN = "garbagetruck"
 NEVER_CONNECTED = "failed to connect to all addresses"
-"""How gRPC's message begins when a call was never sent. If gRPC changes it, such outcomes count as unknown."""
+"""The start of gRPC's error message for a request that was never sent.
+
+If gRPC changes this text, the outcome of such requests is treated as unknown, which is safe.
+"""
 BROKEN_STREAM = re.compile("RST_STREAM|^Stream removed")
-"""How gRPC's message reads when a proxy reset the call, as nginx does when it loses the node."""
+"""Matches gRPC's error message for a call that a proxy has reset, as nginx does when it loses the node."""
 
 OUT_OF_SERVICE = frozenset({"NOT_LEADER", "NO_LEADER", "NO_QUORUM", "DRAINING", "STARTING", "OUTCOME_UNKNOWN", ""})
-"""Reasons for which a new connection to the same address may help. To a busy cluster it would only add load."""
+"""The error reasons that mean that the node cannot serve requests, so a new connection to its address may help.
+
+Reasons that mean overload are not included, because reconnecting would only add load.
+"""
 
 NO_ANSWER = (errors.Unavailable, errors.OutcomeUnknown, errors.DeadlineExceeded)
-RETRIED_REFUSALS = frozenset({"HANDLER_DISABLED", "OWNER_UNKNOWN", "RATE_LIMITED"})
-"""Reasons with which a working cluster says no. They come as `Unavailable`, because they may pass."""
+"""The exceptions of a call that did not get a definite result."""
+TEMPORARY_REFUSALS = frozenset({"HANDLER_DISABLED", "OWNER_UNKNOWN", "RATE_LIMITED"})
+"""The reasons with which a working cluster refuses a request temporarily. They are raised as `Unavailable`."""
 
 _CODE_NAMES = {number: name for name, number in code_pb2.Code.items()}
 
 
-def not_connected(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bool) -> "grpc.aio.AioRpcError":
-    """The error for a request that was not sent, because no connection could be made."""
+def connection_error(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bool) -> "grpc.aio.AioRpcError":
+    """Build the error for a request that was not sent because connecting failed, with the cause and advice."""
     cause = (failure.details() or "").removeprefix(f"{NEVER_CONNECTED}; last error: ")
     advice = "is the cluster up?"
     if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -47,20 +54,20 @@ def not_connected(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bo
         advice = "check that this is a TLS port, its authority and host name, and the client's certificate"
     else:
         advice = "is the cluster up, and is this its API port without TLS?"
-    return not_sent(f"cannot connect to {address} ({cause}); {advice}")
+    return not_sent_error(f"cannot connect to {address} ({cause}); {advice}")
 
 
-def not_sent(message: str) -> "grpc.aio.AioRpcError":
-    """The error for a request that certainly reached no node."""
+def not_sent_error(message: str) -> "grpc.aio.AioRpcError":
+    """Build a gRPC error for a request that certainly did not reach any node."""
     nothing = grpc.aio.Metadata()
     return grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message, NEVER_CONNECTED)
 
 
-def code_of(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
-    """The call's status, but UNAVAILABLE for a broken stream.
+def effective_status_code(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
+    """Return the status code of a failed call, but UNAVAILABLE if the HTTP/2 stream was broken.
 
-    gRPC reports a reset as INTERNAL, CANCELLED, RESOURCE_EXHAUSTED or PERMISSION_DENIED, although no node said that.
-    CANCELLED is also what a server that stops during a call leaves behind.
+    gRPC reports a reset stream as INTERNAL, CANCELLED, RESOURCE_EXHAUSTED or PERMISSION_DENIED, although no node sent
+    that status. A server that stops during a call also causes CANCELLED.
     """
     is_from_node = any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ())
     if is_from_node or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -70,24 +77,24 @@ def code_of(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
 
 
 def is_repeatable(failure: "grpc.aio.AioRpcError") -> bool:
-    """Whether the same message may be sent again."""
-    return code_of(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
+    """Return True if the failed request may be retried with the same message."""
+    return effective_status_code(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
 
 
 def is_outage(error: errors.GarbageTruckError) -> bool:
-    """Whether the error says that a node is unreachable, or that no leader decides."""
+    """Return True if the error means that a node is unreachable, or that the cluster has no working leader."""
     is_out_of_service = error.reason in OUT_OF_SERVICE or error.reason == "DEADLINE_NOT_SEALED"
     return isinstance(error, NO_ANSWER) and is_out_of_service
 
 
 def is_unanswered(error: errors.GarbageTruckError) -> bool:
-    """Whether the cluster has said neither yes nor no, because of an outage or because it is overloaded."""
-    return isinstance(error, NO_ANSWER) and error.reason not in RETRIED_REFUSALS
+    """Return True if the cluster neither accepted nor refused the request, because of an outage or overload."""
+    return isinstance(error, NO_ANSWER) and error.reason not in TEMPORARY_REFUSALS
 
 
 def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
-    """The exception for a call that ended with an error status."""
-    code = int(code_of(error).value[0])
+    """Convert the error of a failed gRPC call to the client's exception."""
+    code = int(effective_status_code(error).value[0])
     status = status_pb2.Status(code=code, message=error.details() or error.code().name)
     # gRPC types the trailing metadata of a failed call loosely; a call that failed locally has none.
     for key, value in error.trailing_metadata() or ():
@@ -98,33 +105,36 @@ def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
 
 
 def error_of_status(status: status_pb2.Status) -> errors.GarbageTruckError:
-    """The exception for a status, as a call or one item of a batch has it."""
+    """Convert the status of a failed call or batch item to the client's exception."""
     info = ErrorInfo()
     retry = RetryInfo()
     bad_request = BadRequest()
     for detail, message in product(status.details, (info, retry, bad_request)):
         with suppress(DecodeError):
-            detail.Unpack(message)  # only if it has that type
+            detail.Unpack(message)  # This does nothing if the detail has another type.
     reason = info.reason if info.domain == DOMAIN else ""
     code_name = _CODE_NAMES.get(status.code, "UNKNOWN")
     kind = errors.BY_REASON.get(reason) or errors.BY_CODE.get(code_name, errors.OutcomeUnknown)
     if kind is errors.PermissionDenied and info.metadata.get("leased") == "elsewhere":
         kind = errors.LeasedByOtherTenant
-    delay = retry.retry_delay
+    retry_after_s = None
+    if retry.HasField("retry_delay"):
+        retry_after_s = retry.retry_delay.seconds + retry.retry_delay.nanos / NS_PER_S
     error = kind(
         status.message or code_name,
         metadata=dict(info.metadata),
-        retry_after_s=delay.seconds + delay.nanos / NS_PER_S if retry.HasField("retry_delay") else None,
+        retry_after_s=retry_after_s,
         violations=tuple(
             errors.FieldViolation(violation.field, violation.description) for violation in bad_request.field_violations
         ),
     )
-    error.reason = reason  # not that of its class: an empty one shows that the status is a proxy's or gRPC's own
+    # The class's default reason is overwritten: an empty reason shows that the status comes from a proxy or from gRPC.
+    error.reason = reason
     return error
 
 
 def may_have_effect(failure: BaseException) -> bool:
-    """Whether the server may have applied a call that ended with this failure."""
+    """Return True if the server may have applied the request despite this failure."""
     if not isinstance(failure, grpc.aio.AioRpcError):
         return True
     error = error_of_call(failure)
@@ -135,7 +145,7 @@ def may_have_effect(failure: BaseException) -> bool:
 
 
 def never_sent(error: "grpc.aio.AioRpcError") -> bool:
-    """Whether the call certainly did not reach any server."""
-    if error.debug_error_string() == NEVER_CONNECTED:  # see `not_sent`
+    """Return True if the request certainly did not reach any server."""
+    if error.debug_error_string() == NEVER_CONNECTED:  # `not_sent_error` sets this marker.
         return True
     return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(NEVER_CONNECTED)

@@ -1,9 +1,12 @@
-"""Learns the cluster's other members in the background, so that a client outlives the nodes that it was given.
+"""Discovers the cluster's other members in the background, so that a client keeps working when its nodes are replaced.
 
-- It learns only if a given endpoint is a member's recorded address. Otherwise a balancer or another port is in between.
-- With a token it learns only over TLS, and a learned address is verified as a given one is.
-- A learned address gets calls only after it has answered for this cluster, and only while it can be reached.
-- No call waits for the background, and its failures are no errors.
+A *given* address was passed to `connect`. A *learned* address comes from the cluster's list of members.
+
+- Addresses are learned only if a given address is in that list. Otherwise the client reaches the cluster through a load
+  balancer or another port.
+- A client with a token learns addresses only over TLS. A learned address is verified in the same way as a given one.
+- A learned address receives calls only after it has answered with this cluster's id, and only while it is reachable.
+- No call waits for the discovery, and a failure of the discovery is never raised.
 """
 
 import asyncio
@@ -22,128 +25,173 @@ from garbagetruck.v1.cluster_pb2 import MEMBER_ROLE_VOTER, ListMembersRequest, L
 from garbagetruck.v1.header_pb2 import READ_CONSISTENCY_STALE
 
 TICK_S = 1.0
-GROWING_S = 1.5
-"""Counted from an answer, so the reading comes at every second tick."""
-GROWN_S = 60.0
-GROWN_VOTERS_MIN = 3
-"""The members are read often until the cluster has so many voters. Only then can it go on without one of them."""
-ASK_S_MAX = 30.0
-REFUSED_S = 10.0
-"""The pause after a learned address has refused this client, or has answered for another cluster."""
-CALM_S = 60.0
-"""After a fork had to wait for an attempt to connect, clients make none without need for so long."""
+"""The interval at which the background task checks whether the list of members must be refreshed."""
+SMALL_CLUSTER_REFRESH_S = 1.5
+"""The refresh interval while the cluster is still small.
+
+It counts from the last response, so in effect the list is refreshed on every second tick.
+"""
+REFRESH_S = 60.0
+"""The refresh interval once the cluster has `FAULT_TOLERANT_VOTERS_MIN` voters."""
+FAULT_TOLERANT_VOTERS_MIN = 3
+"""The number of voters that a cluster needs to survive the loss of one.
+
+The list of members is refreshed more often until the cluster has this many.
+"""
+POLL_S_MAX = 30.0
+PAUSE_AFTER_REFUSAL_S = 10.0
+"""The pause before a learned address is probed again after it refused this client or answered for another cluster."""
+PAUSE_AFTER_SLOW_FORK_S = 60.0
+"""How long clients avoid optional connection attempts after such an attempt has delayed a fork."""
 
 
 class Known(NamedTuple):
-    """The newest list of members."""
+    """The newest list of members that the client has received."""
 
     cluster_id: str = ""
     position: tuple[int, int] = (0, 0)
-    """Its incarnation and its index in the log."""
+    """The cluster's incarnation and the log index at which the list was read."""
     addresses: tuple[str, ...] = ()
+    """The members' API addresses, without the given ones."""
 
 
 class Members:
-    """Belongs to the loop of its endpoints."""
+    """Keeps a connection's endpoints up to date with the cluster's members.
+
+    Use it only on the event loop on which the endpoints were opened.
+    """
 
     def __init__(self, endpoints: Endpoints, given: Sequence[str], credentials: Credentials) -> None:
         self._endpoints = endpoints
-        self._given = {each.lower() for each in given}
+        self._given_addresses = {each.lower() for each in given}
         self._credentials = credentials
         self._may_learn = credentials.uses_tls or not credentials.has_token
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        """By the address that each asks. `_follow` has the empty key."""
-        self._due_s = 0.0
+        """The running background tasks, by the address that each one polls. `_refresh_loop` has the key ""."""
+        self._next_refresh_s = 0.0
         self.known = Known()
         self.is_started = False
-        """A refusal clears it. The cluster takes refused calls as signs of life, so an idle client sends no more."""
+        """True while the list is refreshed periodically.
+
+        A refused request clears the flag. The cluster treats refused calls as signs of life, so an idle client must not
+        keep sending them.
+        """
 
     def start(self) -> None:
+        """Start refreshing the list of members in the background."""
         self.is_started = True
-        self._spawn("", self._follow)
+        self._start_task("", self._refresh_loop)
 
     async def close(self) -> None:
+        """Cancel the background tasks, and wait for them to end."""
         self.is_started = False
-        self._due_s = 0.0
-        if any(self._tasks):  # an address is being asked
+        self._next_refresh_s = 0.0
+        if any(self._tasks):  # A non-empty key means that an address is being polled.
             PROCESS.connects_until_s = monotonic_s() + CONNECT_S_MAX
         while self._tasks:
             for task in self._tasks.values():
                 task.cancel()
             await asyncio.wait(self._tasks.values())
 
-    def _spawn(self, key: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
+    def _start_task(self, key: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Run `work` in a background task, unless a task with this key is already running."""
+
         async def run() -> None:
-            with suppress(asyncio.CancelledError):  # its traceback would keep gRPC's threads running
+            with suppress(asyncio.CancelledError):  # The error's traceback would keep gRPC's threads running.
                 await work()
 
         if key not in self._tasks:
             self._tasks[key] = asyncio.create_task(run())
             self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))
 
-    async def _follow(self) -> None:
-        """Read the members when that is due, or when a connection has changed: its node may have been removed."""
+    async def _refresh_loop(self) -> None:
+        """Refresh the list of members periodically and whenever a connection opens or closes.
+
+        A closed connection may mean that its node was removed.
+        """
         connected = self._endpoints.connected
         while self._may_learn:
             before = connected
             connected = self._endpoints.connected
             if connected != before:
-                self._due_s = 0.0
-            if self.is_started and asyncio.get_running_loop().time() >= self._due_s:
+                self._next_refresh_s = 0.0
+            if self.is_started and asyncio.get_running_loop().time() >= self._next_refresh_s:
                 current = self._endpoints.current
-                endpoint = connected[0] if connected and not current.is_connected() else current
-                self._spawn(endpoint.address, partial(self.ask, endpoint))
-            self._probe_unconnected()
+                endpoint = current
+                if connected and not current.is_connected():
+                    endpoint = connected[0]
+                self._start_task(endpoint.address, partial(self.fetch_from, endpoint))
+            self._probe_unconnected_members()
             await asyncio.sleep(TICK_S)
 
-    def _probe_unconnected(self) -> None:
-        if monotonic_s() < PROCESS.fork_waited_s + CALM_S and self._endpoints.is_well:
+    def _probe_unconnected_members(self) -> None:
+        """Start a probe of each known member that has no endpoint yet, or whose learned endpoint is disconnected."""
+        if monotonic_s() < PROCESS.fork_waited_s + PAUSE_AFTER_SLOW_FORK_S and self._endpoints.is_current_healthy:
             return
         for address in self.known.addresses:
             found = self._endpoints.find(address)
             if not found or (address in self._endpoints.learned and not found.is_connected()):
-                self._spawn(address, partial(self._probe, address))
+                self._start_task(address, partial(self._probe_member, address))
 
-    async def _probe(self, address: str) -> None:
+    async def _probe_member(self, address: str) -> None:
+        """Fetch the list of members from this address, and pause if the node refuses."""
         found = self._endpoints.find(address)
-        if not await self.ask(found or self._endpoints.make(address), waits=not found):
-            await asyncio.sleep(REFUSED_S)
+        endpoint = found or self._endpoints.create_endpoint(address)
+        if not await self.fetch_from(endpoint, wait_for_ready=not found):
+            await asyncio.sleep(PAUSE_AFTER_REFUSAL_S)
 
-    async def ask(self, endpoint: Endpoint, within_s: float = ASK_S_MAX, *, waits: bool = False) -> bool:
-        """Read the members there, and let that decide whether it gets calls. False: do not ask it again soon."""
+    async def fetch_from(
+        self, endpoint: Endpoint, within_s: float = POLL_S_MAX, *, wait_for_ready: bool = False
+    ) -> bool:
+        """Fetch the list of members from `endpoint`, and add or drop that endpoint according to the result.
+
+        Return False if the node refused the request or belongs to another cluster, and so should not be polled again
+        soon.
+        """
         request = ListMembersRequest(consistency=READ_CONSISTENCY_STALE)
         metadata = self._credentials.metadata
         try:
             call = endpoint.stubs.cluster.ListMembers
-            answer = await call(request, timeout=grpc_timeout(within_s), metadata=metadata, wait_for_ready=waits)
+            response = await call(
+                request, timeout=grpc_timeout(within_s), metadata=metadata, wait_for_ready=wait_for_ready
+            )
         except grpc.aio.AioRpcError as failure:
             if not endpoint.is_connected():
-                self._endpoints.forget(endpoint.address)
-            self.is_started &= waits or is_repeatable(failure)
+                self._endpoints.remove_learned(endpoint.address)
+            if not wait_for_ready and not is_repeatable(failure):
+                self.is_started = False
             return is_repeatable(failure)
         before = self.known
-        if before.cluster_id not in ("", answer.header.cluster_id) and endpoint.address.lower() not in self._given:
-            self._endpoints.forget(endpoint.address)
-            return not answer.header.cluster_id  # a node that joins has none yet
-        self._take(answer)
+        is_other_cluster = before.cluster_id not in ("", response.header.cluster_id)
+        if is_other_cluster and endpoint.address.lower() not in self._given_addresses:
+            self._endpoints.remove_learned(endpoint.address)
+            return not response.header.cluster_id  # A joining node has no cluster id yet.
+        self._update_known_members(response)
         if endpoint.address in self.known.addresses:
-            self._endpoints.learn(endpoint, answer.header)
+            self._endpoints.add_learned(endpoint, response.header)
         if self.known.addresses != before.addresses and self.is_started:
-            self._probe_unconnected()
+            self._probe_unconnected_members()
         return True
 
-    def _take(self, answer: ListMembersResponse) -> None:
-        header = answer.header
-        members = answer.members
+    def _update_known_members(self, response: ListMembersResponse) -> None:
+        """Store the response's list of members unless it is outdated, and schedule the next refresh.
+
+        Learned addresses that are not in the new list are dropped.
+        """
+        header = response.header
+        members = response.members
         known = self.known if header.cluster_id == self.known.cluster_id else Known()
         position = (header.incarnation, header.applied_index)
-        is_grown = sum(each.role == MEMBER_ROLE_VOTER for each in members) >= GROWN_VOTERS_MIN
-        self._due_s = asyncio.get_running_loop().time() + (GROWN_S if is_grown else GROWING_S)
-        if position < known.position or not (known.cluster_id or any(each.id == header.node_id for each in members)):
-            return  # this node lags
+        voter_count = sum(each.role == MEMBER_ROLE_VOTER for each in members)
+        refresh_s = REFRESH_S if voter_count >= FAULT_TOLERANT_VOTERS_MIN else SMALL_CLUSTER_REFRESH_S
+        self._next_refresh_s = asyncio.get_running_loop().time() + refresh_s
+        lists_itself = any(each.id == header.node_id for each in members)
+        if position < known.position or not (known.cluster_id or lists_itself):
+            return  # The node is behind, so its list is outdated.
         recorded = {each.api.lower(): None for each in members if is_endpoint(each.api)}
-        self._may_learn = bool(known.cluster_id or self._given & recorded.keys())
-        others = tuple(each for each in recorded if each not in self._given)
+        self._may_learn = bool(known.cluster_id or self._given_addresses & recorded.keys())
+        others = tuple(each for each in recorded if each not in self._given_addresses)
         self.known = Known(header.cluster_id, position, others) if self._may_learn else Known()
-        for address in self._endpoints.learned - set(self.known.addresses if known.cluster_id else ()):
-            self._endpoints.forget(address)
+        still_members = self.known.addresses if known.cluster_id else ()
+        for address in self._endpoints.learned - set(still_members):
+            self._endpoints.remove_learned(address)

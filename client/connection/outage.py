@@ -1,9 +1,11 @@
-"""Remembers that the cluster does not answer, so that calls need not find that out one by one.
+"""Tracks whether the cluster is unavailable, so that each call does not have to wait for its own timeout.
 
-- An outage is *suspected* once a block with `fallback` has waited in vain. Such blocks then do not wait at all.
-- With `fail_fast`, the cluster is *down* once a call has waited the client's whole timeout. New leases are refused.
-- Either state lasts only while a probe looks for its end. A client that uses neither option never starts one.
-- Clients of one process with equal settings share this state, since a web server may connect for each request.
+- An outage is *suspected* once a block with `fallback` has timed out. Further such blocks then do not wait at all.
+- With `fail_fast`, the cluster is *down* once a call has used the client's whole timeout. New leases then fail
+  immediately.
+- Both states last only while a background *probe* polls for the end of the outage. A client that uses neither option
+  never starts a probe.
+- Clients of one process share this state if their settings are equal, since a web server may connect for each request.
 
 Any thread may read the state. Only the client's thread changes it.
 """
@@ -29,15 +31,26 @@ T = TypeVar("T")
 FAIL_FAST_VARIABLE = "GARBAGETRUCK_FAIL_FAST"
 PROBE_EVERY_S = 0.5
 PROBE_WITHOUT_CLIENT_S_MAX = 600.0
+"""How long a shared probe keeps polling after the last client has closed."""
 BRIEF_WAIT_S = 0.9
-"""How long a block with `fallback` waits for the cluster. The rest of the promised second is for its other work."""
+"""How long a block with `fallback` waits for the cluster.
+
+Such a block promises to take at most one second, and needs the rest for its other work.
+"""
 REFUSAL_REMEMBERED_S = 2.0
-"""Longer than the pause between two retries of a refused call."""
+"""How long a refusal counts as recent. This is longer than the pause between two retries of a refused call."""
 WHOLE_TIMEOUT_SHARE_MIN = 0.85
-"""A call that has waited for a batch is sent with a little less than the client's timeout."""
+"""The fraction of the client's timeout from which a call counts as having had the whole timeout.
+
+A call that first waited for a batch is sent with a slightly shorter timeout.
+"""
 OVERRUN_S_MAX = 0.5
-"""If a wait ends so much too late, this process was stalled. The missing answer then says nothing of the cluster."""
+"""The delay past a call's deadline from which this process is considered to have been stalled.
+
+The missing response is then no evidence of an outage.
+"""
 TIMEOUTS_BEFORE_HINT = 3
+"""The number of timeouts after which the client logs the advice to use `fail_fast`."""
 CLUSTERS_REMEMBERED_MAX = 64
 HINT = (
     f"several calls have waited in vain for the cluster. In a server, set {FAIL_FAST_VARIABLE}=1, so that calls fail at "
@@ -49,7 +62,10 @@ fallback_logger = logger_of("fallback")
 
 
 def read_fail_fast(given: object) -> bool:
-    """Check the argument `fail_fast`, or read the variable if that is None. Raises `ValueError`."""
+    """Validate and return the `fail_fast` argument, or read it from the environment if it is None.
+
+    Raises `ValueError` for an invalid value.
+    """
     if isinstance(given, bool):
         return given
     if given is not None:
@@ -65,9 +81,10 @@ def read_fail_fast(given: object) -> bool:
 
 
 class Outage:
-    """Whether one cluster answers. `timeout_s` is that of its clients.
+    """Tracks whether one cluster is available.
 
-    If it `is_shared`, its probe outlives the last client, because the next one relies on it.
+    `timeout_s` is the default timeout of the cluster's clients. With `is_shared`, the probe keeps running after the
+    last client has closed, because the next client relies on it.
     """
 
     def __init__(self, timeout_s: float = math.inf, *, fail_fast: bool = False, is_shared: bool = False) -> None:
@@ -75,9 +92,9 @@ class Outage:
         self.fail_fast = fail_fast
         self.is_suspected = False
         self.is_down = False
-        """True only with `fail_fast`. It implies `is_suspected`."""
+        """True while new leases fail immediately. This is only set with `fail_fast`, and implies `is_suspected`."""
         self.cause = ""
-        """The message of the latest attempt that got no answer."""
+        """The error message of the latest attempt that got no answer."""
         self._is_shared = is_shared
         self._clients: list[Probe] = []
         self._probing: set[asyncio.Task[None]] = set()
@@ -90,30 +107,37 @@ class Outage:
         self._takes_leases = False
         self._timeouts = 0
 
-    # -- What calls ask ------------------------------------------------------------------------------------------------
+    # -- Queries -------------------------------------------------------------------------------------------------------
 
     def admit(self, timeout: float | None = None) -> None:
-        """Raise `Unavailable` if a new lease should fail fast. A call with its own `timeout` never does."""
+        """Raise `Unavailable` if the cluster is down and a new lease should fail fast.
+
+        A call with an explicit `timeout` never fails fast.
+        """
         self._takes_leases = True
         if self.is_down and timeout is None:
             raise Unavailable(f"the cluster is down, so this call was not sent (fail_fast): {self.cause}")
 
     @property
     def has_just_refused(self) -> bool:
-        """Whether a node has just refused a call in a way that the client retries."""
+        """True if a node has recently refused a call with an error that the client retries."""
         return _now_s() < self._refused_s + REFUSAL_REMEMBERED_S
 
     @property
     def has_just_timed_out(self) -> bool:
-        """Whether a call has just waited its whole timeout, and none was answered since."""
+        """True if a call has recently used its whole timeout, and no call has been answered since."""
         return self._timed_out_s > max(self._answered_s, _now_s() - self.timeout_s)
 
     async def wait_for_end(self) -> None:
+        """Wait until no outage is suspected."""
         while self.is_suspected:
             await self._ended.wait()
 
     def warn_of_fallback(self, waited_since_s: float) -> None:
-        """Warn once for each outage. A new one has begun if the cluster has answered, and is now silent again."""
+        """Log a warning that a block falls back to the system's temporary folder, once for each outage.
+
+        An outage is new if the cluster answered between the last warning and `waited_since_s`.
+        """
         if self._warned_s is None or self._warned_s < self._answered_s < waited_since_s:
             self._warned_s = _now_s()
             fallback_logger.warning(
@@ -122,44 +146,51 @@ class Outage:
                 self.cause or "no answer within a second",
             )
 
-    # -- What calls report ---------------------------------------------------------------------------------------------
+    # -- Results of calls ----------------------------------------------------------------------------------------------
 
     def note_answer(self) -> None:
-        """Record an answer that only a cluster with a leader gives."""
+        """Record a response that only a cluster with a leader can give, and end any outage."""
         self._answered_s = _now_s()
         self.cause = ""
         if self.is_suspected:
             logger.info("the cluster answers again")
-            self._end()
+            self._end_outage()
 
     def note_failed_attempt(self, error: GarbageTruckError) -> None:
+        """Record a failed attempt, either as the cause of a possible outage or as a recent refusal."""
         if is_unanswered(error):
             self.cause = error.message
         else:
             self._refused_s = _now_s()
 
     def note_timeout(self, error: GarbageTruckError, timeout_s: float, deadline_s: float, *, renews: bool) -> None:
-        """Record that a call has run out of time. `error` ended its last attempt."""
+        """Record that a call has timed out, and with `fail_fast` mark the cluster as down if that shows an outage.
+
+        `error` is the error of the call's last attempt.
+        """
         now_s = _now_s()
         had_whole_timeout = timeout_s >= self.timeout_s * WHOLE_TIMEOUT_SHARE_MIN
         was_stalled = now_s > deadline_s + OVERRUN_S_MAX
-        waited_s = min(now_s - (deadline_s - timeout_s), self.timeout_s)
+        started_s = deadline_s - timeout_s
+        waited_s = min(now_s - started_s, self.timeout_s)
         others_were_answered = self._answered_s > now_s - waited_s / 2
         if not (is_outage(error) and had_whole_timeout) or was_stalled or others_were_answered:
             return
         self._timed_out_s = now_s
         if self.fail_fast:
-            self._begin()
+            self._begin_outage()
             self.is_down = self.is_suspected
         elif self._takes_leases and not renews:
             self._timeouts += 1
             if self._timeouts == TIMEOUTS_BEFORE_HINT:
                 logger.warning("%s", HINT)
 
-    def suspect(self, waited_since_s: float) -> None:
-        """Record that a block with `fallback` got no answer. That means nothing if other calls got theirs meanwhile."""
+    def note_brief_wait_timeout(self, waited_since_s: float) -> None:
+        """Suspect an outage because a block with `fallback` got no answer, unless other calls were answered
+        meanwhile.
+        """
         if self._answered_s < waited_since_s:
-            self._begin()
+            self._begin_outage()
 
     # -- The probe -----------------------------------------------------------------------------------------------------
 
@@ -167,37 +198,41 @@ class Outage:
         self._clients.append(client)
 
     async def remove_client(self, client: Probe) -> None:
-        with suppress(ValueError):  # it was never opened, or is closed twice
+        with suppress(ValueError):  # The client may never have been opened, or be closed twice.
             self._clients.remove(client)
         self._closed_s = _now_s()
         if not self._is_shared:
             await self._stop_if_unused()
 
-    def _begin(self) -> None:
+    def _begin_outage(self) -> None:
+        """Mark the outage as suspected and start the probe, unless that is already done or no client is open."""
         if self.is_suspected or not self._clients:
             return
         self.is_suspected = True
         self._ended = asyncio.Event()
-        task = asyncio.create_task(self._probe(self._clients[-1], self._ended), name="probe")
+        task = asyncio.create_task(self._run_probe(self._clients[-1], self._ended), name="probe")
         self._probing.add(task)
         task.add_done_callback(self._probing.discard)
         if self._is_shared:
             self._keep_thread_for(task)
 
-    def _end(self) -> None:
+    def _end_outage(self) -> None:
         self.is_down = False
         self.is_suspected = False
         self._ended.set()
 
-    async def _probe(self, client: Probe, ended: asyncio.Event) -> None:
-        """Ask one node after another. The requests overlap, so that a silent node delays no other."""
+    async def _run_probe(self, client: Probe, ended: asyncio.Event) -> None:
+        """Poll the nodes in turn until the outage ends.
+
+        The requests overlap, so that an unresponsive node does not delay the others.
+        """
         requests: set[asyncio.Task[None]] = set()
         turns = count()
         try:
-            while not ended.is_set() and self._is_wanted():
+            while not ended.is_set() and self._is_probe_needed():
                 if self._clients:
                     client = self._clients[-1]
-                request = asyncio.create_task(self._ask(client, next(turns)))
+                request = asyncio.create_task(self._poll_node(client, next(turns)))
                 requests.add(request)
                 request.add_done_callback(requests.discard)
                 with suppress(TimeoutError):
@@ -205,72 +240,86 @@ class Outage:
                         await ended.wait()
         finally:
             if not ended.is_set():
-                self._end()
+                self._end_outage()
             for request in requests:
                 request.cancel()
             await asyncio.gather(*requests, return_exceptions=True)
 
-    def _is_wanted(self) -> bool:
+    def _is_probe_needed(self) -> bool:
         return bool(self._clients) or _now_s() < self._closed_s + PROBE_WITHOUT_CLIENT_S_MAX
 
-    async def _ask(self, client: Probe, turn: int) -> None:
-        address = await client.ask(turn)
+    async def _poll_node(self, client: Probe, turn: int) -> None:
+        """Poll one node. If the cluster is available, switch all clients to that node and end the outage."""
+        address = await client.poll_node(turn)
         if address and self.is_suspected:
             for each in self._clients:
                 each.reconnect(address)
             self.note_answer()
 
     def _keep_thread_for(self, probing: asyncio.Task[None]) -> None:
-        """Keep the client's thread running until the probe ends. A fork or an exit ends it if no client is open."""
+        """Keep the client's thread running until the probe ends.
 
-        def stop() -> None:
-            with suppress(RuntimeError), Portal() as portal:  # the probe has just ended, and no new thread can start
+        If no client is open, a fork or the program's exit stops the probe.
+        """
+
+        def stop_probe() -> None:
+            # `RuntimeError` means that the probe has just ended, and that no new thread can be started.
+            with suppress(RuntimeError), Portal() as portal:
                 portal.run(self._stop_if_unused())
 
         stack = ExitStack()
         stack.enter_context(Portal())
-        PROCESS.probe_stoppers.add(stop)
-        stack.callback(PROCESS.probe_stoppers.discard, stop)
+        PROCESS.probe_stoppers.add(stop_probe)
+        stack.callback(PROCESS.probe_stoppers.discard, stop_probe)
         probing.add_done_callback(lambda _: stack.close())
 
     async def _stop_if_unused(self) -> None:
         if self._probing and not self._clients:
-            self._end()
+            self._end_outage()
             await asyncio.wait(self._probing)
 
 
 @lru_cache(CLUSTERS_REMEMBERED_MAX)
 def shared_outage(_route: Hashable, timeout_s: float, *, fail_fast: bool) -> Outage:
-    """Return the state that this process's clients share if they have the same endpoints, credentials and settings."""
+    """Return the `Outage` that this process's clients share if they have the same endpoints, credentials and
+    settings.
+    """
     return Outage(timeout_s, fail_fast=fail_fast, is_shared=True)
 
 
 class NoAnswerInTime(Unavailable):
-    """A `BriefWait` has ended without an answer. It never reaches the program."""
+    """Raised when a `BriefWait` ends without an answer. The client always catches this error itself."""
 
 
 class BriefWait:
-    """The time that a block with `fallback` gives the cluster, for all calls of its entry or of its exit.
+    """The short time budget within which a block with `fallback` waits for the cluster.
 
-    `falls_back`: without an answer the block uses the system's temporary folder, which deserves a warning.
-    `is_simulated`: a test has made the cluster unavailable. It decides when that ends, so no probe is needed.
+    All calls that enter the block share one budget, and all calls that exit it share another.
+
+    Args:
+        outage: The cluster's outage state.
+        falls_back: Whether the block uses the system's temporary folder after a timeout, which is logged as a warning.
+        is_simulated: Whether a test has made the cluster unavailable. The test ends that outage, so no probe is needed.
     """
 
     def __init__(self, outage: Outage, *, falls_back: bool = False, is_simulated: bool = False) -> None:
         self._outage = outage
         self._falls_back = falls_back
         self._is_simulated = is_simulated
-        self._left_s = BRIEF_WAIT_S
+        self._remaining_s = BRIEF_WAIT_S
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Await `work` on the client's thread, or cancel it and raise `NoAnswerInTime`."""
+        """Await `work` within the remaining budget, or cancel it and raise `NoAnswerInTime`.
+
+        Use the client's thread.
+        """
         outage = self._outage
         began_s = _now_s()
         if outage.is_suspected or outage.has_just_timed_out:
             work.close()
         else:
             try:
-                return await self._within_time(work)
+                return await self._run_with_timeout(work)
             except GarbageTruckError as error:
                 if not is_unanswered(error):
                     raise
@@ -278,20 +327,21 @@ class BriefWait:
             except TimeoutError:
                 pass
             finally:
-                self._left_s -= _now_s() - began_s
+                self._remaining_s -= _now_s() - began_s
         if not self._is_simulated:
-            outage.suspect(began_s)
+            outage.note_brief_wait_timeout(began_s)
         if self._falls_back:
             outage.warn_of_fallback(began_s)
         raise NoAnswerInTime("the cluster did not answer within a second")
 
-    async def _within_time(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_with_timeout(self, work: Coroutine[Any, Any, T]) -> T:
         def give_up() -> None:
-            if not self._outage.has_just_refused:  # such a call is retried for its whole timeout, and then raises
+            # A refusal is no outage. A refused call is retried for its whole timeout, and then raises its error.
+            if not self._outage.has_just_refused:
                 scope.reschedule(0)
 
         async with asyncio.timeout(None) as scope:
-            timer = asyncio.get_running_loop().call_later(self._left_s, give_up)
+            timer = asyncio.get_running_loop().call_later(self._remaining_s, give_up)
             try:
                 return await work
             finally:

@@ -1,11 +1,12 @@
-"""Runs calls and heartbeats on the client's own thread, where the program cannot block them.
+"""Runs calls and heartbeats on the client's background thread, where the program cannot block them.
 
-`blocking`, `iterating` and `entering` turn an asynchronous method into a synchronous one with the same types.
+A *portal* passes work from any thread or event loop to that thread, like anyio's `BlockingPortal`. The functions
+`blocking`, `iterating` and `entering` use it to turn an asynchronous method into a synchronous one with the same types.
 
-- A caller that is interrupted cancels the work it waits for. So does one that finds the thread stuck.
-- The exit of a block is never lost. Where nobody can wait for it, it is sent, and goes on by itself.
+- If a caller is interrupted, or finds that the client's thread is stuck, the work that it waits for is cancelled.
+- The exit of a `with` block always runs. If the caller cannot wait for the exit, it runs in the background.
 
-This module knows nothing of leases, sessions or calls.
+This module does not depend on leases, sessions or RPCs.
 """
 
 import asyncio
@@ -31,22 +32,25 @@ ResultT_co = TypeVar("ResultT_co", covariant=True)
 P = ParamSpec("P")
 
 Leave = Callable[[BaseException | None], Awaitable[bool | None]]
-"""The exit of a block. It takes the body's exception."""
+"""A function that runs the exit of a `with` block. It takes the body's exception, or None."""
 
 NOT_CONNECTED = "not connected; use `async with garbagetruck.connect(...)` or `with garbagetruck.connect_sync(...)`"
 CANNOT_WAIT = "a finalizer that runs on the client's own thread cannot wait for a call"
 
 WAKE_S_MAX = 0.25
-"""A program's loop polls this often while it waits for the client's thread.
+"""The interval at which the program's event loop wakes up while it waits for the client's thread.
 
-Other threads cannot wake it once a forked child has closed its copy of that loop.
+Polling is needed because other threads cannot wake that loop once a forked child has closed its copy of the loop.
 """
 CLOSED_GENERATOR_S_MAX = 0.5
-"""How long a generator that is closed waits for its block's exit. The garbage collector may close it under any lock."""
+"""How long a generator that is being closed waits for the exit of its `with` block.
+
+The wait must be short, because the garbage collector may close the generator while any lock is held.
+"""
 
 
 class _Job(Generic[T]):
-    """A task on the client's loop, as another thread sees it. That loop calls `notify` when the task has ended."""
+    """Another thread's handle for a task on the client's event loop. The loop calls `notify` when the task ends."""
 
     __slots__ = ("awaitable", "context", "loop", "notify", "task")
     loop: asyncio.AbstractEventLoop
@@ -58,78 +62,88 @@ class _Job(Generic[T]):
         self.context = copy_context()
 
     def give_up(self, undo: Callable[[T], object] | None = None, *, cancels: bool = True) -> None:
-        """Cancel the task after its first step, so that its `finally` clauses run. Only `undo` gets its result."""
+        """Abandon the task, and cancel it unless `cancels` is False.
 
-        def discard(task: asyncio.Future[T]) -> None:
+        The task is cancelled only after its first step, so that its `finally` clauses run. If the task succeeds anyway,
+        `undo` is called with the result.
+        """
+
+        def undo_result(task: asyncio.Future[T]) -> None:
             if not task.cancelled() and task.exception() is None and undo is not None:
                 undo(task.result())
 
-        def give_up() -> None:
-            self.task.add_done_callback(discard)
+        def cancel_on_loop() -> None:
+            self.task.add_done_callback(undo_result)
             if cancels:
                 self.task.cancel()
 
-        self.loop.call_soon_threadsafe(self.loop.call_soon, give_up)
+        self.loop.call_soon_threadsafe(self.loop.call_soon, cancel_on_loop)
 
 
 class _Bridge:
-    """Carries jobs from a program's loop to the client's and back. Those of one turn cross with a single wake-up."""
+    """Passes jobs from one of the program's event loops to the client's loop, and passes their results back.
 
-    def __init__(self, submit: Callable[[list[_Job[Any]]], ClientThread], forget: Callable[[], object]) -> None:
+    All jobs of one loop iteration are passed together, so the other thread is woken only once.
+    """
+
+    def __init__(self, submit: Callable[[list[_Job[Any]]], ClientThread], on_idle: Callable[[], object]) -> None:
         self._loop = asyncio.get_running_loop()
         self._submit = submit
-        self._forget = forget
+        self._on_idle = on_idle
         self._thread: ClientThread | None = None
         self._waiters: dict[_Job[Any], asyncio.Future[None]] = {}
         self._outgoing: list[_Job[Any]] = []
         self._ended: list[_Job[Any]] = []
-        """Belongs to the client's thread."""
-        self._timer = self._loop.call_later(WAKE_S_MAX, self._poll)
+        """The finished jobs that have not been passed back yet. Only the client's thread uses this list."""
+        self._timer = self._loop.call_later(WAKE_S_MAX, self._check_client_thread)
 
     async def run(self, awaitable: Awaitable[T]) -> T:
-        job = _Job(awaitable, self._notify)
+        """Run `awaitable` on the client's loop. If the caller is cancelled, cancel the job and wait for it to end."""
+        job = _Job(awaitable, self._on_job_done)
         if not self._outgoing:
-            self._loop.call_soon(self._send)
+            self._loop.call_soon(self._submit_outgoing)
         self._outgoing.append(job)
         try:
-            await self._wait(job)
+            await self._add_waiter(job)
         except asyncio.CancelledError:
-            self._send()
+            self._submit_outgoing()
             if hasattr(job, "loop") and not is_forked():
                 job.give_up()
                 if job in self._waiters:
-                    await self._wait(job)
+                    await self._add_waiter(job)
             raise
         with short_traceback:
             return job.task.result()
 
-    def _wait(self, job: _Job[Any]) -> asyncio.Future[None]:
+    def _add_waiter(self, job: _Job[Any]) -> asyncio.Future[None]:
         waiter = self._waiters[job] = self._loop.create_future()
         return waiter
 
-    def _send(self) -> None:
+    def _submit_outgoing(self) -> None:
         jobs = self._outgoing
         self._outgoing = []
         try:
             if jobs:
                 self._thread = self._submit(jobs)
         except RuntimeError as error:
-            self._wake(jobs, partial(RuntimeError, str(error)))
+            self._wake_waiters(jobs, partial(RuntimeError, str(error)))
 
-    def _notify(self, job: _Job[Any]) -> None:
+    def _on_job_done(self, job: _Job[Any]) -> None:
+        """Queue a finished job to be passed back to the program's loop. This runs on the client's thread."""
         self._ended.append(job)
-        if len(self._waiters) == 1:  # no other job can end in this turn
-            self._send_back()
+        if len(self._waiters) == 1:  # No other job can end in this iteration, so waiting would gain nothing.
+            self._return_ended_jobs()
         elif len(self._ended) == 1:
-            job.loop.call_soon(self._send_back)
+            job.loop.call_soon(self._return_ended_jobs)
 
-    def _send_back(self) -> None:
+    def _return_ended_jobs(self) -> None:
         jobs = self._ended
         self._ended = []
-        with suppress(RuntimeError):  # the program's loop was closed
-            self._loop.call_soon_threadsafe(self._wake, jobs)
+        with suppress(RuntimeError):  # The program's loop may have been closed.
+            self._loop.call_soon_threadsafe(self._wake_waiters, jobs)
 
-    def _wake(self, jobs: list[_Job[Any]], error: Callable[[], Exception] | None = None) -> None:
+    def _wake_waiters(self, jobs: list[_Job[Any]], error: Callable[[], Exception] | None = None) -> None:
+        """Wake the callers that wait for these jobs. If `error` is given, they raise the exception that it builds."""
         for job in jobs:
             waiter = self._waiters.pop(job, None)
             if waiter is None or waiter.done():
@@ -140,23 +154,28 @@ class _Bridge:
                 waiter.set_result(None)
         if not self._waiters:
             self._timer.cancel()
-            self._forget()
+            self._on_idle()
 
-    def _poll(self) -> None:
-        self._timer = self._loop.call_later(WAKE_S_MAX, self._poll)
+    def _check_client_thread(self) -> None:
+        """Fail the waiting callers if the process was forked or the client's thread is stuck.
+
+        This runs periodically.
+        """
+        self._timer = self._loop.call_later(WAKE_S_MAX, self._check_client_thread)
         if is_forked():
-            self._wake(list(self._waiters), partial(RuntimeError, PROCESS.refusal))
+            self._wake_waiters(list(self._waiters), partial(RuntimeError, PROCESS.refusal))
         elif self._thread is not None and (problem := self._thread.problem()):
             stuck = [each for each in self._waiters if hasattr(each, "loop")]
             for job in stuck:
                 job.give_up()
-            self._wake(stuck, partial(OutcomeUnknown, problem))
+            self._wake_waiters(stuck, partial(OutcomeUnknown, problem))
 
 
 class Portal:
-    """Submits work to the client's thread. `with` opens and closes it; closing cancels work in flight.
+    """Submits work to the client's thread.
 
-    `owner` is kept from being finalized while the portal is open, and for ever in a process that is forked meanwhile.
+    A `with` block opens and closes the portal, and closing cancels the work in flight. An open portal keeps `owner`
+    from being finalized. In a child that is forked while the portal is open, `owner` is never finalized.
     """
 
     def __init__(self, owner: object = None) -> None:
@@ -164,10 +183,14 @@ class Portal:
         self._thread: ClientThread | None = None
         self._jobs: set[_Job[Any]] = set()
         self._bridges = WeakValueDictionary[asyncio.AbstractEventLoop, _Bridge]()
-        """Its loop keeps each alive. After that is closed, the garbage collector must reach its tasks' blocks."""
+        """The bridge for each of the program's event loops.
+
+        The references are weak, and each loop keeps its bridge alive. After a loop is closed, the garbage collector
+        must be able to finalize its tasks, so that their `with` blocks end.
+        """
 
     def __enter__(self) -> Self:
-        is_forked()  # a child needs a new lock
+        is_forked()  # In a forked child, this call replaces `PROCESS.lock`.
         with PROCESS.lock:
             assert self._thread is None or is_forked(), "started twice"
             self._thread = PROCESS.add(self)
@@ -189,16 +212,19 @@ class Portal:
 
     @property
     def is_open(self) -> bool:
-        """Whether the thread can take work. It cannot in a forked child, or while the interpreter shuts down."""
+        """True if the portal accepts work. It does not in a forked child, or while the interpreter shuts down."""
         return self._thread is not None and not sys.is_finalizing() and not is_forked()
 
     def run(self, awaitable: Awaitable[T], undo: Callable[[T], object] | None = None) -> T:
-        """Block until something is done on the client's thread; returns or raises what it does.
+        """Run `awaitable` on the client's thread, block until it finishes, and return its result or raise its error.
 
-        If the caller stops waiting and the work succeeds all the same, that thread calls `undo` with the result. Raises
-        `OutcomeUnknown` if that thread is stuck, or if the caller is one that cannot wait for it.
+        If the caller stops waiting but the work still succeeds, the client's thread calls `undo` with the result.
+        Raises `OutcomeUnknown` if the client's thread is stuck, or if the calling thread must not wait (see
+        `may_wait`).
         """
-        (ended := threading.Lock()).acquire()  # a bare lock, because a finalizer may run while any other is held
+        # A plain lock serves as the event, because a finalizer may call this while any other lock is held.
+        ended = threading.Lock()
+        ended.acquire()
         job = _Job(awaitable, lambda _: ended.release())
         thread = self._submit([job])
         if not may_wait():
@@ -215,38 +241,50 @@ class Portal:
             return job.task.result()
 
     def leave(self, leave: Leave, error: BaseException | None) -> bool | None:
-        """As `run`, for the exit of a synchronous block. It is only sent where waiting could block for ever."""
+        """Run the exit of a synchronous `with` block, and wait for it.
+
+        Where waiting could block forever, the exit runs in the background instead.
+        """
         if waits_for_exit(error):
             return self.run(leave(error))
-        self.send(leave, error, wait_s=CLOSED_GENERATOR_S_MAX if may_wait() and not PROCESS.exits else 0.0)
+        may_wait_briefly = may_wait() and not PROCESS.exits
+        wait_s = CLOSED_GENERATOR_S_MAX if may_wait_briefly else 0.0
+        self.send(leave, error, wait_s=wait_s)
         return None
 
     def send(self, leave: Leave, error: BaseException | None, *, wait_s: float = 0.0) -> None:
-        """Begin the exit of a block, which goes on by itself. Only the log hears of its failure."""
+        """Start the exit of a `with` block in the background, and wait at most `wait_s` for it. Failures are logged."""
 
-        def end(job: _Job[Any]) -> None:
+        def on_exit_done(job: _Job[Any]) -> None:
             PROCESS.exits.discard(job)
             ended.release()
             if not job.task.cancelled() and (failure := job.task.exception()) is not None:
                 logger.warning("a block was ended in the background, and that failed: %s", failure)
 
-        (ended := threading.Lock()).acquire()
-        # With `GeneratorExit` itself, the exit would be sent on once more.
-        job = _Job(leave(asyncio.CancelledError() if isinstance(error, GeneratorExit) else error), end)
+        ended = threading.Lock()
+        ended.acquire()
+        if isinstance(error, GeneratorExit):
+            # An exit that received `GeneratorExit` would move itself to the background a second time.
+            error = asyncio.CancelledError()
+        job = _Job(leave(error), on_exit_done)
         PROCESS.exits.add(job)
         try:
             self._submit([job])
-        except RuntimeError:  # another thread has just closed the client, which ends the block
+        except RuntimeError:  # Another thread has just closed the client, which also ends the block.
             PROCESS.exits.discard(job)
             return
         ended.acquire(timeout=wait_s)
 
     def run_async(self, awaitable: Awaitable[T]) -> Awaitable[T]:
-        """As `run`, from any event loop. When cancelled, it waits until the work has ended."""
+        """Run `awaitable` on the client's thread, and return an awaitable for the current event loop.
+
+        If the caller is cancelled, it cancels the work and waits for it to end.
+        """
         if is_forked():
-            self._refuse([awaitable])
+            self._raise_not_connected([awaitable])
         loop = asyncio.get_running_loop()
-        if (thread := self._thread) is not None and thread.loop is loop:
+        thread = self._thread
+        if thread is not None and thread.loop is loop:
             return awaitable
         if (bridge := self._bridges.get(loop)) is None:
             bridge = self._bridges[loop] = _Bridge(self._submit, partial(self._bridges.pop, loop, None))
@@ -256,71 +294,78 @@ class Portal:
         """Advance an asynchronous iterator on the client's thread, and yield its items."""
         try:
             with short_traceback:
-                while found := self.run(_next(iterator)):
+                while found := self.run(_next_item(iterator)):
                     yield found[0]
         finally:
             if self.is_open:
-                self.leave(lambda _: _close(iterator), sys.exception())
+                self.leave(lambda _: _close_iterator(iterator), sys.exception())
 
     async def iterate_async(self, iterator: AsyncIterator[T]) -> AsyncGenerator[T, None]:
-        """As `iterate`, from any event loop."""
+        """Advance an asynchronous iterator on the client's thread, and yield its items on the current event loop."""
         try:
             with short_traceback:
-                while found := await self.run_async(_next(iterator)):
+                while found := await self.run_async(_next_item(iterator)):
                     yield found[0]
         finally:
             if self.is_open:
-                await self.run_async(_close(iterator))
+                await self.run_async(_close_iterator(iterator))
 
     def _submit(self, jobs: list[_Job[Any]]) -> ClientThread:
-        is_forked()  # a child needs a new lock
+        """Schedule the jobs on the client's thread, and return that thread.
+
+        Raises `RuntimeError` if the portal is closed.
+        """
+        is_forked()  # In a forked child, this call replaces `PROCESS.lock`.
         with PROCESS.lock:
-            if (thread := self._thread) is None or not self.is_open:
-                self._refuse([job.awaitable for job in jobs])
+            thread = self._thread
+            if thread is None or not self.is_open:
+                self._raise_not_connected([job.awaitable for job in jobs])
             for job in jobs:
                 job.loop = thread.loop
             self._jobs.update(jobs)
-            thread.loop.call_soon_threadsafe(self._start, jobs)
+            thread.loop.call_soon_threadsafe(self._start_jobs, jobs)
         return thread
 
-    def _refuse(self, work: list[Awaitable[Any]]) -> NoReturn:
+    def _raise_not_connected(self, work: list[Awaitable[Any]]) -> NoReturn:
+        """Close the coroutines in `work`, which will never run, and raise `RuntimeError`."""
         for each in work:
             if isinstance(each, Coroutine):
                 each.close()
         raise RuntimeError(PROCESS.refusal or NOT_CONNECTED)
 
-    def _start(self, jobs: list[_Job[Any]]) -> None:
+    def _start_jobs(self, jobs: list[_Job[Any]]) -> None:
         for job in jobs:
             job.task = job.context.run(asyncio.ensure_future, job.awaitable, loop=job.loop)
-            job.task.add_done_callback(partial(self._end, job))
+            job.task.add_done_callback(partial(self._finish_job, job))
 
-    def _end(self, job: _Job[Any], _: object) -> None:
+    def _finish_job(self, job: _Job[Any], _: object) -> None:
         self._jobs.discard(job)
         job.notify(job)
 
 
 def waits_for_exit(error: BaseException | None) -> bool:
-    """Whether this thread waits for the exit of a synchronous block whose body raised `error`."""
+    """Return True if the current thread may wait for the exit of a synchronous block whose body raised `error`."""
     return may_wait() and not isinstance(error, GeneratorExit)
 
 
 def _wait_for(ended: threading.Lock, thread: ClientThread) -> None:
+    """Block until the lock `ended` is released. Raises `OutcomeUnknown` if the client's thread is stuck."""
     while not ended.acquire(timeout=CHECK_S):
         if problem := thread.problem():
             raise OutcomeUnknown(problem)
 
 
 class SyncWrapper(ShortTracebacks, Generic[T]):
-    """The synchronous side of an object that lives on a portal's loop."""
+    """The base class of synchronous wrappers around objects that live on the client's event loop."""
 
     def __init__(self, portal: Portal, wrapped: T) -> None:
         self.portal = portal
         self.wrapped = wrapped
-        """The asynchronous object itself; touch it on its loop only."""
+        """The wrapped asynchronous object. Use it only on the client's event loop."""
 
 
 class SyncContext(ShortTracebacks, Generic[T, S]):
-    """The synchronous side of an asynchronous context manager."""
+    """A synchronous context manager that enters and exits an asynchronous one on the client's thread."""
 
     def __init__(
         self,
@@ -347,30 +392,33 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
                 lambda given: self._context.__aexit__(None if given is None else type(given), given, traceback), error
             )
         leaving = self._context.__aexit__(kind, error, traceback)
-        with closing(leaving), suppress(StopIteration):  # it may have nothing left to wait for
+        # The portal is closed, so the exit is run by hand. That succeeds if the exit has nothing to await.
+        with closing(leaving), suppress(StopIteration):
             leaving.send(None)
             raise RuntimeError(NOT_CONNECTED)
         return None
 
 
 class SyncMethod(Protocol[P, ResultT_co]):
-    """How a type checker sees the result of `sync_method`."""
+    """The type of the method that `sync_method` returns, for type checkers."""
 
     def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]], /) -> Callable[P, ResultT_co]: ...
 
 
 def sync_method(
-    method: Callable[Concatenate[Any, P], Any], act: Callable[[SyncWrapper[Any], Any], S]
+    method: Callable[Concatenate[Any, P], Any], finish_call: Callable[[SyncWrapper[Any], Any], S]
 ) -> SyncMethod[P, S]:
-    """Make a method of a `SyncWrapper` from one of the object that it wraps. `act` gets that one's result.
+    """Build a method for a `SyncWrapper` that calls `method` on the wrapped object.
 
-    It is a plain function, because `unittest.mock` takes nothing else for a method. It has no `__wrapped__`, behind
-    which `mock` would find a coroutine function.
+    `finish_call` receives the wrapper and what `method` returned, and produces the new method's result.
+
+    The new method is a plain function, because `unittest.mock` recognizes nothing else as a method. It has no
+    `__wrapped__` attribute, through which `mock` would find a coroutine function.
     """
 
     def call(self: SyncWrapper[Any], /, *args: P.args, **kwargs: P.kwargs) -> S:
         with short_traceback:
-            return act(self, method(self.wrapped, *args, **kwargs))
+            return finish_call(self, method(self.wrapped, *args, **kwargs))
 
     for name in WRAPPER_ASSIGNMENTS:
         setattr(call, name, getattr(method, name))
@@ -379,7 +427,7 @@ def sync_method(
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
-    """Make a method that blocks until the asynchronous one is done."""
+    """Build a synchronous method that runs the asynchronous `method` and blocks until it finishes."""
     return sync_method(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
 
 
@@ -388,21 +436,25 @@ def blocking_as(
     wrap: Callable[[Portal, T], S],
     undo: Callable[[Any, T], object] = lambda _wrapped, _result: None,
 ) -> SyncMethod[P, S]:
-    """As `blocking`; `wrap` converts the result. `undo` is a method of the wrapped object, as for `Portal.run`."""
+    """Build a synchronous method that runs the asynchronous `method` and converts the result with `wrap`.
 
-    def act(wrapper: SyncWrapper[Any], coroutine: Awaitable[T]) -> S:
+    `undo` is a method of the wrapped object. It receives the result if the caller has stopped waiting (see
+    `Portal.run`).
+    """
+
+    def finish_call(wrapper: SyncWrapper[Any], coroutine: Awaitable[T]) -> S:
         return wrap(wrapper.portal, wrapper.portal.run(coroutine, partial(undo, wrapper.wrapped)))
 
-    return sync_method(method, act)
+    return sync_method(method, finish_call)
 
 
 def plain_as(method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]) -> SyncMethod[P, S]:
-    """Make a method from one that needs no `await`; `wrap` converts the result."""
+    """Build a wrapper method that calls the synchronous `method` and converts the result with `wrap`."""
     return sync_method(method, lambda wrapper, result: wrap(wrapper.portal, result))
 
 
 def iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
-    """Make a method that returns an iterator in place of an asynchronous one."""
+    """Build a synchronous method that returns an iterator where `method` returns an asynchronous iterator."""
     return sync_method(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
 
 
@@ -411,20 +463,23 @@ def entering(
     wrap: Callable[[Portal, T], S],
     undo: Callable[[Any, T], object],
 ) -> SyncMethod[P, SyncContext[T, S]]:
-    """Make a method that returns a context manager in place of an asynchronous one. `undo`: as for `blocking_as`."""
+    """Build a synchronous method that returns a context manager where `method` returns an asynchronous one.
+
+    `wrap` and `undo` apply to the result of entering, as in `blocking_as`.
+    """
     return sync_method(
         method, lambda wrapper, context: SyncContext(wrapper.portal, context, wrap, partial(undo, wrapper.wrapped))
     )
 
 
-async def _next(iterator: AsyncIterator[T]) -> list[T]:
-    """The next item; none at the end."""
+async def _next_item(iterator: AsyncIterator[T]) -> list[T]:
+    """Return a list that contains the iterator's next item, or an empty list if the iterator is exhausted."""
     try:
         return [await anext(iterator)]
     except StopAsyncIteration:
         return []
 
 
-async def _close(iterator: AsyncIterator[T]) -> None:
+async def _close_iterator(iterator: AsyncIterator[T]) -> None:
     if isinstance(iterator, AsyncGenerator):
         await iterator.aclose()

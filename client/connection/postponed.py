@@ -1,8 +1,10 @@
-"""The calls that end a block, when the program does not wait for them because of an outage.
+"""Queues the calls that end a `with` block during an outage, so that the program does not have to wait for them.
 
-- They are sent as soon as the cluster answers. Those of one ticket keep their order, so it ends before its lease.
-- Closing the client, or the end of the program, gives them a last try.
-- Only calls that give something up are postponed. If one is never sent, a deletion comes later, and never earlier.
+- The calls are sent as soon as the cluster answers again. Calls for the same ticket keep their order, so that the
+  ticket is ended before the block's lease is released.
+- When the client is closed or the program exits, the queued calls get one last attempt.
+- Only calls that give something up are postponed. If such a call is never sent, a deletion can only happen later, never
+  earlier.
 """
 
 import asyncio
@@ -20,14 +22,14 @@ from garbagetruck.client.errors import GarbageTruckError
 Send = Callable[[], Coroutine[Any, Any, object]]
 
 LAST_TRY_S = 3 * PROBE_EVERY_S
-"""How long a closing client waits for the end of an outage. In that time the probe asks three nodes."""
+"""How long a closing client waits for an outage to end. In that time the probe polls three nodes."""
 RETRY_S = 0.5
 
 
 class Postponed:
-    """The postponed calls of one connection. Use it on the client's thread.
+    """The queue of one connection's postponed calls. Use it only on the client's thread.
 
-    There are at most a few for each block that was open when the outage began.
+    The queue holds at most a few calls for each block that was open when the outage began.
     """
 
     def __init__(self, outage: Outage, portal: Portal | None) -> None:
@@ -38,12 +40,13 @@ class Postponed:
 
     async def send(self, call: Send, *, ticket: str = "", wait: BriefWait | None = None) -> None:
         """Make the call now, or postpone it if the cluster is down or does not answer within `wait`."""
-        may_go_now = not self._outage.is_down and ticket not in self._latest_by_ticket
-        is_answered = may_go_now and await self._try(call, wait)
+        may_send_now = not self._outage.is_down and ticket not in self._latest_by_ticket
+        is_answered = may_send_now and await self._try_now(call, wait)
         if not is_answered:
             self.add(call, ticket=ticket)
 
-    async def _try(self, call: Send, wait: BriefWait | None) -> bool:
+    async def _try_now(self, call: Send, wait: BriefWait | None) -> bool:
+        """Make the call, and return False if it got no answer and should be postponed. Other errors are raised."""
         try:
             await (wait.run(call()) if wait else call())
         except NoAnswerInTime:
@@ -55,16 +58,17 @@ class Postponed:
         return True
 
     def add(self, call: Send, *, ticket: str = "") -> None:
-        """Postpone a call. It is repeated until the cluster answers, and a refusal is such an answer."""
+        """Queue a call, and retry it in the background until the cluster accepts or refuses it."""
         if not self._tasks:
             atexit.register(self._finish_at_exit)
-        task = asyncio.create_task(self._send_later(call, self._latest_by_ticket.get(ticket)))
+        task = asyncio.create_task(self._send_after_outage(call, self._latest_by_ticket.get(ticket)))
         self._tasks.add(task)
         if ticket:
             self._latest_by_ticket[ticket] = task
-        task.add_done_callback(partial(self._forget, ticket))
+        task.add_done_callback(partial(self._remove_task, ticket))
 
-    async def _send_later(self, call: Send, earlier: asyncio.Task[None] | None) -> None:
+    async def _send_after_outage(self, call: Send, earlier: asyncio.Task[None] | None) -> None:
+        """Wait for the `earlier` call and for the end of the outage, then retry `call` until it is answered."""
         if earlier:
             await asyncio.wait([earlier])
         while True:
@@ -77,7 +81,7 @@ class Postponed:
                     continue
             return
 
-    def _forget(self, ticket: str, task: asyncio.Task[None]) -> None:
+    def _remove_task(self, ticket: str, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if self._latest_by_ticket.get(ticket) is task:
             del self._latest_by_ticket[ticket]
@@ -85,7 +89,10 @@ class Postponed:
             atexit.unregister(self._finish_at_exit)
 
     async def finish(self) -> None:
-        """Give the calls a last try, and drop those that are left. Their leases and tickets then expire."""
+        """Give the queued calls one last chance to complete, and cancel the rest.
+
+        The leases and tickets of the cancelled calls expire on their own.
+        """
         if not self._tasks:
             return
         tasks = self._tasks.copy()

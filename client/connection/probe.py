@@ -1,4 +1,7 @@
-"""One connection's part in the probe, which looks for the end of an outage. `outage` decides when it runs."""
+"""Polls the nodes of one connection to find out whether an outage has ended.
+
+The `outage` module decides when to poll.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -7,7 +10,7 @@ from contextlib import asynccontextmanager
 from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoints
-from garbagetruck.client.connection.failures import error_of_call, is_outage, not_sent
+from garbagetruck.client.connection.failures import error_of_call, is_outage, not_sent_error
 from garbagetruck.client.connection.process import CONNECT_S_MAX, PROCESS
 from garbagetruck.client.world import grpc_timeout, monotonic_s
 from garbagetruck.v1.cluster_pb2 import ListMembersRequest
@@ -17,9 +20,9 @@ ANSWER_S_MAX = 5.0
 
 
 class Probe:
-    """Asks nodes whether the cluster works, and moves the connection to the node that says so.
+    """Checks whether the cluster is available again, and switches the connection to the node that answers.
 
-    `is_superseded` tells whether a response comes from the cluster as it was before a restore.
+    `is_superseded` returns True for a response from the cluster as it was before a restore. Such responses are ignored.
     """
 
     def __init__(self, endpoints: Endpoints, credentials: Credentials, is_superseded: Callable[[object], bool]) -> None:
@@ -28,14 +31,15 @@ class Probe:
         self._is_superseded = is_superseded
         self._connecting: set[asyncio.Timeout] = set()
 
-    async def ask(self, turn: int) -> str | None:
-        """Send the node whose turn it is a read that needs a leader. Return its address if it answers or refuses.
+    async def poll_node(self, turn: int) -> str | None:
+        """Send a read that needs a leader to one node, and return the node's address if the cluster is available.
 
-        Each request gets a new channel, because an older one may be dead or waiting to reconnect. So this also works
+        `turn` selects the node, in round-robin order. A refusal also shows that the cluster is available. Each request
+        uses a new channel, because an older one may be dead or in its reconnect backoff. So this method also works
         after the connection was closed.
         """
         addresses = self._endpoints.addresses
-        endpoint = self._endpoints.make(addresses[turn % len(addresses)])
+        endpoint = self._endpoints.create_endpoint(addresses[turn % len(addresses)])
         try:
             response = await endpoint.stubs.cluster.ListMembers(
                 ListMembersRequest(consistency=READ_CONSISTENCY_LINEARIZABLE),
@@ -45,7 +49,8 @@ class Probe:
             is_answered = not self._is_superseded(response)
         except grpc.aio.AioRpcError as failure:
             is_answered = not is_outage(error_of_call(failure))
-        except asyncio.CancelledError:  # a cancelled task keeps its traceback, and with that gRPC's threads
+        except asyncio.CancelledError:
+            # The error is not re-raised: a cancelled task keeps its traceback, which would keep gRPC's threads running.
             PROCESS.connects_until_s = monotonic_s() + CONNECT_S_MAX
             is_answered = False
         finally:
@@ -53,20 +58,23 @@ class Probe:
         return endpoint.address if is_answered else None
 
     def reconnect(self, address: str) -> None:
-        """Send the next calls to this node, including those that are still trying to connect."""
+        """Switch the connection to `address`, and interrupt pending connection attempts so that they retry there."""
         self._endpoints.reconnect(address)
         while self._connecting:
             self._connecting.pop().reschedule(0)
 
     @asynccontextmanager
-    async def connecting(self) -> AsyncIterator[None]:
-        """Wrap an attempt to connect, so that `reconnect` can end it. If its packets were dropped, it takes seconds."""
+    async def interruptible_connect(self) -> AsyncIterator[None]:
+        """Wrap a connection attempt so that `reconnect` can interrupt it.
+
+        An attempt whose packets were dropped would otherwise take seconds to fail.
+        """
         scope = asyncio.timeout(None)
         try:
             async with scope:
                 self._connecting.add(scope)
                 yield
         except TimeoutError:
-            raise not_sent("no answer in time") from None
+            raise not_sent_error("no answer in time") from None
         finally:
             self._connecting.discard(scope)

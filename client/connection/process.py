@@ -1,9 +1,9 @@
-"""The client's place in its host program: its one thread, and what forks, green threads and finalizers do to that.
+"""Manages the client's background thread, and protects it against forks, green threads and finalizers.
 
-- All open portals of a process share one thread, which ends with the last of them.
-- A forked child neither uses nor closes anything that its parent had open, also if no fork hook ran.
-- The garbage collector runs the program's finalizers on any thread, also on ours and on gRPC's. Those two never wait
-  for a call, and a caller stops waiting for them when a finalizer blocks them.
+- All open portals (see `portal`) of a process share one thread, which ends when the last portal closes.
+- A forked child neither uses nor closes anything that its parent had open, even if no fork hook ran.
+- The garbage collector can run the program's finalizers on any thread, including the client's thread and gRPC's poller.
+  These two threads never wait for a call, and a caller stops waiting for them when a finalizer blocks them.
 """
 
 import asyncio
@@ -38,20 +38,28 @@ FORKED_FROM_C = (
     "that: start uWSGI with --lazy-apps, or use the client only after the fork"
 )
 GREEN_THREADS = (
-    "{library} has replaced Python's threads or selectors, and gRPC would freeze this process: use real threads, as with "
-    "`gunicorn --threads 8` or `celery worker --pool threads`, or processes, or asyncio"
+    "{library} has replaced Python's threads or selectors, and gRPC would freeze this process: use real threads, "
+    "as with `gunicorn --threads 8` or `celery worker --pool threads`, or processes, or asyncio"
 )
 
 CHECK_S = 1.0
+"""The interval at which a waiting caller checks whether the client's thread is stuck."""
 STUCK_S_MAX = 15.0
-"""A caller that waits checks the thread this often, and gives up when a finalizer has blocked it for this long."""
+"""How long a finalizer may block the client's thread before waiting callers give up."""
 GRPC_STOP_S_MAX = 2.0
-"""How long the first fork after closing waits for gRPC's threads to end, in seconds."""
+"""How long the first fork after closing a client waits for gRPC's threads to end."""
 CONNECT_S_MAX = 6.0
-"""gRPC's threads run on until an attempt to connect has timed out, and a child of that time could not use gRPC."""
-NOTICED_WAIT_S = 0.5
+"""The longest time that gRPC's threads keep running for an abandoned connection attempt.
+
+A child that is forked during that time cannot use gRPC.
+"""
+SLOW_FORK_S = 0.5
+"""The delay from which a fork counts as slowed down by a connection attempt."""
 EXITS_S_MAX = 6.0
-"""A little more than a release takes during an outage."""
+"""How long a fork or an exit waits for blocks that are ending in the background.
+
+This is a little more than a release takes during an outage.
+"""
 POLL_S = 0.005
 GRPC_THREAD_NAMES = (
     b"event_engine",
@@ -62,26 +70,29 @@ GRPC_THREAD_NAMES = (
     b"resolver-exec",
 )
 GRPC_POLLER = "_poll_wrapper"
-"""Part of the name of the Python thread that serves `grpc.aio`."""
-TASKS = Path("/proc/self/task")
+"""A substring of the name of the Python thread that polls for `grpc.aio`."""
+PROC_TASK_FOLDER = Path("/proc/self/task")
 
 logger = logger_of("portal")
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """The loop of the client's thread."""
+    """The event loop of the client's thread."""
 
     def __init__(self) -> None:
-        # Not epoll: a forked child would share its registrations, and remove them when it closes its copy.
+        # epoll is avoided because a forked child would share its registrations, and remove them on closing its copy.
         super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
 
     @override
     def time(self) -> float:
-        """Heartbeats go on while the program has frozen its time."""
+        """Return the real monotonic time, so that heartbeats continue while the program freezes time in a test."""
         return monotonic_s()
 
     def call_soon_threadsafe(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override, explicit-override]
-        """Drop what comes after closing: grpc.aio delivers the end of a cancelled call by way of any other loop."""
+        """Schedule a callback, or ignore it if the loop is closed.
+
+        grpc.aio can deliver the end of a cancelled call from another loop after this loop has closed.
+        """
         try:
             return super().call_soon_threadsafe(*args, **kwargs)
         except RuntimeError:
@@ -91,104 +102,127 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class ClientThread(threading.Thread):
-    """Runs a loop. A daemon, so that a program that forgets to close its client can end."""
+    """The background thread whose event loop runs all calls and heartbeats.
+
+    It is a daemon thread, so that a program can exit even if it forgets to close its client.
+    """
 
     def __init__(self) -> None:
-        super().__init__(target=self._work, name=CLIENT_THREAD, daemon=True)
+        super().__init__(target=self._run_loop, name=CLIENT_THREAD, daemon=True)
         self.loop = _Loop()
         self._stopping = asyncio.Event()
-        self._checked_s = self._stuck_s = 0.0
+        self._checked_s = 0.0
+        self._stuck_s = 0.0
 
-    def _work(self) -> None:
+    def _run_loop(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             runner.run(self._stopping.wait())
 
     def stop(self) -> None:
+        """Stop the event loop, and wait for the thread to end unless waiting could block forever."""
         self.loop.call_soon_threadsafe(self._stopping.set)
         while may_wait() and self.is_alive() and not self.problem():
             self.join(CHECK_S)
 
     def problem(self) -> str:
-        """Why a caller should stop waiting; empty if it should go on. Ask again at least every `CHECK_S`.
+        """Return an error message if the thread is stuck, or "" if the caller should keep waiting.
 
-        Only the time in which callers asked counts. A native call that holds the GIL stops them, too.
+        Call this at least every `CHECK_S` while waiting. Only time during which callers were checking counts as stuck,
+        because a native call that holds the GIL stalls the callers as well as this thread.
         """
         now_s = monotonic_s()
         if now_s - self._checked_s >= CHECK_S / 2:
             self._stuck_s += min(now_s - self._checked_s, CHECK_S)
             self._checked_s = now_s
-            self.loop.call_soon_threadsafe(self._note_progress)
-        if self._stuck_s > CHECK_S and _program_on(self) is None:
-            self._stuck_s = 0.0  # an import is only slow, as in a throttled container
+            self.loop.call_soon_threadsafe(self._reset_stuck_time)
+        if self._stuck_s > CHECK_S and _describe_program_frame(self) is None:
+            self._stuck_s = 0.0  # The thread is only running a slow import, as in a throttled container.
         if self._stuck_s <= STUCK_S_MAX:
             return ""
-        return f"the client's thread is stuck{''.join(filter(None, map(_program_on, (self, *_pollers()))))}"
+        locations = map(_describe_program_frame, (self, *_grpc_poller_threads()))
+        where = "".join(filter(None, locations))
+        return f"the client's thread is stuck{where}"
 
-    def _note_progress(self) -> None:
-        if not any(map(_program_on, _pollers())):
+    def _reset_stuck_time(self) -> None:
+        """Record that the event loop is responsive, unless a finalizer is blocking gRPC's poller."""
+        if not any(map(_describe_program_frame, _grpc_poller_threads())):
             self._stuck_s = 0.0
 
 
-def _pollers() -> list[threading.Thread]:
+def _grpc_poller_threads() -> list[threading.Thread]:
     return [each for each in threading.enumerate() if GRPC_POLLER in each.name]
 
 
-def _program_on(thread: threading.Thread) -> str | None:
-    """Where a thread of ours or of gRPC runs the program's code, as a clause; empty if it runs none.
+def _describe_program_frame(thread: threading.Thread) -> str | None:
+    """Return a phrase for an error message that says where `thread` is running the program's code.
 
-    None within an import, which runs modules and import hooks, unless a finalizer has interrupted that.
+    `thread` is the client's thread or gRPC's poller, so the program's code can only be a finalizer. Return "" if the
+    thread runs none of the program's code. Return None during an import, which legitimately runs modules and import
+    hooks, unless a finalizer has interrupted the import.
     """
-    if pauses_collector := sys.version_info < (3, 11, 9) and gc.isenabled():
-        gc.disable()  # there a finalizer within the next call can freeze Python
+    pauses_collector = sys.version_info < (3, 11, 9) and gc.isenabled()
+    if pauses_collector:
+        gc.disable()  # In these versions, a finalizer that runs within `_current_frames` can deadlock Python.
     try:
         top = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - documented, despite its name
     finally:
         if pauses_collector:
             gc.enable()
-    stack = list(takewhile(lambda each: each[0].f_code.co_qualname != "Thread.run", walk_stack(top) if top else ()))
+    frames = walk_stack(top) if top else ()
+    stack = list(takewhile(lambda each: each[0].f_code.co_qualname != "Thread.run", frames))
     is_finalizing = any(frame.f_code.co_qualname.endswith(("__del__", "finalize.__call__")) for frame, _ in stack)
     if not is_finalizing and any(frame.f_code.co_filename.startswith("<frozen importlib") for frame, _ in stack):
         return None
     for frame, line in stack:
-        if not f"{frame.f_globals.get('__name__')}.".startswith((*HIDDEN, "threading.", "selectors.")):
+        module_name = frame.f_globals.get("__name__")
+        if not f"{module_name}.".startswith((*HIDDEN, "threading.", "selectors.")):
             return f" in a finalizer of this program, at {frame.f_code.co_filename}:{line}"
     return ""
 
 
 def may_wait() -> bool:
-    """Whether this thread can wait for a call. The two that carry calls cannot."""
+    """Return True if the current thread may block until a call finishes.
+
+    The client's thread and gRPC's poller must not, because they execute the calls.
+    """
     name = threading.current_thread().name
     return name != CLIENT_THREAD and GRPC_POLLER not in name
 
 
 class _Process:
-    """What the portals of a process share, and what a fork does to it."""
+    """The state that all portals of a process share, and the fork hooks that protect that state."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.portals: set[object] = set()
         self.thread: ClientThread | None = None
         self.exits: set[object] = set()
-        """The exits of blocks that were sent, and have not ended."""
+        """The jobs of the `with` blocks that are currently ending in the background."""
         self.probe_stoppers: set[Callable[[], None]] = set()
-        """Each stops the probe of an outage, unless an open client needs it."""
+        """Callbacks that each stop the probe of one outage, unless an open client still needs that probe."""
         self.connects_until_s = 0.0
-        """Until when a client that has closed may still be connecting."""
+        """The time until which a closed client's connection attempt may still be running."""
         self.fork_waited_s = float("-inf")
-        """When a fork last had to wait long for that."""
+        """The last time that a fork was noticeably delayed by a connection attempt."""
         self.pid = os.getpid()
         self.refusal = ""
-        """Why this forked child cannot use gRPC; empty if it can."""
-        self._closed_since_fork = self._forks_with_grpc = self._watches_forks = False
-        self._forks = 0
-        """How many are between their hooks."""
+        """The error message that explains why this forked child cannot use gRPC, or "" if it can."""
+        self._closed_since_fork = False
+        self._forks_with_grpc = False
+        self._has_hooks = False
+        self._forks_in_progress = 0
+        """The number of forks for which the `before` hook has run, but the `after` hook has not."""
 
     def add(self, portal: object) -> ClientThread:
-        """Call it under `lock`. Raises a `RuntimeError` that says what to do, where the client would hang."""
+        """Register an open portal, and return the client's thread, starting it if necessary.
+
+        The caller must hold `lock`. Raises `RuntimeError` where the client would hang: after an unsafe fork, or with
+        green threads.
+        """
         refuse_if_forked()
-        if library := _green_library():
+        if library := _find_green_thread_library():
             raise RuntimeError(GREEN_THREADS.format(library=library))
-        self._watch_forks()
+        self._register_hooks()
         if self.thread is None:
             thread = ClientThread()
             thread.start()
@@ -197,7 +231,10 @@ class _Process:
         return self.thread
 
     def remove(self, portal: object) -> bool:
-        """Call it under `lock`. Returns whether it was the last one, whose thread has to be stopped."""
+        """Unregister a portal, and return True if it was the last one, so the caller must stop the thread.
+
+        The caller must hold `lock`.
+        """
         self.portals.discard(portal)
         if not self.portals:
             self.thread = None
@@ -205,28 +242,38 @@ class _Process:
         return not self.portals
 
     def wait_for_exits(self) -> None:
-        """Wait for them, before something for which their blocks must be over."""
+        """Wait up to `EXITS_S_MAX` for the blocks that are ending in the background, such as before a fork or an
+        exit.
+        """
         until_s = monotonic_s() + EXITS_S_MAX
         while not is_forked() and self.exits and may_wait() and monotonic_s() < until_s:
             time.sleep(POLL_S)
 
     def stop_unused_probes(self) -> None:
-        """Call it before a fork or an exit. A program that has closed its clients expects gRPC to have stopped."""
+        """Stop the outage probes that no open client needs.
+
+        Call this before a fork or an exit: a program that has closed its clients expects gRPC to have stopped.
+        """
         if not is_forked() and may_wait():
             for stop in self.probe_stoppers.copy():
                 stop()
 
-    def _watch_forks(self) -> None:
-        """Begins with the first connection, since an import must change nothing."""
-        if not self._watches_forks:
-            self._watches_forks = True
+    def _register_hooks(self) -> None:
+        """Register the fork and exit hooks, once.
+
+        This happens on the first connection, because importing the package must have no side effects.
+        """
+        if not self._has_hooks:
+            self._has_hooks = True
             at_fork(ForkStep.CONNECTIONS, before=self._before_fork, in_parent=self._after_fork, in_child=is_forked)
             atexit.register(self.stop_unused_probes)
-            atexit.register(self.wait_for_exits)  # also, a child that was forked from C may not have found out yet
+            # This hook also detects a fork from C that the child has not noticed yet.
+            atexit.register(self.wait_for_exits)
 
     def _before_fork(self) -> None:
+        """Let gRPC stop if no client is open, and record whether the child will be able to use gRPC."""
         is_forked()
-        self._forks += 1
+        self._forks_in_progress += 1
         if self.refusal:
             return
         self.wait_for_exits()
@@ -238,46 +285,62 @@ class _Process:
             _wait_for_grpc_to_stop()
         self._forks_with_grpc = _grpc_is_running()
         if self.portals or self._forks_with_grpc:
-            import_module("ctypes")  # only a fork needs it, and the child of a threaded process should load no library
+            # The child needs ctypes, and the child of a threaded process should not load a library itself.
+            import_module("ctypes")
 
     def _after_fork(self) -> None:
-        self._forks -= 1
+        self._forks_in_progress -= 1
 
     def note_fork(self) -> None:
-        """Runs in the child: in its fork hook, or else when it first uses the client."""
+        """Reset the state in a forked child, and set `refusal` if the child cannot use gRPC.
+
+        This runs in the child's fork hook. If no hook ran, it runs when the child first uses the client.
+        """
         self.lock = threading.RLock()
-        if self.portals or (self._forks_with_grpc if self._forks else _lacks_a_poller()):
-            is_from_c = not self._forks and (self._watches_forks or "uwsgi" in sys.modules)
-            self.refusal = self.refusal or (FORKED_FROM_C if is_from_c else FORKED)
+        if self.portals or self._was_grpc_running_at_fork():
+            is_from_c = not self._forks_in_progress and (self._has_hooks or "uwsgi" in sys.modules)
+            if not self.refusal:
+                self.refusal = FORKED_FROM_C if is_from_c else FORKED
             ctypes = import_module("ctypes")
-            # Never freed, not even at exit: gRPC's finalizers would shut down sockets that the parent uses.
+            # This object must never be freed, even at exit: gRPC's finalizers would shut down the parent's sockets.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
         self.pid = os.getpid()
-        self._forks = 0
+        self._forks_in_progress = 0
+
+    def _was_grpc_running_at_fork(self) -> bool:
+        if self._forks_in_progress:  # The `before` hook ran, and has recorded the answer.
+            return self._forks_with_grpc
+        return _is_grpc_poller_missing()
 
 
-def _green_library() -> str:
-    """The library that has replaced what the client's loop needs; empty if none has. Green sockets alone do no harm."""
-    for library, module, ask, parts in (
+def _find_green_thread_library() -> str:
+    """Return "gevent" or "eventlet" if that library has monkey-patched threads or selectors, and otherwise "".
+
+    Patched sockets alone do no harm.
+    """
+    for library, module, check_name, parts in (
         ("gevent", "gevent.monkey", "is_module_patched", ("threading", "selectors")),
         ("eventlet", "eventlet.patcher", "is_monkey_patched", ("thread",)),
     ):
-        if (is_patched := getattr(sys.modules.get(module), ask, None)) and any(map(is_patched, parts)):
+        is_patched = getattr(sys.modules.get(module), check_name, None)
+        if is_patched and any(map(is_patched, parts)):
             return library
     return ""
 
 
 def let_grpc_stop(within_s: float) -> None:
+    """Wait up to `within_s` seconds for gRPC's threads to end."""
     if _grpc_is_running():
-        gc.collect()  # gRPC stops when its last object is freed, which may be part of a reference cycle
+        gc.collect()  # gRPC stops when its last object is freed, and that object may be in a reference cycle.
     began_s = monotonic_s()
     while _grpc_is_running() and monotonic_s() < began_s + within_s:
         time.sleep(POLL_S)
-    if min(monotonic_s(), PROCESS.connects_until_s) > began_s + NOTICED_WAIT_S:
+    if min(monotonic_s(), PROCESS.connects_until_s) > began_s + SLOW_FORK_S:
         PROCESS.fork_waited_s = monotonic_s()
 
 
 def _wait_for_grpc_to_stop() -> None:
+    """Wait for gRPC's threads to end before a fork, and warn if another library keeps them running."""
     let_grpc_stop(max(GRPC_STOP_S_MAX, PROCESS.connects_until_s - monotonic_s()))
     if _grpc_is_running() and turn_fork_handlers_off():
         logger.warning(
@@ -288,37 +351,49 @@ def _wait_for_grpc_to_stop() -> None:
 
 
 def _grpc_is_running() -> bool:
-    """Whether gRPC has threads that a forked child would lack. gRPC has no API for this, so thread names decide."""
-    if _pollers():
+    """Return True if gRPC has threads that a forked child would lack.
+
+    gRPC has no API for this, so the check is based on thread names.
+    """
+    if _grpc_poller_threads():
         return True
-    for task in TASKS.glob("*") if fork_handlers_are_off() else ():
-        with suppress(OSError):  # it has just ended
+    if not fork_handlers_are_off():
+        return False
+    for task in PROC_TASK_FOLDER.glob("*"):
+        with suppress(OSError):  # The thread may have just ended.
             if (task / "comm").read_bytes().startswith(GRPC_THREAD_NAMES):
                 return True
     return False
 
 
-def _lacks_a_poller() -> bool:
-    """Whether a fork that none of our hooks saw has left gRPC's poller behind.
+def _is_grpc_poller_missing() -> bool:
+    """Return True if gRPC's poller thread was lost in a fork for which the client's hooks did not run.
 
-    After a fork from C, Python still lists that thread. After another one it knows it, but has no public list.
+    After a fork from C, Python still lists the thread although it is gone. After a fork from Python, the thread is only
+    in the private set `threading._dangling`.
     """
-    if TASKS.exists() and any(not (TASKS / str(each.native_id)).exists() for each in _pollers()):
+    if PROC_TASK_FOLDER.exists() and any(
+        not (PROC_TASK_FOLDER / str(each.native_id)).exists() for each in _grpc_poller_threads()
+    ):
         return True
-    return any(GRPC_POLLER in each.name for each in set(getattr(threading, "_dangling", ())) - set(_pollers()))
+    other_threads = set(getattr(threading, "_dangling", ())) - set(_grpc_poller_threads())
+    return any(GRPC_POLLER in each.name for each in other_threads)
 
 
 PROCESS = _Process()
 
 
 def is_forked() -> bool:
-    """Whether this process was forked from one in which gRPC ran. Whatever is open here belongs to that one."""
+    """Return True if this process was forked while gRPC was running in its parent.
+
+    Any client that is open in such a process belongs to the parent.
+    """
     if os.getpid() != PROCESS.pid:
         PROCESS.note_fork()
     return bool(PROCESS.refusal)
 
 
 def refuse_if_forked() -> None:
-    """Raise a `RuntimeError` that says what to do, where using gRPC would hang or harm the parent process."""
+    """Raise `RuntimeError` if this is a forked child in which using gRPC would hang or harm the parent process."""
     if is_forked():
         raise RuntimeError(PROCESS.refusal)

@@ -1,4 +1,7 @@
-"""Leaves only the program's own frames in the traceback of a `GarbageTruckError`. A bug's traceback stays whole."""
+"""Removes the client's internal frames from the traceback of a `GarbageTruckError`.
+
+Only the frames of the user's program remain. Any other exception may be a bug, so its traceback is not changed.
+"""
 
 import inspect
 from collections.abc import Callable
@@ -10,12 +13,16 @@ from typing_extensions import override
 
 from garbagetruck.client.errors import GarbageTruckError
 
-OURS = ("garbagetruck.client.", "garbagetruck.base.")
-HIDDEN = (*OURS, "grpc.", "google.protobuf.", "asyncio.", "concurrent.", "contextlib.")
+OWN_MODULE_PREFIXES = ("garbagetruck.client.", "garbagetruck.base.")
+HIDDEN = (*OWN_MODULE_PREFIXES, "grpc.", "google.protobuf.", "asyncio.", "concurrent.", "contextlib.")
+"""The prefixes of the modules whose frames are removed from a traceback."""
 
 
-class _Shortening:
-    """Removes the frame of the `with` statement, and those below. gRPC's error stays as an unprinted `__context__`."""
+class _TracebackShortener:
+    """A context manager that removes the internal frames from a `GarbageTruckError` that its body raises.
+
+    The underlying gRPC error remains available as `__context__`, but is not printed.
+    """
 
     def __enter__(self) -> None:
         pass
@@ -23,21 +30,24 @@ class _Shortening:
     def __exit__(self, _kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
         if not isinstance(error, GarbageTruckError):
             return
-        error.__traceback__ = _of_the_program(traceback)
+        error.__traceback__ = _filter_program_frames(traceback)
         earlier = error.__cause__ or error.__context__
-        if earlier and earlier.__traceback__ and not _of_the_program(earlier.__traceback__):
+        if earlier and earlier.__traceback__ and not _filter_program_frames(earlier.__traceback__):
             error.__cause__ = None
             error.__context__ = earlier
-        while earlier and earlier.__traceback__ and not _of_the_program(earlier.__traceback__):
-            earlier.__traceback__ = None  # its frames refer to channels, which keep gRPC's threads running
+        while earlier and earlier.__traceback__ and not _filter_program_frames(earlier.__traceback__):
+            earlier.__traceback__ = None  # The frames refer to channels, which would keep gRPC's threads running.
             earlier = earlier.__cause__ or earlier.__context__
 
 
-short_traceback = _Shortening()
+short_traceback = _TracebackShortener()
 
 
 class ShortTracebacks:
-    """A subclass's public methods, and the ends of its `with` blocks, run within `short_traceback`."""
+    """A base class that wraps each public method of its subclasses in `short_traceback`.
+
+    The methods that enter and exit a `with` block are wrapped too. Asynchronous generators are not.
+    """
 
     @override
     def __init_subclass__(cls) -> None:
@@ -45,10 +55,10 @@ class ShortTracebacks:
         for name, method in vars(cls).copy().items():
             is_public = not name.startswith("_") or name in {"__enter__", "__exit__", "__aenter__", "__aexit__"}
             if is_public and inspect.isfunction(method) and not inspect.isasyncgenfunction(method):
-                setattr(cls, name, _shortened(method))
+                setattr(cls, name, _wrap_with_short_traceback(method))
 
 
-def _shortened(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_with_short_traceback(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         with short_traceback:
             return method(*args, **kwargs)
@@ -57,14 +67,17 @@ def _shortened(method: Callable[..., Any]) -> Callable[..., Any]:
         with short_traceback:
             return await method(*args, **kwargs)
 
-    return wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+    wrapper = call_async if inspect.iscoroutinefunction(method) else call
+    return wraps(method)(wrapper)
 
 
-def _of_the_program(traceback: TracebackType | None) -> TracebackType | None:
+def _filter_program_frames(traceback: TracebackType | None) -> TracebackType | None:
+    """Return a copy of the traceback without the frames of `HIDDEN` modules, or None if no frame is left."""
     if traceback is None:
         return None
-    below = _of_the_program(traceback.tb_next)
+    inner_frames = _filter_program_frames(traceback.tb_next)
     frame = traceback.tb_frame
-    if f"{frame.f_globals.get('__name__')}.".startswith(HIDDEN):
-        return below
-    return TracebackType(below, frame, traceback.tb_lasti, traceback.tb_lineno)
+    module_name = frame.f_globals.get("__name__")
+    if f"{module_name}.".startswith(HIDDEN):
+        return inner_frames
+    return TracebackType(inner_frames, frame, traceback.tb_lasti, traceback.tb_lineno)

@@ -1,6 +1,8 @@
-"""The immutable records that calls take and return. The package offers those of `leases`, such as `Cleanup`.
+"""The immutable records that the client's calls take and return.
 
-`overview`, `history` and `story` have the others. `translate` converts messages, and `cleanup_text` reads a text.
+The package exports the records of the `leases` module, such as `Cleanup`. The modules `overview`, `history` and `story`
+define the other records. `translate` converts between records and protobuf messages, and `cleanup_text` parses and
+formats a cleanup as a string.
 """
 
-from garbagetruck.client.records.leases import *  # noqa: F403  # releases had all of its names here, and so do pickles
+from garbagetruck.client.records.leases import *  # noqa: F403  # Earlier releases and their pickles use this path.

@@ -1,35 +1,44 @@
-"""A cleanup as one line of text: `file:path=a`, or with more parameters `s3,bucket=media:key=a`.
+"""Parses and formats a cleanup as one line of text, such as `file:path=a` or `s3,bucket=media:key=a`.
 
-The parameter behind the colon runs to the end, so no file name can add or change a parameter. The others stand before
-the colon, and their values hold no comma and no colon. Nothing is escaped or decoded.
+The parameter after the colon extends to the end of the text, so a file name cannot inject or change a parameter. Any
+other parameters come before the colon, and their values must not contain a comma or a colon. There is no escaping.
 """
 
 import re
 
 from garbagetruck.client.records import Cleanup
 
-_FORM = re.compile(r"(?P<handler>[^:={\s]+)(?::(?P<key>[^=]+)=(?P<value>.*))?", re.DOTALL)
+_SHORT_FORM = re.compile(r"(?P<handler>[^:={\s]+)(?::(?P<key>[^=]+)=(?P<value>.*))?", re.DOTALL)
+"""Matches a cleanup with at most one parameter, such as `file:path=a`."""
 _LONG_FORM = re.compile(
     r"(?P<handler>[^,:={\s]+)(?P<others>(?:,[^,:=\s]+=[^,:]*)+):(?P<key>[^,:=\s]+)=(?P<value>.*)",
     re.DOTALL,
 )
-"""No text fits both: only this form has an `=` before its first colon."""
+"""Matches a cleanup with several parameters.
+
+Only this form has `=` before the first colon, so no text matches both.
+"""
 
 
 def cleanup_of_text(text: str) -> Cleanup | None:
-    """None if the text has neither form, or gives a parameter twice."""
-    if found := _FORM.fullmatch(text):
-        return Cleanup(found["handler"], **({found["key"]: found["value"]} if found["key"] else {}))
+    """Parse a cleanup from text. Return None if the text is malformed or contains a parameter twice."""
+    if found := _SHORT_FORM.fullmatch(text):
+        parameters = {found["key"]: found["value"]} if found["key"] else {}
+        return Cleanup(found["handler"], **parameters)
     if found := _LONG_FORM.fullmatch(text):
-        pairs = [*(each.split("=", 1) for each in found["others"].split(",")[1:]), [found["key"], found["value"]]]
-        if len(parameters := dict(pairs)) == len(pairs):
+        pairs = [each.split("=", 1) for each in found["others"].split(",")[1:]]
+        pairs.append([found["key"], found["value"]])
+        parameters = dict(pairs)
+        if len(parameters) == len(pairs):
             return Cleanup(found["handler"], **parameters)
     return None
 
 
 def text_of_cleanup(cleanup: Cleanup) -> str:
-    """Empty if no text can express it, as when two values hold a comma."""
+    """Format a cleanup as text. Return "" if that is impossible, for example because two values contain a comma."""
     pairs = [f"{key}={value}" for key, value in sorted(cleanup.parameters.items())]
+    # Only the last parameter may contain a comma or a colon, so such a parameter goes last. Otherwise `path` does.
     pairs.sort(key=lambda pair: ("," in pair or ":" in pair, pair.startswith("path=")))
-    text = ":".join([",".join([cleanup.handler, *pairs[:-1]]), *pairs[-1:]])
+    before_colon = ",".join([cleanup.handler, *pairs[:-1]])
+    text = f"{before_colon}:{pairs[-1]}" if pairs else before_colon
     return text if cleanup_of_text(text) == cleanup else ""

@@ -1,4 +1,7 @@
-"""Immutable records of the history: how cleanups ended. The conventions of `records` apply."""
+"""The records of the cleanup history, which the cluster writes to its backup storage.
+
+See `records.leases` for the conventions of time fields.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,79 +12,102 @@ class HistoryOutcome(StrEnum):
     """How a cleanup ended."""
 
     DELETED = "deleted"
-    """Also what went to a trash: see `HistoryRow.trash_until_wall_ms`."""
+    """A handler deleted the target, or moved it to a trash (see `HistoryRow.trash_until_wall_ms`)."""
     ALREADY_GONE = "already_gone"
+    """The target did not exist when the handler checked."""
     SETTLED = "settled"
-    """An operator said that the target is gone."""
+    """An operator declared that the target is gone."""
     KEPT = "kept"
+    """The target was kept, so it was not deleted."""
     ABANDONED = "abandoned"
-    """An operator discarded the cleanup, or had the resource forgotten. The target may still exist."""
+    """An operator discarded the cleanup, or made the cluster forget the resource. The target may still exist."""
     UNREPORTED = "unreported"
-    """Deleted or already gone: a member was too old to record which."""
+    """The target was either deleted or already gone.
+
+    An earlier attempt may have deleted it, or a node was too old to record the difference.
+    """
     UNKNOWN = "unknown"
 
 
 class HistoryCause(StrEnum):
-    """Why a cleanup came about, or was given up. The manual's page on the history explains each."""
+    """Why a cleanup was started, or was given up."""
 
     RELEASED = "released"
+    """The last holder released its lease, or closed its session."""
     EXPIRED = "expired"
+    """The last lease expired, because its holder stopped renewing it or because it was a timer."""
     REVOKED = "revoked"
+    """Somebody other than the holder ended the last lease."""
     ERASED = "erased"
+    """An operator ordered the cleanup to run immediately."""
     KEPT = "kept"
+    """Somebody kept the target."""
     FINISHED = "finished"
+    """An operator declared the cleanup done or abandoned."""
     DISCARDED = "discarded"
+    """An operator discarded the cleanup."""
     FORGOTTEN = "forgotten"
+    """An operator made the cluster forget the resource."""
     UNKNOWN = "unknown"
+    """The cause was not recorded, as before version 0.4, or this version does not know it."""
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryRow:
-    """The end of one cleanup of one resource."""
+    """The record of how one cleanup of one resource ended."""
 
     at_wall_ms: int
+    """The time at which the cleanup ended, in milliseconds since 1970."""
     namespace: str
     resource: str
     generation: int
     step: int
-    """Which of the resource's cleanups it was, from 0."""
+    """The position of this cleanup among the resource's cleanups, starting at 0."""
     handler: str
     target: str
     outcome: HistoryOutcome
     last_holder: str
+    """The holder of the resource's last lease, or "" if unknown."""
     labels: Mapping[str, str]
     actor: str
-    """The operator behind its cause."""
+    """The operator who caused the cleanup or gave it up, or "" if there is none or the operator is unknown."""
     trash_until_wall_ms: int
-    """Until when the handler meant to keep the target in its trash; 0: it went to no trash."""
+    """The time until which the handler meant to keep the target in its trash, or 0 if it was not moved to a trash."""
     cause: HistoryCause = HistoryCause.UNKNOWN
     reason: str = ""
-    """The operator's, or that of a handler that kept the target. It also counts rows that went in batches."""
+    """The reason that the operator gave, or that a handler gave for keeping the target or bypassing its trash.
+
+    For database rows that were deleted in batches, the text ends with their number.
+    """
     removed_bytes: int | None = None
-    """What was deleted, or moved into the trash, where it is not yet freed. None: not known."""
+    """The number of bytes that were deleted or moved to the trash, or None if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryGap:
-    """A period of which the history may lack rows."""
+    """A period for which the history may be incomplete."""
 
     since_wall_ms: int
     until_wall_ms: int
     reason: str
+    """A human-readable explanation of the gap."""
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The rows that a search found, and the time that it covers. It says nothing of other times, or of the gaps."""
+    """The result of `Cleanups.history`: the matching rows, and the period that the history covers.
+
+    A cleanup that ended outside that period, or within one of the `gaps`, may be missing.
+    """
 
     rows: tuple[HistoryRow, ...]
     next_page_token: str
-    """Empty, unless the search stopped at its `limit`."""
+    """The `page_token` that continues the search if it stopped at its `limit`, and otherwise ""."""
     history_since_wall_ms: int
-    """It is complete after this; 0: nothing has been recorded."""
+    """The start of the period that the history covers, in milliseconds since 1970, or 0 if nothing is recorded."""
     history_until_wall_ms: int
-    """It was complete before this when the search began."""
+    """The end of the period that the history covered when the search began, in milliseconds since 1970."""
     gaps: tuple[HistoryGap, ...]
-    """Those that overlap the period asked for."""
+    """The gaps in the history that overlap the requested period, the oldest first."""
     limited_by_grant: bool
-    """The caller's grant covers only a part of what was asked for, and rows of the rest are left out."""
+    """True if the caller's grant covers only a part of the search, so that rows outside the grant are omitted."""

@@ -1,9 +1,13 @@
-"""The records of leases, sessions, resources and cleanups. No record contains a type of protobuf or gRPC.
+"""The records of leases, sessions, resources and cleanups. No record contains a protobuf or gRPC type.
 
-- `…_ms` is a moment or duration in milliseconds of *cluster time* (see header.proto), which is unrelated to any wall
-  clock. 0 means that it has not happened.
-- `…_wall_ms` is the same moment by the leader's wall clock, in milliseconds since 1970, for display. 0 means unknown.
-- Enumerations use the API's names in lower case.
+These conventions apply to all records of the package:
+
+- A field whose name ends in `_ms` is a time or a duration in milliseconds of *cluster time*. That clock stops while the
+  cluster is down, and is unrelated to any wall clock (see header.proto). A time of 0 means that the event has not
+  happened.
+- A field whose name ends in `_wall_ms` is the same time by the leader's wall clock, in milliseconds since 1970. It is
+  meant for display. 0 means unknown.
+- The values of enumerations are the API's names in lower case.
 """
 
 import datetime as dt
@@ -17,12 +21,21 @@ from typing import Any, Literal, final
 from typing_extensions import override
 
 NOTHING: Mapping[str, str] = MappingProxyType({})
+"""An immutable empty mapping, the default for `labels` arguments."""
 
 
 @final
 @dataclass(frozen=True, slots=True, init=False)
 class Cleanup:
-    """How to clean a resource once it has no lease: a configured handler, and its parameters."""
+    """The instruction that says what to delete after a resource's last lease has ended.
+
+    Example:
+        Cleanup("file", path="uploads/42.jpg")
+
+    Args:
+        handler: The name of a handler that is configured on the cluster, such as "file".
+        **parameters: The handler's parameters, which identify what to delete.
+    """
 
     handler: str
     parameters: Mapping[str, str]
@@ -42,22 +55,23 @@ class Cleanup:
 
 
 OneCleanup = Cleanup | str | Mapping[str, Any]
-"""Also as on the command line: `"file:path=uploads/42"`, or `{"handler": "file", "path": "uploads/42"}`."""
+"""A cleanup as a `Cleanup`, a string like `"file:path=a.jpg"`, or a mapping like `{"handler": "file", "path": "a"}`."""
 CleanupArgument = OneCleanup | Sequence[OneCleanup] | None
-"""One cleanup, or up to eight that run in this order."""
+"""The type of a `cleanup` argument: None, one cleanup, or up to eight cleanups that run in order."""
 Duration = float | str | dt.timedelta
-"""Seconds, a text such as `"1h30m"`, or a `timedelta`."""
+"""A duration: a number of seconds, a string such as `"1h30m"`, or a `timedelta`."""
 
 
 @dataclass(frozen=True, slots=True)
 class CleanupStep:
-    """One of several cleanups of a resource."""
+    """One step of a resource that has several cleanups."""
 
     cleanup: Cleanup
     target: str
+    """What the step deletes, in the handler's canonical form."""
     done: bool
     trash_until_wall_ms: int = 0
-    """As in `Resource`."""
+    """The time until which the target stays in the handler's trash, or 0 if it was not moved to a trash."""
 
 
 class LeaseState(StrEnum):
@@ -67,7 +81,7 @@ class LeaseState(StrEnum):
     EXPIRED = "expired"
     RELEASED = "released"
     UNKNOWN = "unknown"
-    """A value that this version of the client does not know. The other enumerations have it, too."""
+    """A state that this version of the client does not know, sent by a newer server."""
 
 
 class SessionState(StrEnum):
@@ -83,36 +97,46 @@ class ResourceState(StrEnum):
     """A resource's stage between its first lease and its cleanup."""
 
     LIVE = "live"
+    """The resource has at least one active lease."""
     ORPHANED = "orphaned"
+    """The last lease has ended, and the grace is running."""
     DUE = "due"
+    """The grace is over, and the cleanup or its next attempt is waiting to start."""
     CLAIMED = "claimed"
+    """The cleanup has been started, and a handler may be working on it."""
     CLEANED = "cleaned"
+    """The cleanup has finished."""
     DEAD_LETTER = "dead_letter"
+    """The cleanup has failed and is no longer retried, so it needs an operator."""
     UNKNOWN = "unknown"
 
 
 class CleanupOutcome(StrEnum):
-    """How a cleanup ended, or what its handler said last while it is not over."""
+    """How a cleanup ended or, if it has not ended, the result of its latest attempt."""
 
     DELETED = "deleted"
     ALREADY_GONE = "already_gone"
-    """Nothing was there: it was removed before, or the cleanup names the wrong place."""
+    """The target did not exist. Either it was removed earlier, or the cleanup names the wrong place."""
     SETTLED = "settled"
-    """An operator said that it is gone."""
+    """An operator declared that the target is gone."""
     GOES_ON = "goes_on"
-    """A part was deleted, and the next attempt deletes more."""
+    """A part of the target was deleted, and the next attempt will delete more."""
     ACCEPTED = "accepted"
-    """A service accepted the request, and has not carried it out yet."""
+    """An external service accepted the delete request, but has not carried it out yet."""
     NOT_YET = "not_yet"
+    """The handler postponed the deletion, and deleted nothing."""
     FAILED = "failed"
     KEPT = "kept"
-    """Its target is kept, so nothing was deleted. Only in `step_outcomes`."""
+    """Nothing was deleted, because the target is kept. This value occurs only in `step_outcomes`."""
     UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseRequest:
-    """One lease of `acquire_many`. Durations in seconds; meaning and bounds as in `Truck.acquire`."""
+    """The arguments for one lease in `Truck.acquire_many`.
+
+    The fields have the same meaning and limits as the arguments of `Truck.acquire`.
+    """
 
     resource: str
     holder: str = ""
@@ -124,170 +148,245 @@ class LeaseRequest:
     renewed: bool = False
     existing: bool = False
     request_id: str = ""
-    """Lets this item be repeated by itself, or in another batch. Needs feature level 7."""
+    """An idempotency key with which this item can be repeated by itself or in another batch.
+
+    Needs feature level 7.
+    """
     unkeep: bool | Literal["all"] = False
     generation: int = 0
     lost_generation: int = 0
-    """After a restore: the `Lease.generation` of the lease that the cluster has lost."""
+    """The `Lease.generation` of the lease that this request replaces, if a restore has lost that lease."""
     ticket: str = field(default="", repr=False)
-    """A ticket for this resource, which stands in for the grant's `resources`."""
+    """A ticket for this resource.
+
+    It permits the acquire even if the grant's `resources` do not include the resource.
+    """
     root: tuple[str, str, str] | None = field(default=None, repr=False)
-    """For the first acquire of a temporary thing: the path, id and machine of the root in which it will be made."""
+    """For a new temporary file or folder: the path, id and machine of the root folder in which it will be created."""
     drawn: bool = field(default=False, repr=False)
-    """For the same acquire: its name was drawn just now, so a restore cannot have lost a lease on it."""
+    """True if the resource's name was just generated at random, so that a restore cannot have lost a lease on it."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseSummary:
-    """A lease as a listing of its resource shows it."""
+    """The cluster's record of a lease at one moment. Unlike a `Lease`, it is never updated."""
 
     id: str
     namespace: str
     resource: str
     holder: str
     fencing_token: int
+    """A number that is higher than the token of every earlier lease and claim."""
     ttl_ms: int
+    """How long the lease lasts after a renewal. In a session, this is the session's TTL."""
     remaining_ms: int
+    """The time that was left when the cluster answered, or 0 if the lease has ended."""
     session_id: str
+    """The id of the lease's session, or "" if it has none."""
     state: LeaseState
     end_reason: str
+    """Why the lease ended, or "" while it is active.
+
+    The values are "expired", "released", "kept", "session_expired", "session_closed" and "resource_forgotten". Later
+    versions may add more.
+    """
     ended_ms: int
+    """The cluster time at which the lease ended, or 0 while it is active."""
     labels: Mapping[str, str]
     created_ms: int = 0
-    """When it was acquired; 0: not remembered."""
+    """The cluster time at which the lease was acquired, or 0 if unknown."""
     renewed_ms: int = 0
-    """When it, or its session, was last renewed; 0 when ended."""
+    """The cluster time at which the lease or its session was last renewed, or 0 if the lease has ended."""
     created_wall_ms: int = 0
-    """Only `resources.explain` fills in this and `ended_wall_ms`."""
+    """`created_ms` in milliseconds since 1970. Only `get_lease` and `resources.explain` set this field."""
     ended_wall_ms: int = 0
+    """`ended_ms` in milliseconds since 1970. Only `get_lease` and `resources.explain` set this field."""
     similar_resource: str = ""
-    """Only from an acquire that created its resource: another resource with nearly the same name, which this lease
-    does not protect."""
+    """The name of another resource with almost the same name, which this lease does not protect.
+
+    Only an acquire that created its resource sets this field.
+    """
     kept: bool = False
-    """Only from an acquire, like the next two: the resource or one of its targets was kept, and will not be cleaned."""
+    """True if the resource or one of its targets was kept, and will not be cleaned.
+
+    Only an acquire sets this field.
+    """
     contains_kept: bool = False
-    """A target contains something that was kept, so the resource will not be cleaned."""
+    """True if a target contains something that was kept, so the resource will not be cleaned.
+
+    Only an acquire sets this field.
+    """
     generation: int = 0
-    """The generation of its resource; 0 from a cluster that does not report it."""
+    """The generation of the lease's resource. Only an acquire sets this field, and only from version 0.3 on."""
     kind: str = ""
-    """Either "heartbeat", "timer" or "ticket". Empty for some leases that ended before version 0.5."""
+    """The kind of lease: "heartbeat", "timer" or "ticket".
+
+    It is "" for some leases that ended before version 0.5.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SessionRecord:
-    """A session as the cluster sees it; `Session` is the one that this process keeps alive."""
+    """The cluster's record of a session at one moment. For a session that this process keeps alive, see `Session`."""
 
     id: str
     namespace: str
     holder: str
     ttl_ms: int
+    """How long the session lasts after a renewal."""
     remaining_ms: int
+    """The time that was left when the cluster answered, or 0 if the session has ended."""
     lease_count: int
     state: SessionState
     end_reason: str
+    """Why the session ended: "expired", or "released" if it was closed. It is "" while the session is active."""
     ended_ms: int
+    """The cluster time at which the session ended, or 0 while it is active."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A holder that has active leases."""
+    """A summary of the active leases of one holder."""
 
     name: str
     leases: int
+    """The number of the holder's active leases."""
     silent_ms: int
-    """The time since it last acquired or renewed, judged by a sample of its leases."""
+    """The time since the holder last acquired or renewed a lease, estimated from a sample of its leases."""
     remaining_ms: int
-    """The time until the first of those leases expires."""
+    """The time until the first of the sampled leases expires."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """An operator's "do not clean this"."""
+    """A mark that prevents a resource's cleanup even if the resource has no leases."""
 
     id: str
     reason: str
     actor: str
+    """The name of the grant that placed the hold, or "" if access control is off."""
     created_ms: int
+    """The cluster time at which the hold was placed."""
     until_ms: int = 0
-    """When it ends by itself; 0: it stays until it is removed."""
+    """The cluster time at which the hold ends, or 0 if it lasts until it is removed."""
     until_wall_ms: int = 0
+    """`until_ms` in milliseconds since 1970, or 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExpectedEnd:
-    """When a resource's cleanup starts if nobody touches the resource again, and why."""
+    """A forecast of when a resource's cleanup will start if nothing changes, and why then."""
 
     kind: str
-    """What ends last: "timer", "ticket", "hold", "grace" and so on. With "lease" it is being renewed, so the time will
-    move. With "due" it waits only for its turn. Without a time, it is the obstacle that does not end by itself."""
+    """What determines the time, such as "timer", "ticket", "hold" or "grace".
+
+    "lease" means that a lease is being renewed, so the time will move. "due" means that the cleanup only waits for its
+    turn. If there is no time, this is the kind of the obstacle that does not end by itself.
+    """
     description: str
+    """A human-readable explanation, such as "the ticket ends, then 2s of grace"."""
     at_ms: int
-    """In cluster time. 0: not by itself."""
+    """The cluster time at which the cleanup is expected to start, or 0 if it will not start by itself."""
     at_wall_ms: int
+    """`at_ms` in milliseconds since 1970, or 0 if unknown."""
     in_ms: int | None
-    """How long until then; 0 once it is reached. None: not by itself."""
+    """The time until the cleanup starts. It is 0 if that time has come, and None if it will not start by itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A cleanup that may be running."""
+    """The cluster's record that it has started an attempt at a cleanup."""
 
     token: int
+    """The claim's fencing token, which is higher than that of every lease that the resource ever had."""
     deadline_ms: int
+    """The cluster time by which the handler must have stopped. No other attempt starts before that."""
     attempt: int
+    """The number of the attempt, starting at 1."""
     executor: str
+    """The id of the node that runs the handler."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """An external thing that the cluster tracks."""
+    """The cluster's record of a file, object, row or other thing that leases protect."""
 
     namespace: str
     name: str
     generation: int
+    """A number that distinguishes this resource from earlier and later resources with the same name."""
     state: ResourceState
     cleanup: Cleanup | None
+    """The resource's cleanup. If it is None, the resource is simply forgotten after its last lease."""
     target: str
+    """What the cleanup deletes, in the handler's canonical form. It is "" if there is no cleanup."""
     fencing_token: int
+    """The highest fencing token of any lease or claim of this resource."""
     grace_ms: int
+    """The delay between the end of the last lease and the cleanup."""
     labels: Mapping[str, str]
+    """The labels of the acquire that created the resource."""
     leases: tuple[LeaseSummary, ...]
-    """Empty in listings, which have only `lease_count`."""
+    """The active leases, at most 1,000. This is empty in the results of `Resources.list`: see `lease_count`."""
     lease_count: int
     holds: tuple[Hold, ...]
     created_ms: int
+    """The cluster time at which the resource was created."""
     orphaned_ms: int
+    """The cluster time at which the last lease ended, or 0 while the resource has leases."""
     due_ms: int
+    """The cluster time from which the cleanup or its next attempt may start, or 0 while the resource has leases."""
     cleaned_ms: int
+    """The cluster time at which the cleanup finished, or 0 if it has not."""
     attempts: int
+    """The number of cleanup attempts that have been started."""
     last_error: str
+    """The error message of the last failed attempt, or "" if none has failed."""
     revision: int
+    """A number that increases with every change of the resource."""
     claim: Claim | None
+    """The current cleanup attempt, or None unless the state is CLAIMED."""
     created_wall_ms: int = 0
+    """`created_ms` in milliseconds since 1970, or 0 if unknown."""
     orphaned_wall_ms: int = 0
+    """`orphaned_ms` in milliseconds since 1970, or 0 if unknown."""
     due_wall_ms: int = 0
+    """`due_ms` in milliseconds since 1970, or 0 if unknown. A time in the future is an estimate."""
     cleaned_wall_ms: int = 0
+    """`cleaned_ms` in milliseconds since 1970, or 0 if unknown."""
     kept_by: str = ""
-    """The holder that made it permanent while others held it, so that it is never cleaned. Empty: none."""
+    """The holder that made the resource permanent while others still held it, or "" if nobody did."""
     outcome: CleanupOutcome | None = None
-    """None: its cleanup was not tried yet, or ended before the cluster recorded outcomes."""
+    """The cleanup's latest outcome.
+
+    It is None before the first attempt, and if an old version did not record it.
+    """
     outcome_detail: str = ""
-    """The same in a sentence."""
+    """A human-readable description of `outcome`."""
     steps: tuple[CleanupStep, ...] = ()
-    """All cleanups in order, if there are several. The other fields describe the one whose turn it is."""
+    """All of the resource's cleanups in order, if it has several.
+
+    The other fields then describe the current step.
+    """
     step_outcomes: tuple[CleanupOutcome, ...] = ()
-    """How the `steps` that are done or kept ended, in their order."""
+    """The outcomes of the `steps` that are done or kept, in order."""
     trash_until_wall_ms: int = 0
-    """Until when its target is in the handler's trash; of several, the latest. 0: nothing went into a trash."""
+    """The time until which the target stays in the handler's trash, or 0 if it was not moved to a trash.
+
+    With several steps, this is the latest such time.
+    """
     expected_end: ExpectedEnd | None = None
-    """None once it is cleaned, and from a node before version 0.4."""
+    """When the cleanup is expected to start.
+
+    It is None for a cleaned resource, and from a node before version 0.4.
+    """
     in_doubt: bool = False
-    """A restore may have lost its keep, so it is not cleaned until an operator says so."""
+    """True if a restore may have lost the resource's keep, so that it is not cleaned until an operator decides."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingCleanup:
-    """What is, or is waiting, to be done with an orphan; in the state CLEANED, what was done."""
+    """The cleanup of a resource whose last lease has ended. In the state CLEANED, the record of a finished cleanup."""
 
     namespace: str
     resource: str
@@ -295,53 +394,83 @@ class PendingCleanup:
     state: ResourceState
     cleanup: Cleanup
     target: str
+    """What the cleanup deletes, in the handler's canonical form."""
     orphaned_ms: int
+    """The cluster time at which the resource's last lease ended."""
     due_ms: int
+    """The cluster time from which the cleanup or its next attempt may start."""
     attempts: int
+    """The number of attempts that have been started."""
     last_error: str
+    """The error message of the last failed attempt, or "" if none has failed."""
     claim: Claim | None
+    """The current attempt, or None unless the state is CLAIMED."""
     blocked_by: str
-    """As `Obstacle.kind`. Empty: nothing but its turn."""
+    """What keeps the cleanup from starting, such as "hold" or "paused". It is "" if it only waits for its turn."""
     blocked_because: str
-    """The same in a sentence."""
+    """A human-readable description of `blocked_by`."""
     revision: int
+    """The resource's revision. `Cleanups.settle_many` refuses the cleanup if the revision has changed."""
     due_in_ms: int
+    """The time until `due_ms`. It is 0 if the cleanup is due, is running, or waits for an operator."""
     orphaned_wall_ms: int = 0
+    """`orphaned_ms` in milliseconds since 1970, or 0 if unknown."""
     due_wall_ms: int = 0
+    """`due_ms` in milliseconds since 1970, or 0 if unknown. A time in the future is an estimate."""
     outcome: CleanupOutcome | None = None
-    """As in `Resource`, and so is `outcome_detail`."""
+    """The cleanup's latest outcome.
+
+    It is None before the first attempt, and if an old version did not record it.
+    """
     outcome_detail: str = ""
+    """A human-readable description of `outcome`."""
     last_holder: str = ""
+    """The holder of the resource's last lease, or "" if unknown."""
     fencing_token: int = 0
-    """Of what is cleaned: the token of the claim that ended it; 0 when an operator did."""
+    """In the state CLEANED: the token of the claim that finished the cleanup, or 0 if an operator ended it."""
     cleaned_ms: int = 0
+    """The cluster time at which the cleanup finished, or 0 if it has not."""
     cleaned_wall_ms: int = 0
+    """`cleaned_ms` in milliseconds since 1970, or 0 if unknown."""
     new_target: str = ""
-    """Of a cleanup that failed: where its parameters lead now, if that is not `target`. See `Cleanups.retry`."""
+    """For a failed cleanup: the target that its parameters resolve to now, if that differs from `target`.
+
+    This happens, for example, after a root folder was moved. See `Cleanups.retry`.
+    """
     steps: tuple[CleanupStep, ...] = ()
-    """All cleanups in order, if there are several. The other fields describe the one whose turn it is."""
+    """All of the resource's cleanups in order, if it has several.
+
+    The other fields then describe the current step.
+    """
     step_outcomes: tuple[CleanupOutcome, ...] = ()
-    """As in `Resource`."""
+    """The outcomes of the `steps` that are done or kept, in order."""
     trash_until_wall_ms: int = 0
-    """Of what is cleaned: until when `target` is in the handler's trash. 0: it went into none."""
+    """The time until which the cleaned `target` stays in the handler's trash, or 0 if it was not moved to a trash."""
     blocked_advice: tuple[str, ...] = ()
+    """The `garbagetruck` commands that would unblock the cleanup, such as "resource forget"."""
     expected_end: ExpectedEnd | None = None
-    """As in `Resource`."""
+    """When the cleanup is expected to start.
+
+    It is None for a finished cleanup, and from a node before version 0.4.
+    """
     labels: Mapping[str, str] = field(default_factory=dict)
     in_doubt: bool = False
-    """As in `Resource`."""
+    """True if a restore may have lost the resource's keep, so that it is not cleaned until an operator decides."""
     locked: bool = False
-    """A running program had locked it when its handler last looked. Always False from a node before version 0.7."""
+    """True if a running program had locked the target at the handler's last check.
+
+    Always False before version 0.7.
+    """
 
 
 class Verdict(StrEnum):
-    """An operator's decision on a cleanup."""
+    """An operator's decision about a cleanup. See `Cleanups.settle`."""
 
     RETRY = "retry"
-    """Try again, with the attempts reset."""
+    """Retry the cleanup, and reset its count of attempts."""
     DONE = "done"
-    """The target was removed by hand."""
+    """Mark the cleanup as finished, because the target was removed by hand."""
     ABANDONED = "abandoned"
-    """The target stays, and will never be cleaned."""
+    """Give up the cleanup. The target is not deleted, and the cluster forgets the resource."""
     NOW = "now"
-    """End the grace of an orphan. Holds, pauses, brakes and circuit breakers still count."""
+    """End the grace, so that the cleanup can start now. Holds, pauses, brakes and circuit breakers still apply."""

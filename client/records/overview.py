@@ -1,4 +1,7 @@
-"""Immutable records of the cluster, its members and its namespaces. The conventions of `records` apply."""
+"""The records that describe the cluster: its status, members, namespaces, handlers and events.
+
+See `records.leases` for the conventions of time fields.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,477 +20,608 @@ class NodeRole(StrEnum):
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
     UNREACHABLE = "unreachable"
+    """The node did not answer the node that reported the status."""
     UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """A namespace's quotas. In `set`, None leaves a limit as it is."""
+    """The quotas of a namespace. In `Namespaces.set`, a field that is None stays unchanged."""
 
     leases_max: int | None = None
     leases_per_holder_max: int | None = None
     resources_max: int | None = None
+    """The maximum number of resources that have not been cleaned yet."""
     sessions_max: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanupSettings:
-    """How a namespace cleans. In `set`, None leaves a setting as it is."""
+    """The cleanup settings of a namespace. In `Namespaces.set`, a field that is None stays unchanged."""
 
     grace_ms_min: int | None = None
+    """The minimum delay between the end of a resource's last lease and its cleanup."""
     attempts_max: int | None = None
+    """The number of failed attempts after which a cleanup becomes a dead letter."""
     retry_delay_ms_min: int | None = None
+    """The delay before the second attempt. The delay doubles for each further attempt."""
     retry_delay_ms_max: int | None = None
+    """The maximum delay between two attempts."""
     silence_wait_ms: int | None = None
+    """How long past its TTL the cluster waits for a session whose holder is silent, but not known to have exited."""
     scratch_grace_ms: int | None = None
+    """A shorter grace for a temporary file that only its creator has leased, and has released.
+
+    None if it is not set.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Brake:
-    """When cleanups stop because too many holders went silent at once. In `set`, None leaves a setting as it is."""
+    """The settings of a namespace's brake, which pauses cleanups when many holders lose their leases at the same time.
+
+    The brake engages when, within `window_ms`, the leases of at least `holders_min` holders and of more than `share` of
+    all holders expire. In `Namespaces.set`, a field that is None stays unchanged.
+    """
 
     enabled: bool | None = None
     holders_min: int | None = None
+    """The minimum number of missing holders that engages the brake."""
     share: float | None = None
+    """The fraction of all holders that the missing holders must also exceed, between 0 and 1."""
     window_ms: int | None = None
+    """How long an expiry counts towards engaging the brake."""
     wait_ms_max: int | None = None
+    """The maximum time for which the brake waits for the missing holders."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrakeState:
-    """What a namespace's brake does at this moment."""
+    """The current state of a namespace's brake."""
 
     engaged: bool
+    """True while cleanups wait for the missing holders to return, or for an operator to release the brake."""
     since_ms: int
+    """The cluster time at which the brake engaged, or 0 if it is not engaged."""
     missing_holders: int
+    """The number of holders whose leases expired within the window, and that have not returned."""
     holders: int
+    """The number of the namespace's holders, including the missing ones."""
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What a namespace has at this moment."""
+    """The current numbers of leases, sessions, holders and resources in a namespace."""
 
     leases: int
     sessions: int
     resources: int
+    """The number of resources that have not been cleaned yet."""
     holders: int
     orphaned: int
+    """The number of resources in the state ORPHANED."""
     due: int
+    """The number of resources in the state DUE."""
     claimed: int
+    """The number of resources in the state CLAIMED."""
     dead_letters: int
     keeps: int = 0
-    """Keeps that the cluster remembers."""
+    """The number of keeps that the cluster remembers for the namespace."""
 
 
 @dataclass(frozen=True, slots=True)
 class Namespace:
-    """A tenant."""
+    """The settings and current usage of a namespace, which is a separate area of the cluster for one team or tenant."""
 
     name: str
     limits: Limits
     cleanup: CleanupSettings
     cleanups_paused: bool
-    """Paused in this namespace, or in the whole cluster if `pause_is_global`."""
+    """True if cleanups are paused, either in this namespace or in the whole cluster."""
     pause_is_global: bool
+    """True if the pause applies to the whole cluster."""
     pause_reason: str
     brake: Brake
     brake_state: BrakeState
     usage: Usage
     revision: int
+    """A number that increases with every change of the settings. See `Namespaces.set`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What a caller may do; docs/reference/grants.md describes the fields."""
+    """The permissions of an access token or a client certificate. See docs/reference/grants.md."""
 
     name: str
     role: str
     verbs: tuple[str, ...]
+    """The kinds of action that the role allows, such as "read" and "lease"."""
     namespaces: tuple[str, ...]
+    """The allowed namespaces. "*" means all."""
     resources: tuple[str, ...]
+    """The allowed resource names. A name that ends in "/" allows all names below it. Empty means all."""
     cleanups: tuple[str, ...]
+    """The targets that the caller's cleanups may delete. Empty means none."""
     holders: tuple[str, ...]
+    """The allowed holder names. A trailing "*" matches any suffix."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who the answering node takes this client for."""
+    """The result of `Access.who`: how the answering node has authenticated this client."""
 
     mode: str
     """The node's access mode: "off", "observe" or "enforce"."""
     grant: Grant | None
-    """None: the client proved none."""
+    """The client's grant, or None if the client presented no valid token or certificate."""
     expires_wall_ms: int
-    """When its token or certificate expires; 0: never."""
+    """The expiry of the client's token or certificate, in milliseconds since 1970, or 0 if it never expires."""
 
 
 @dataclass(frozen=True, slots=True)
 class GrantsCheck:
-    """What another grants file would do to the leases that exist."""
+    """The result of `Access.check`: how a new grants file would affect the existing leases."""
 
     changes: tuple[str, ...]
+    """A human-readable description of each difference from the current grants."""
     leases_refused: int
+    """The number of active leases that no grant in the new file could renew."""
     resources_held: int
+    """The number of resources that would get a hold because their leases could not be renewed."""
     warnings: tuple[str, ...] = ()
-    """One for each entry of `cleanups` that allows nothing, as when it matches no store."""
+    """A warning for each `cleanups` entry in the file that allows nothing, for example because it matches no store."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refusals:
-    """How often a node refused a method to a grant, or would have with `enforce`."""
+    """How often a node has denied one RPC to one grant, or would have denied it in the mode "enforce"."""
 
     grant: str
-    """Empty: the caller proved none."""
+    """The name of the grant, or "" for callers without a grant."""
     method: str
+    """The name of the RPC, such as "LeaseService.Acquire"."""
     count: int
     last_wall_ms: int
+    """The time of the latest refusal, in milliseconds since 1970."""
 
 
 @dataclass(frozen=True, slots=True)
 class Expiry:
-    """When a certificate or token expires."""
+    """The expiry of one certificate or token."""
 
     name: str
     expires_wall_ms: int
     lifetime_ms: int = 0
-    """How long the certificate is valid in all. 0 for a token, and from a node before version 0.7."""
+    """The certificate's total validity period. It is 0 for a token, and from a node before version 0.7."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccessStatus:
-    """Access and certificates on one node."""
+    """The state of access control and of the certificates on one node."""
 
     mode: str
+    """The node's access mode: "off", "observe" or "enforce"."""
     grants_digest: str
+    """A hash of the grants that the node currently uses."""
     grants_problem: str
-    """Why the grants file is not in force. Empty: it is."""
+    """The reason why the node has rejected its grants file, or "" if the file is in use."""
     refusals: tuple[Refusals, ...]
     expiries: tuple[Expiry, ...]
+    """The expiries of the node's certificates, and of recent callers' credentials."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One node, as the asked node sees it."""
+    """The status of one node, as seen by the node that answered the request."""
 
     id: str
     api: str
+    """The address of the node's API, as "host:port"."""
     role: NodeRole
     reachable: bool
+    """True if the node responded. Otherwise the other fields have their last known values, or 0."""
     applied_index: int
     commit_index: int
     term: int
     version: str
     digest: bytes
+    """The hash of the node's state. Nodes with the same `applied_index` must have the same digest."""
     clock_ms: int
+    """The node's current cluster time."""
     feature_level: int
-    """The highest level it can read (docs/operations/upgrading.md); 0 until it has reported one."""
+    """The highest feature level that the node supports, or 0 if not yet reported.
+
+    See docs/operations/upgrading.md.
+    """
     access: AccessStatus | None = None
+    """The node's access control and certificates, or None if it has neither."""
     storage_low: bool = False
+    """True if the node's disk is almost full."""
     memory_low: bool = False
+    """True if the node's memory is almost used up."""
     disk_free_bytes: int = 0
-    """Like the two below, it is 0 if the node did not report it, as before version 0.3."""
+    """The free space on the disk of the node's data folder, or 0 if not reported, as before version 0.3."""
     memory_bytes: int = 0
+    """The memory that the node uses, or 0 if not reported."""
     memory_limit_bytes: int = 0
+    """The memory that the node may use, or 0 if not reported."""
     spaces: tuple[Space, ...] = ()
+    """The disk usage of the stores of the node's handlers."""
 
 
 @dataclass(frozen=True, slots=True)
 class FleetBrake:
-    """The settings and state of the fleet's brake. Times are cluster time."""
+    """The settings and state of the cluster-wide brake, which counts missing holders across namespaces."""
 
     enabled: bool
     holders_min: int
+    """The minimum number of missing holders that engages the brake."""
     share: float
+    """The fraction of all holders that the missing holders must also exceed."""
     engaged: bool
     since_ms: int
+    """The cluster time at which the brake engaged, or 0 if it is not engaged."""
     reason: str
     missing_holders: int
+    """The number of holders that the brake is waiting for."""
     holders: int
-    """How many there were when it engaged."""
+    """The total number of holders when the brake engaged, or 0 if it is not engaged."""
     revision: int
-    """0: it was never set yet, since not every member can read it."""
+    """The revision of the settings. It is 0 if they were never set, because a node is too old for this brake."""
 
 
 @dataclass(frozen=True, slots=True)
 class Breaker:
-    """An open circuit breaker. The handler's cleanups are not claimed, except for one trial after each pause."""
+    """A handler's open circuit breaker. The handler's cleanups are paused, except for an occasional trial attempt."""
 
     handler: str
     reason: str
     since_ms: int
+    """The cluster time at which the breaker opened."""
     trial_ms: int
-    """The earliest time of the next trial."""
+    """The cluster time from which the next trial attempt may start."""
     trying: bool
+    """True while a trial attempt is running."""
     failed_trials: int
 
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """Something that an operator should know about cleanups."""
+    """A message for operators about cleanups that are blocked, or that find nothing to delete."""
 
     kind: str
-    """A value of `PendingCleanup.blocked_by`, or "finds_nothing"."""
+    """The kind of problem: a value of `PendingCleanup.blocked_by`, or "finds_nothing"."""
     description: str
     look: str
-    """The command that lists the cleanups concerned."""
+    """The command that lists the affected cleanups."""
     go_on: str
-    """The command that lets them go on; empty where there is none."""
+    """The command that unblocks the cleanups, or "" if there is none."""
     namespace: str
+    """The affected namespace, or "" for all."""
     handler: str
+    """The affected handler, or "" for all."""
     ends_ms: int
-    """When it ends by itself; 0: at no known time."""
+    """The cluster time at which the problem ends by itself, or 0 if no such time is known."""
     ends_wall_ms: int
+    """`ends_ms` in milliseconds since 1970, or 0 if unknown."""
     severity: str = ""
-    """One of "critical" (somebody must act tonight), "warning" and "info". Empty from a node before version 0.5."""
+    """The severity: "critical" (act now, even at night), "warning" or "info". It is "" before version 0.5."""
     keep_all: str = ""
-    """For things in doubt after a restore: a pipe of commands that keeps them all."""
+    """A shell pipeline that keeps all resources whose keeps a restore may have lost. It is "" for other notices."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverdueCleanup:
-    """How long the oldest thing of one namespace has been due and not deleted, for one reason."""
+    """The longest delay among the cleanups of one namespace that are held up for the same reason."""
 
     namespace: str
-    """Empty: the row stands for all namespaces that are not listed."""
+    """The namespace, or "" for a row that summarizes all namespaces that are not listed."""
     reason: str
-    """A value of `PendingCleanup.blocked_by`; "due" if it only waits for its turn."""
+    """The cause of the delay: a value of `PendingCleanup.blocked_by`, or "due" if the cleanup only waits for its
+    turn.
+    """
     age_ms: int
-    """The time since it first fell due. A retry does not reset it."""
+    """The time since the oldest of these cleanups first became due. A retry does not reset it."""
     severity: str
-    """It is "warning" once that is too long, and else "info"."""
+    """The severity: "warning" if the delay is too long, and otherwise "info"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """The bytes that one handler has removed in one namespace. A row without names sums those that are not listed."""
+    """The number of bytes that one handler has removed in one namespace.
+
+    A row with an empty namespace and handler is the sum of all rows that are not listed.
+    """
 
     namespace: str
     handler: str
     deleted_bytes: int
     trashed_bytes: int
-    """Moved into a trash. They are freed only when it is purged."""
+    """The bytes that were moved to a trash. Their space is freed only when the trash is purged."""
     unknown_sizes: int
-    """How many cleanups removed something of unknown size."""
+    """The number of cleanups that removed something of unknown size."""
 
 
 @dataclass(frozen=True, slots=True)
 class CleanupStatus:
-    """Cleanups of the whole cluster."""
+    """The counts and problems of cleanups in the whole cluster."""
 
     due: int
+    """The number of resources in the state DUE."""
     claimed: int
+    """The number of resources in the state CLAIMED."""
     dead_letter: int
+    """The number of resources in the state DEAD_LETTER."""
     paused: bool
+    """True if cleanups are paused in the whole cluster."""
     pause_reason: str
     braked: tuple[str, ...]
+    """The names of the namespaces whose brake is engaged."""
     paused_namespaces: tuple[str, ...]
     oldest_overdue_ms: int
+    """The longest time that any cleanup has been due, not counting paused, braked or held cleanups.
+
+    0 if none is due.
+    """
     unknown_handlers: Mapping[str, int]
-    """Handlers that the leader does not have, with how many cleanups wait for each."""
+    """The number of waiting cleanups for each handler that the leader does not have."""
     fleet_brake: FleetBrake
     breakers: tuple[Breaker, ...]
-    """The open ones, by rising handler."""
+    """The open circuit breakers, ordered by handler name."""
     held_back: tuple[Notice, ...] = ()
+    """A notice for each problem that blocks cleanups, except for holds on single resources."""
     finds_nothing: tuple[Notice, ...] = ()
-    """One for each namespace in which most of the latest cleanups found nothing to delete."""
+    """A notice for each namespace in which most recent cleanups found nothing to delete."""
     deleted: int = 0
-    """A running total, like `already_gone`. The fields after these two count unfinished cleanups."""
+    """The total number of cleanups that have deleted their target."""
     already_gone: int = 0
+    """The total number of cleanups that found nothing to delete."""
     goes_on: int = 0
+    """The number of cleanups that are currently partly done."""
     accepted: int = 0
+    """The number of cleanups that an external service has accepted, but not carried out yet."""
     not_yet: int = 0
+    """The number of cleanups that their handler is currently postponing."""
     not_yet_long: int = 0
-    """Put off for more than a week."""
+    """The number of cleanups that their handler has been postponing for more than a week."""
     record_since_ms: int = 0
-    """How far back the record of deletions reaches; 0: it is empty."""
+    """The cluster time of the oldest deletion that the cluster remembers, or 0 if it remembers none."""
     record_since_wall_ms: int = 0
+    """`record_since_ms` in milliseconds since 1970, or 0 if unknown."""
     kept: int = 0
-    """A running total of the cleanups that deleted nothing because their target is kept."""
+    """The total number of cleanups that deleted nothing because their target is kept."""
     contains_kept: int = 0
-    """Orphans that are not cleaned because their target contains something that was kept."""
+    """The number of orphans that are not cleaned because their target contains something that was kept."""
     trashed: int = 0
-    """A running total of the cleanups that moved their target into a trash. `deleted` includes them."""
+    """The total number of cleanups that moved their target to a trash. They are included in `deleted`."""
     removed: tuple[Removed, ...] = ()
+    """The bytes that were removed, by namespace and handler."""
     overdue: tuple[OverdueCleanup, ...] = ()
-    """What is due and not deleted, whatever holds it back. Warnings come first, and then the oldest."""
+    """The delays of cleanups that are due but not done, for any reason.
+
+    Warnings come first, and then the oldest.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class KeepStatus:
-    """The cluster's memory of keeps."""
+    """The state of the cluster's record of kept targets, which protects them from later cleanups."""
 
     remembered: bool = False
-    """If not, a later lease with the same cleanup makes a kept thing temporary again."""
+    """True if the cluster remembers keeps.
+
+    Otherwise a later lease with the same cleanup makes a kept target temporary.
+    """
     count: int = 0
+    """The number of remembered keeps. A resource with several targets counts once for each target."""
     bytes: int = 0
-    """What they take on each node, of `Bounds.keeps_mib_max`."""
+    """The memory that the keeps use on each node. The limit is `Bounds.keeps_mib_max`."""
     forgotten: int = 0
-    """How many were forgotten because the memory was full."""
+    """The number of keeps that were forgotten because the memory limit was reached."""
     since_ms: int = 0
-    """Every keep after this time is remembered; 0: every keep since the cluster was founded."""
+    """The cluster time after which every keep is remembered. 0 means since the cluster was founded."""
     since_wall_ms: int = 0
+    """`since_ms` in milliseconds since 1970, or 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """Replicated bounds that callers meet."""
+    """The limits that apply to the whole cluster. A limit that an older node does not report is 0."""
 
     ttl_ms_min: int
     ttl_ms_max: int
     request_age_ms_max: int
+    """How long the cluster remembers the result of a request id, so that the request can be repeated safely."""
     events_max: int
+    """The number of recent events that the cluster retains for `Truck.watch`."""
     stories_ms_max: int = 0
-    """How long ended leases and cleaned resources are remembered; 0: as long as there is room."""
+    """How long ended leases and cleaned resources are remembered. 0 means for as long as there is room."""
     namespaces_max: int = 0
-    """0 from a node that does not report it, like the next three."""
     leases_per_resource_max: int = 0
     holds_per_resource_max: int = 0
     history_mib_max: int = 0
+    """The MiB of memory that each node uses to remember deletions, ended leases and resources' events."""
     keeps_mib_max: int = 0
-    """0: the cluster does not remember keeps."""
+    """The MiB of memory that each node uses to remember keeps. 0 means that the cluster does not remember keeps."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The cluster at a glance."""
+    """The result of `Truck.status`: the health of the cluster and its nodes, with counts and warnings."""
 
     cluster_id: str
     healthy: bool
+    """True if there is a leader, all nodes are reachable and up to date, and their digests and feature levels agree."""
     leader_id: str
-    """Empty: none is known."""
+    """The id of the leader, or "" if no leader is known."""
     term: int
     clock_ms: int
+    """The current cluster time."""
     nodes: tuple[NodeStatus, ...]
     leases: int
+    """The number of active leases in all namespaces."""
     sessions: int
+    """The number of active sessions."""
     resources: int
+    """The number of resources that have not been cleaned yet."""
     cleanup: CleanupStatus
     incarnation: int
+    """A number that is 1 for a new cluster, and increases with each restore from a backup."""
     warnings: tuple[str, ...]
+    """Human-readable descriptions of problems. Even a healthy cluster can have some."""
     bounds: Bounds
     feature_level: int
-    """What the cluster uses: the lowest level of its members."""
+    """The feature level that the cluster uses, which is the lowest level of its members."""
     age_ms: int
-    """How old the counts may be, in milliseconds of real time; above 0 when there is no leader."""
+    """How out of date the counts may be, in milliseconds of real time. It is above 0 when there is no leader."""
     keeps: KeepStatus = KeepStatus()
     warning_advice: Mapping[str, str] = field(default_factory=dict)
+    """The `garbagetruck` command that each warning recommends, if any, by the warning's text."""
     quorum: Quorum | None = None
-    """None from a node before version 0.4."""
+    """The number of voters, and how many of them may fail. It is None from a node before version 0.4."""
     critical_warnings: tuple[str, ...] = ()
-    """Those of `warnings` on which somebody must act tonight."""
+    """The subset of `warnings` that needs immediate action, even at night."""
     warning_details: tuple[WarningDetail, ...] = ()
-    """The node and the typed reason of each of `warnings`. Empty from a node before version 0.7."""
+    """The node and a machine-readable reason for each of `warnings`. It is empty from a node before version 0.7."""
 
 
 class MemberRole(StrEnum):
-    """The role that a member has on record."""
+    """A node's role in the cluster's membership."""
 
     VOTER = "voter"
     LEARNER = "learner"
-    """Added; it becomes a voter once it has joined and caught up."""
+    """The node has been added, and becomes a voter once it has joined and caught up."""
     LEAVING = "leaving"
-    """Removed; its record is dropped once it no longer votes."""
+    """The node has been removed, and stays listed until it no longer votes."""
     UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node of the cluster."""
+    """The cluster's record of one of its nodes."""
 
     id: str
     api: str
+    """The address of the node's API, as "host:port"."""
     raft: str
+    """The address of the node's Raft port, as "host:port"."""
     http: str
+    """The address of the node's HTTP port, as "host:port"."""
     disk_id: str
-    """Empty until a data folder has joined under this member's id."""
+    """The id of the node's data folder, or "" until the node has joined. Any other folder is refused."""
     peer: str = ""
+    """The address to which other nodes forward calls when this node is the leader, as "host:port"."""
     role: MemberRole = MemberRole.UNKNOWN
     version: str = ""
     feature_level: int = 0
-    """The highest level it can read; 0 until it has reported one."""
+    """The highest feature level that the node supports, or 0 if it has not reported one yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something that happened."""
+    """An entry in the cluster's event log, such as the expiry of a lease. Fields that do not apply are empty."""
 
     index: int
+    """The event's sequence number, which starts at 1 and is the same on every node."""
     at_ms: int
+    """The cluster time of the event."""
     type: str
-    """For example "lease_expired"; "unknown" when this version of the client does not know it."""
+    """The event's type, such as "lease_expired".
+
+    It is "unknown" if this version of the client does not know the type.
+    """
     namespace: str = ""
+    """The event's namespace, or "" if the event concerns the whole cluster."""
     resource: str = ""
     lease_id: str = ""
     session_id: str = ""
     holder: str = ""
+    """The holder, operator or node that the event concerns."""
     fencing_token: int = 0
     detail: str = ""
+    """A human-readable detail, such as a reason or an error message."""
     at_wall_ms: int = 0
+    """`at_ms` in milliseconds since 1970, or 0 if unknown."""
     outcome: CleanupOutcome | None = None
-    """Of "cleanup_done": deleted, already gone, or settled by an operator."""
+    """The cleanup's outcome, for the types "cleanup_done" and "cleanup_step_done"."""
     target: str = ""
-    """Of "cleanup_done", while the record of deletions has it."""
+    """The cleaned target, for the type "cleanup_done" and for as long as the cluster remembers the deletion."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
-    """Of "cleanup_done" and "resource_forgotten": how each cleanup ended. Empty for a single one that was not kept."""
+    """The outcome of each of the resource's cleanups, for the types "cleanup_done" and "resource_forgotten".
+
+    It is empty if there was only one cleanup, and its target was not kept.
+    """
     trash_until_wall_ms: int = 0
-    """Of the end of a cleanup or of a resource: until when its target is in the handler's trash. 0: it is in none."""
+    """For an event that ends a cleanup or a resource: the time until which the target stays in a trash, or else 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """A connected worker."""
+    """A worker process that is connected to the leader."""
 
     name: str
     host: str
-    """The id of its host. Empty: its handler is not `per_host`."""
+    """The id of the worker's host, or "" if its handler is not `per_host`."""
     grant: str
-    """Empty: access is not checked."""
+    """The name of the worker's grant, or "" if access is not checked."""
     concurrency: int
+    """The maximum number of tasks that the worker runs concurrently."""
     running: int
+    """The number of tasks that the worker currently has, including those that are queued there."""
     fences: bool
+    """True if the worker never deletes a target that was re-created, however late its cleanup runs."""
     contested: bool
-    """Whether another machine uses the same host id. The worker then gets no tasks."""
+    """True if another machine uses the same host id. The worker then gets no tasks."""
     namespaces: tuple[str, ...] = ()
-    """Those of its grant; "*" stands for all."""
+    """The namespaces that the worker's grant allows. "*" means all."""
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptedStores:
-    """What the cluster has recorded for a handler. `keeps_lost`: the former places whose keeps do not move along."""
+    """The result of `Cleanups.accept_stores` for one handler."""
 
     name: str
+    """The handler's name."""
     changed: bool
+    """True if the recorded stores differ from the previous ones."""
     places: tuple[str, ...]
+    """The locations in which the handler deletes from now on."""
     keeps_lost: tuple[str, ...]
+    """The former locations whose keeps do not protect anything in the new locations."""
 
 
 @dataclass(frozen=True, slots=True)
 class AbsentHost:
-    """A host that has waiting cleanups and no worker."""
+    """A host that has waiting cleanups, but no connected worker."""
 
     host: str
     waiting: int
+    """The number of cleanups that are waiting for the host."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """A handler, as the leader has it."""
+    """The status of a cleanup handler on the leader."""
 
     name: str
     kind: str
-    """Such as "file" or "worker". Empty: the leader lacks it."""
+    """The kind of handler, such as "file" or "worker". It is "" if the leader does not have this handler."""
     per_host: bool
+    """True if each cleanup names a host, and only that host's worker can run it."""
     disabled_because: str
-    """Empty: it is not disabled."""
+    """The reason why the handler is disabled, or "" if it is enabled."""
     breaker_open: bool
     waiting: int
-    """How many of its cleanups are due and not held, whether paused or not."""
+    """The number of the handler's cleanups that are due and have no hold, including paused ones."""
     waiting_for_worker: int
+    """The number of waiting cleanups for which no worker is connected."""
     running: int
+    """The number of attempts that are currently running."""
     worker_count: int
     workers: tuple[Worker, ...]
-    """By name."""
+    """The connected workers, ordered by name."""
     absent_host_count: int
+    """The number of hosts that have waiting cleanups, but no connected worker."""
     absent_hosts: tuple[AbsentHost, ...]
-    """The 100 with the most cleanups."""
+    """The hosts that have waiting cleanups but no worker, limited to the 100 with the most cleanups."""

@@ -1,4 +1,7 @@
-"""Immutable records of what `explain` shows of a resource. The conventions of `records` apply."""
+"""The records that `Resources.explain` returns.
+
+See `records.leases` for the conventions of time fields.
+"""
 
 from dataclasses import dataclass
 
@@ -8,34 +11,42 @@ from garbagetruck.client.records.overview import Event
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
-    """One thing that keeps a resource from being cleaned."""
+    """A reason why a resource is not being cleaned at this moment."""
 
     kind: str
-    """Such as "lease", "hold" or "grace": `Obstacle` in resource.proto lists them. Later versions may add others."""
+    """The kind of obstacle, such as "lease", "hold" or "grace".
+
+    `Obstacle` in resource.proto lists all kinds. Later versions may add more.
+    """
     description: str
     until_ms: int
-    """When it ends by itself; 0: it does not."""
+    """The cluster time at which the obstacle ends by itself, or 0 if it does not."""
     advice: tuple[str, ...] = ()
-    """The commands that remove it, such as "resource forget"."""
+    """The `garbagetruck` commands that would remove the obstacle, such as "resource forget"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """The story of the latest generation of a resource."""
+    """The result of `Resources.explain`: the state and the recent history of a resource's latest generation."""
 
     resource: Resource | None
-    """None if it is no longer tracked; `history` shows why."""
+    """The resource, or None if the cluster no longer tracks it. `history` then shows why."""
     summary: str
-    """One sentence for people."""
+    """A one-sentence, human-readable summary."""
     obstacles: tuple[Obstacle, ...]
+    """Everything that currently prevents the resource's cleanup."""
     history: tuple[Event, ...]
-    """By rising index."""
+    """The remembered events of the resource, the oldest first."""
     ended_leases: tuple[LeaseSummary, ...]
-    """The latest last."""
+    """The remembered leases of the resource that have ended, the oldest first."""
     clock_ms: int
-    """Cluster time of the answer, for computing ages."""
+    """The cluster time of the response, from which the ages of the other times can be computed."""
     embargo_until_ms: int
-    """Until when the name is blocked although the resource is gone; 0: it is free."""
+    """The cluster time until which the name cannot be leased again, or 0 if it can be leased now.
+
+    The name is blocked while a delayed request of an earlier cleanup attempt might still delete the target.
+    """
     kept: bool = False
-    """The cluster remembers that a resource of this name was kept."""
+    """True if the cluster remembers that a resource of this name was kept."""
     kept_wall_ms: int = 0
+    """The time at which the resource was kept, in milliseconds since 1970, or 0 if unknown."""

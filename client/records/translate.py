@@ -1,7 +1,7 @@
-"""Converts between the API's messages and the client's records.
+"""Converts between the API's protobuf messages and the client's records.
 
-Each field of a record comes from the message's field of the same name, unless `_SOURCES` or `_COMPUTED` lists it.
-A newer server's message still converts when it has enum values that this version does not know.
+Each field of a record is read from the message's field of the same name, unless `_SOURCES` or `_COMPUTED` lists it. An
+enum value that this version does not know, as from a newer server, becomes "unknown".
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -42,7 +42,10 @@ RecordT = TypeVar("RecordT")
 
 
 def milliseconds(duration: records.Duration, field: str) -> int:
-    """Convert to whole milliseconds. Raises `InvalidArgument` beyond int64; the server checks the real bounds."""
+    """Convert a duration to whole milliseconds.
+
+    Raises `InvalidArgument` for `field` if the result does not fit in an int64. The server checks the actual limits.
+    """
     scaled = seconds(duration, field) * MS_PER_S
     if abs(scaled) <= INT64_MAX:
         return round(scaled)
@@ -50,17 +53,20 @@ def milliseconds(duration: records.Duration, field: str) -> int:
 
 
 def cleanups_of(given: records.CleanupArgument) -> tuple[records.Cleanup, ...]:
-    """Read the argument `cleanup` in any of its forms. Raises `InvalidArgument`."""
+    """Convert a `cleanup` argument in any of its forms to a tuple of `Cleanup`.
+
+    Raises `InvalidArgument` if malformed.
+    """
     if given is None:
         return ()
     if isinstance(given, records.Cleanup):
         return (given,)
     if isinstance(given, str) or not isinstance(given, Sequence):
-        return (_cleanup_of(given),)
-    return tuple(map(_cleanup_of, given))
+        return (_parse_one_cleanup(given),)
+    return tuple(map(_parse_one_cleanup, given))
 
 
-def _cleanup_of(given: object) -> records.Cleanup:
+def _parse_one_cleanup(given: object) -> records.Cleanup:
     if isinstance(given, records.Cleanup):
         return given
     if isinstance(given, str) and (found := cleanup_of_text(given)):
@@ -68,7 +74,8 @@ def _cleanup_of(given: object) -> records.Cleanup:
     if isinstance(given, Mapping) and isinstance(given.get("handler"), str):
         fields = {key: value for key, value in given.items() if key != "handler"}
         is_nested = len(fields) == 1 and isinstance(fields.get("parameters"), Mapping)
-        return records.Cleanup(given["handler"], **(fields["parameters"] if is_nested else fields))
+        parameters = fields["parameters"] if is_nested else fields
+        return records.Cleanup(given["handler"], **parameters)
     raise invalid(
         "cleanup",
         f'cannot read {given!r}; write Cleanup("file", path="a"), "file:path=a", "s3,bucket=media:key=a", '
@@ -77,20 +84,21 @@ def _cleanup_of(given: object) -> records.Cleanup:
 
 
 def cleanup_message(cleanup: records.Cleanup) -> cleanup_spec_pb2.CleanupSpec:
+    """Build the API's message for a cleanup. Raises `InvalidArgument` for a parameter that cannot be sent."""
     return build_message(
         "cleanup", cleanup_spec_pb2.CleanupSpec, handler=cleanup.handler, parameters=dict(cleanup.parameters)
     )
 
 
 def write_cleanup(cleanup: records.Cleanup, message: cleanup_spec_pb2.CleanupSpec) -> None:
-    """Fill a field of a request in place, which takes a third of the time of building and copying a message."""
+    """Write a cleanup into an existing message, which takes a third of the time of building and copying a new one."""
     try:
         message.handler = cleanup.handler
         parameters = message.parameters
         for key, value in cleanup.parameters.items():
             parameters[key] = value
     except (TypeError, ValueError):
-        cleanup_message(cleanup)  # it names the fault
+        cleanup_message(cleanup)  # This raises an `InvalidArgument` that names the invalid field.
         raise
 
 
@@ -112,8 +120,8 @@ def event_type_value(name: str) -> event_pb2.EventType.ValueType:
         return event_pb2.EventType.Value("EVENT_TYPE_" + name.upper())
     except ValueError as error:
         known = ", ".join(key.removeprefix("EVENT_TYPE_").lower() for key in event_pb2.EventType.keys()[1:])
-        wrong = f"{name!r} is no type of event; known are {known}"
-        raise InvalidArgument(wrong, violations=(FieldViolation("types", wrong),)) from error
+        problem = f"{name!r} is no type of event; known are {known}"
+        raise InvalidArgument(problem, violations=(FieldViolation("types", problem),)) from error
 
 
 # -- Responses ---------------------------------------------------------------------------------------------------------
@@ -124,15 +132,19 @@ _SOURCES: Mapping[tuple[type, str], str] = {
     (records.CleanupStep, "cleanup"): "spec",
     (overview.Event, "outcome"): "cleanup_outcome",
 }
-"""Fields that have another name in the message."""
+"""The name of the message's field, by (record type, field name), where the two names differ."""
 
 
-def _if_present(name: str) -> Callable[[Any], object]:
+def _optional_field_reader(name: str) -> Callable[[Any], object]:
+    """Return a function that reads the optional field `name` from a message, or returns None if the field is unset."""
     return lambda message: getattr(message, name) if message.HasField(name) else None
 
 
-def _of_older_node(lease: lease_pb2.Lease) -> str:
-    """The kind of a lease that came without one. Of an ended lease, nobody knows whether it was renewed."""
+def _infer_lease_kind(lease: lease_pb2.Lease) -> str:
+    """Infer the kind of a lease from an older node that does not report it.
+
+    Return "" for an ended lease that looks like a timer, because it is unknown whether that lease was renewed.
+    """
     is_promised = bool(lease.session_id)
     was_renewed = lease.renewed_ms > lease.created_ms
     kind = of_older_lease(lease.holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)
@@ -140,27 +152,28 @@ def _of_older_node(lease: lease_pb2.Lease) -> str:
 
 
 _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
-    (records.LeaseSummary, "kind"): lambda lease: lease.kind or _of_older_node(lease),
+    (records.LeaseSummary, "kind"): lambda lease: lease.kind or _infer_lease_kind(lease),
     (overview.Namespace, "cleanups_paused"): attrgetter("pause.paused"),
     (overview.Namespace, "pause_is_global"): attrgetter("pause.all_namespaces"),
     (overview.Namespace, "pause_reason"): attrgetter("pause.reason"),
     (overview.Brake, "wait_ms_max"): lambda brake: brake.wait_ms_max or None,
-    (overview.CleanupSettings, "silence_wait_ms"): _if_present("silence_wait_ms"),
-    (overview.CleanupSettings, "scratch_grace_ms"): _if_present("scratch_grace_ms"),
+    (overview.CleanupSettings, "silence_wait_ms"): _optional_field_reader("silence_wait_ms"),
+    (overview.CleanupSettings, "scratch_grace_ms"): _optional_field_reader("scratch_grace_ms"),
     (overview.CleanupStatus, "unknown_handlers"): lambda status: {
         each.handler: each.waiting for each in status.unknown_handlers
     },
-    (overview.ClusterStatus, "age_ms"): lambda _: 0,  # see `cluster_status`
-    (records.ExpectedEnd, "in_ms"): _if_present("in_ms"),
-    (HistoryRow, "removed_bytes"): _if_present("removed_bytes"),
-    (Space, "trash_bytes"): _if_present("trash_bytes"),
+    (overview.ClusterStatus, "age_ms"): lambda _: 0,  # `cluster_status` fills this in from the response's header.
+    (records.ExpectedEnd, "in_ms"): _optional_field_reader("in_ms"),
+    (HistoryRow, "removed_bytes"): _optional_field_reader("removed_bytes"),
+    (Space, "trash_bytes"): _optional_field_reader("trash_bytes"),
     (Story, "clock_ms"): attrgetter("header.clock_ms"),
 }
+"""The functions that compute a field from the whole message, by (record type, field name)."""
 
 
 def record_of(kind: type[RecordT], message: Message) -> RecordT:
-    """Convert a message, with all that it contains."""
-    record: RecordT = _converter(cast("type", kind), message.DESCRIPTOR)(message)
+    """Convert a protobuf message, including its nested messages, to a record of type `kind`."""
+    record: RecordT = _build_converter(cast("type", kind), message.DESCRIPTOR)(message)
     return record
 
 
@@ -169,25 +182,30 @@ def records_of(kind: type[RecordT], messages: Iterable[Message]) -> tuple[Record
 
 
 def cluster_status(response: cluster_pb2.GetStatusResponse) -> overview.ClusterStatus:
+    """Convert a status response to a `ClusterStatus`, taking `age_ms` from the response's header."""
     return replace(record_of(overview.ClusterStatus, response.status), age_ms=response.header.age_ms)
 
 
 @cache
-def _converter(kind: type, descriptor: Descriptor) -> Callable[[Any], Any]:
+def _build_converter(kind: type, descriptor: Descriptor) -> Callable[[Any], Any]:
+    """Return a function that converts messages with this descriptor to records of type `kind`."""
     if kind is records.Cleanup:
         return lambda spec: records.Cleanup(spec.handler, **spec.parameters)
-    readers = [
-        (
-            name,
-            _COMPUTED.get((kind, name)) or _reader(hint, descriptor.fields_by_name[_SOURCES.get((kind, name), name)]),
-        )
-        for name, hint in get_type_hints(kind).items()
-    ]
+    readers = []
+    for name, hint in get_type_hints(kind).items():
+        reader = _COMPUTED.get((kind, name))
+        if reader is None:
+            source = _SOURCES.get((kind, name), name)
+            reader = _build_field_reader(hint, descriptor.fields_by_name[source])
+        readers.append((name, reader))
     return lambda message: kind(**{name: read(message) for name, read in readers})
 
 
-def _reader(hint: Any, field: FieldDescriptor) -> Callable[[Any], object]:
-    """Make the function that reads a message's field as `hint`: X, `X | None`, `tuple[X, ...]` or a mapping."""
+def _build_field_reader(hint: Any, field: FieldDescriptor) -> Callable[[Any], object]:
+    """Return a function that reads `field` from a message, and converts it to the type `hint`.
+
+    `hint` is a plain type `X`, `X | None`, `tuple[X, ...]` or a mapping.
+    """
     read = attrgetter(field.name)
     kind, *others = get_args(hint) or (hint,)
     optional = NoneType in others
@@ -197,7 +215,7 @@ def _reader(hint: Any, field: FieldDescriptor) -> Callable[[Any], object]:
         prefix = field.enum_type.values[0].name.removesuffix("UNSPECIFIED")
         values = {}
         for each in field.enum_type.values:
-            with suppress(ValueError):  # the client's enums lack UNSPECIFIED
+            with suppress(ValueError):  # The client's enums have no member for UNSPECIFIED.
                 values[each.number] = kind(each.name.removeprefix(prefix).lower())
         if optional:
             values[0] = None
@@ -206,8 +224,10 @@ def _reader(hint: Any, field: FieldDescriptor) -> Callable[[Any], object]:
             return lambda message: tuple(values.get(each, unknown) for each in read(message))
         return lambda message: values.get(read(message), unknown)
     if field.message_type is None:
-        return (lambda message: tuple(read(message))) if get_origin(hint) is tuple else read
-    convert = _converter(kind, field.message_type)
+        if get_origin(hint) is tuple:
+            return lambda message: tuple(read(message))
+        return read
+    convert = _build_converter(kind, field.message_type)
     if get_origin(hint) is tuple:
         return lambda message: tuple(map(convert, read(message)))
     return lambda message: None if optional and not message.HasField(field.name) else convert(read(message))

@@ -1,4 +1,4 @@
-"""Decides when a session's heartbeats are due, and when they stop. `Registration.renew` is one heartbeat."""
+"""Schedules a session's heartbeats, and decides when they stop. Each heartbeat is one call of `Registration.renew`."""
 
 import asyncio
 from random import Random
@@ -12,53 +12,65 @@ from garbagetruck.client.session.state import SessionState, Step
 from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 
 BEAT_SHARE_MIN = 0.28
+"""The shortest interval between heartbeats, as a fraction of the TTL. Each interval is chosen at random."""
 BEAT_SHARE_MAX = 1 / 3
-"""Heartbeats are a random share of the TTL apart, between these two. That leaves time for two more tries."""
+"""The longest interval between heartbeats, as a fraction of the TTL. This leaves time for two more tries."""
 RETRY_SHARE_MAX = 0.1
-"""A failed heartbeat is repeated within this share of the TTL, so that it reaches a recovered cluster in time."""
+"""The longest delay before a failed heartbeat is retried, as a fraction of the TTL.
+
+The delay is short so that the heartbeat reaches a recovered cluster in time.
+"""
 
 logger = logger_of("session")
 
 
 async def keep_alive(state: SessionState, registration: Registration, random: Random) -> None:
-    """Renew the session until it has ended, until nothing needs it any more, or until this is cancelled."""
+    """Renew the session periodically until it ends, no longer needs heartbeats, or this task is cancelled."""
     try:
         while state.needs_heartbeat():
-            await _pause(state, random)
-            await _beat(state, registration, random)
+            await _sleep_until_due(state, random)
+            await _renew_with_retries(state, registration, random)
     except (SessionEnded, SessionNotFound) as error:
-        state.lose(error.message)
+        state.mark_lost(error.message)
     finally:
-        state.take(Step.HEARTBEAT_STOPS)
-        if not state.lost.is_given_back:  # also after a bug: holders must learn that nothing renews their leases
-            state.lose("its heartbeat has stopped")
+        state.advance_phase(Step.HEARTBEAT_STOPS)
+        # This also runs after an unexpected error, because the program must learn that nothing renews its leases.
+        if not state.lost.is_given_back:
+            state.mark_lost("its heartbeat has stopped")
         await registration.stream.close()
 
 
-async def _pause(state: SessionState, random: Random) -> None:
+async def _sleep_until_due(state: SessionState, random: Random) -> None:
     """Sleep until the next heartbeat is due."""
-    paced_s = min(state.ttl, HEARTBEAT_S_MAX / BEAT_SHARE_MAX) if state.resumes else state.ttl
-    due_s = state.ttl - paced_s * random.uniform(BEAT_SHARE_MIN, BEAT_SHARE_MAX)
-    while (early_s := state.heartbeat_deadline.remaining_s - due_s) > 0:  # noqa: ASYNC110 - timers ignore a suspend
-        await asyncio.sleep(min(early_s, CLOCK_CHECK_S_MAX))
+    period_s = state.ttl
+    if state.resumes:
+        period_s = min(state.ttl, HEARTBEAT_S_MAX / BEAT_SHARE_MAX)
+    interval_s = period_s * random.uniform(BEAT_SHARE_MIN, BEAT_SHARE_MAX)
+    remaining_when_due_s = state.ttl - interval_s
+    # The sleep is split into short steps, because the loop's timers do not count the time of a system suspend.
+    while (wait_s := state.heartbeat_deadline.remaining_s - remaining_when_due_s) > 0:  # noqa: ASYNC110
+        await asyncio.sleep(min(wait_s, CLOCK_CHECK_S_MAX))
 
 
-async def _beat(state: SessionState, registration: Registration, random: Random) -> None:
-    """Retry the renewal until it succeeds or is not needed any more. Raises if the session has ended."""
+async def _renew_with_retries(state: SessionState, registration: Registration, random: Random) -> None:
+    """Retry the renewal until it succeeds or is no longer needed.
+
+    Raises `SessionEnded` or `SessionNotFound` if the session has ended.
+    """
     backoff = CallBackoff(random)
-    logged: set[str] = set()
+    logged_reasons: set[str] = set()
     while state.needs_heartbeat():
         try:
-            await registration.renew(registration.call_s())
+            await registration.renew(registration.call_timeout_s())
         except (SessionEnded, SessionNotFound):
             raise
         except GarbageTruckError as error:
-            registration.stream.reopen()
-            if error.reason not in logged:  # an outage may last for hours
-                logged.add(error.reason)
+            registration.stream.reopen_after_failure()
+            if error.reason not in logged_reasons:  # An outage may last for hours, so each reason is logged once.
+                logged_reasons.add(error.reason)
                 logger.warning("session %s: heartbeat failed: %s", registration.session_id, error.message)
             await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), state.ttl * RETRY_SHARE_MAX))
         else:
-            if logged:
+            if logged_reasons:
                 logger.info("session %s: heartbeats get through again", registration.session_id)
             return

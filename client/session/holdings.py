@@ -1,8 +1,8 @@
-"""What a program does in a session: acquires, releases, keeps, and `with` blocks around them (I15).
+"""Carries out the program's operations in a session: acquires, releases, keeps, and `with` blocks (I15).
 
-- An acquire that raises or is cancelled leaves no lease, unless the caller gave a request id and may repeat it.
+- An acquire that fails or is cancelled leaves no lease behind, unless the caller gave a request id and may repeat it.
 - A block keeps its resource only if its body completed and its lease is not lost.
-- A keep outlives the cancellation of its caller. With `resume` it is sent until the cluster answers.
+- A keep continues if its caller is cancelled. With `resume`, the keep is retried until the cluster answers.
 """
 
 import asyncio
@@ -38,14 +38,17 @@ logger = logger_of("holdings")
 
 
 class Holdings:
-    """The program's side of one session."""
+    """Runs the program's acquires, releases and keeps in one session, and handles their cancellation."""
 
     def __init__(self, caller: Caller, registration: Registration, state: SessionState) -> None:
         self._caller = caller
         self._registration = registration
         self._state = state
         self._acquires: dict[asyncio.Task[None], asyncio.Event] = {}
-        """Each with the event of its end. Waiting for that costs a third of `asyncio.wait`."""
+        """The acquires in flight, each with an event that is set when it ends.
+
+        Waiting for the event costs a third as much as `asyncio.wait`.
+        """
         self._keeps: dict[asyncio.Task[None], TrackedLease] = {}
 
     @property
@@ -55,7 +58,12 @@ class Holdings:
     # -- Acquires ------------------------------------------------------------------------------------------------------
 
     async def acquire(self, tracked: TrackedLease, timeout: float | None) -> Lease:
-        """Raises as `Session.acquire`. Call it on the program's loop, where a cancellation can arrive after success."""
+        """Acquire a lease, and abandon it if this call fails or is cancelled.
+
+        Raises the same errors as `Session.acquire`.
+
+        Call this on the program's event loop, because a cancellation can arrive there after the acquire has succeeded.
+        """
         try:
             await self._caller.connection.run(self._acquire(tracked, timeout))
         except BaseException:
@@ -64,55 +72,57 @@ class Holdings:
         return tracked.lease
 
     def abandon(self, tracked: TrackedLease) -> None:
-        """Have a heartbeat release a lease that the program never got. Any thread may call it."""
+        """Have the next heartbeat release a lease that the program never received. This is thread-safe."""
         if not tracked.asked.request_id:
             tracked.in_block = False
-            tracked.note(Event.ACQUIRE_GIVEN_UP)
+            tracked.apply_event(Event.ACQUIRE_GIVEN_UP)
             if hasattr(tracked, "lease"):
-                self._state.hurry()
+                self._state.request_heartbeat()
 
     async def _acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
-        self._require_session()
+        self._require_open_session()
         if not tracked.is_admitted:
             self._caller.connection.outage.admit(timeout)
         if tracked.asked.request_id:
             await self._registration.acquire(tracked, timeout)
-        else:  # a cancellation lets the call finish, so that its lease can be released by id
+        else:
+            # The call runs in its own task and survives a cancellation, so that its lease can be released by id.
             task = asyncio.create_task(self._send_acquire(tracked, timeout))
             ended = self._acquires[task] = asyncio.Event()
-            task.add_done_callback(self._end_acquire)
+            task.add_done_callback(self._on_acquire_done)
             await ended.wait()
-            if not task.cancelled():  # otherwise the session was closed
+            if not task.cancelled():  # The task is cancelled only when the session stops.
                 task.result()
-        if tracked.asked.unkeep and self._state.lost.is_given_back:  # a refusal would say that the keep still stands
+        # The unkeep may have been applied, so raising a refusal would wrongly suggest that nothing has changed.
+        if tracked.asked.unkeep and self._state.lost.is_given_back:
             raise OutcomeUnknown(
                 f"the session was closed during the acquire of {tracked.asked.resource!r}, which may be erased now; "
                 "if you still need it, acquire it in another session and keep it"
             )
-        self._require_session()
+        self._require_open_session()
 
     async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         try:
             await self._registration.acquire(tracked, timeout)
         except OutcomeUnknown:
-            self._state.hurry()
+            self._state.request_heartbeat()
             raise
         if tracked.wish is Wish.ABANDON:
-            self._state.hurry()
+            self._state.request_heartbeat()
 
-    def _end_acquire(self, task: asyncio.Task[None]) -> None:
+    def _on_acquire_done(self, task: asyncio.Task[None]) -> None:
         read_failure(task)
         self._acquires.pop(task).set()
 
-    def _require_session(self) -> None:
+    def _require_open_session(self) -> None:
+        """Raise `SessionLost` if the session is lost, or `SessionEnded` if it was closed."""
         if self._state.lost.is_set():
-            raise self.loss()
+            raise self.session_lost_error()
         if self._state.lost.is_given_back:
             message = f"session {self._registration.session_id!r} was closed; open a new one"
             raise SessionEnded(message, metadata={"end_reason": "released"})
 
-    def loss(self) -> SessionLost:
-        """Build the exception for the loss of the session."""
+    def session_lost_error(self) -> SessionLost:
         session_id = self._registration.session_id
         return SessionLost(
             f"session {session_id} is lost: {self._state.lost.reason}", metadata={"session_id": session_id}
@@ -121,25 +131,25 @@ class Holdings:
     # -- Releases ------------------------------------------------------------------------------------------------------
 
     async def release(self, tracked: TrackedLease, timeout: float | None, *, keep_resource: bool) -> None:
-        """Raises as `Session.release`."""
+        """Release or keep a lease. Raises the same errors as `Session.release`."""
         resumes = self._state.resumes
-        tracked.note(Event.KEEP_LEFT if keep_resource and resumes else Event.RELEASE_ASKED)
+        tracked.apply_event(Event.KEEP_DELEGATED if keep_resource and resumes else Event.RELEASE_REQUESTED)
         if not keep_resource:
             with self._caller.connection.staying_open():
                 await self._registration.release(tracked, timeout, keep_resource=False)
             return
-        patience_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
+        wait_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
         task = asyncio.create_task(self._send_keep(tracked, timeout))
         self._keeps[task] = tracked
         task.add_done_callback(read_failure)
         task.add_done_callback(self._keeps.pop)
         try:
-            await asyncio.wait([task], timeout=patience_s)
+            await asyncio.wait([task], timeout=wait_s)
         finally:
             if not task.done():
-                tracked.note(Event.KEEP_LEFT)  # nobody else would send it again
+                tracked.apply_event(Event.KEEP_DELEGATED)  # The caller is gone, so the session must retry.
         if task.cancelled():
-            raise _not_kept([tracked])
+            raise _unconfirmed_keeps_error([tracked])
         if not task.done():
             raise OutcomeUnknown(
                 f"the keep of {tracked.lease.resource!r} is not confirmed yet; the session sends it again"
@@ -147,6 +157,7 @@ class Holdings:
         task.result()
 
     async def _send_keep(self, tracked: TrackedLease, timeout: float | None) -> None:
+        """Send a keep, and retry it for as long as the session is responsible for it."""
         backoff = CallBackoff(self._caller.world.random)
         try:
             while True:
@@ -155,62 +166,75 @@ class Holdings:
                 except NO_ANSWER as error:
                     if tracked.wish is Wish.KEEP:
                         await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), KEEP_RETRY_S_MAX))
-                    if tracked.wish is not Wish.KEEP:  # also if a release without keep has replaced it meanwhile
+                    if tracked.wish is not Wish.KEEP:  # A plain release may have replaced the keep during the sleep.
                         raise
         except GarbageTruckError as error:
-            if tracked.wish is Wish.KEEP:  # its caller may not be waiting any more
+            if tracked.wish is Wish.KEEP:  # The caller may have stopped waiting, so the error is logged.
                 logger.warning("%r could not be kept: %s", tracked.lease.resource, error.message)
             raise
         finally:
-            tracked.note(Event.KEEP_ENDED)
+            tracked.apply_event(Event.KEEP_ENDED)
 
     @on_client_thread
-    async def leave(self, tracked: TrackedLease, error: BaseException | None, *, keep_resource: bool) -> None:
-        """End a block whose body raised `error`, or completed."""
+    async def exit_block(self, tracked: TrackedLease, error: BaseException | None, *, keep_resource: bool) -> None:
+        """Release or keep the lease at the end of a `with` block.
+
+        `error` is the body's exception, or None. If there is one, a failure is added to it as a note instead of being
+        raised.
+        """
         lease = tracked.lease
         resumes = self._state.resumes
         was_lost = lease.lost.is_set()
         keeps = keep_resource and error is None and not was_lost
         try:
-            await (self.release(tracked, None, keep_resource=True) if keeps else self._let_go_soon(tracked))
+            if keeps:
+                await self.release(tracked, None, keep_resource=True)
+            else:
+                await self._release_or_postpone(tracked)
         except GarbageTruckError as failure:
+            is_unanswered = isinstance(failure, NO_ANSWER)
             if error is not None:
                 error.add_note(f"the lease on {lease.resource!r} could not be released: {failure.message}")
-            elif was_lost or (resumes and lease.lost.is_set() and not isinstance(failure, NO_ANSWER)):
+            elif was_lost or (resumes and lease.lost.is_set() and not is_unanswered):
                 raise lease.loss() from failure
-            elif keeps or not (resumes and isinstance(failure, NO_ANSWER)):
+            elif keeps or not (resumes and is_unanswered):
                 raise
         finally:
             tracked.in_block = False
         if was_lost and error is None:
             raise lease.loss()
 
-    async def _let_go_soon(self, tracked: TrackedLease) -> None:
-        """Release a block's lease now, or after an outage for which the program does not want to wait."""
+    async def _release_or_postpone(self, tracked: TrackedLease) -> None:
+        """Release a block's lease now, or postpone the release during an outage that the program should not wait
+        for.
+        """
         if tracked.lease.lost.is_given_back:
             return
         connection = self._caller.connection
         wait = None
-        if tracked.is_scratch and not tracked.may_be_cleaned:  # otherwise the program needs the answer
+        # If the file may have been cleaned, the program needs the cluster's answer, so the wait is not shortened.
+        if tracked.is_scratch and not tracked.may_be_cleaned:
             wait = connection.brief_wait()
-        await connection.postponed.send(partial(self._let_go, tracked), ticket=tracked.asked.ticket, wait=wait)
+        await connection.postponed.send(
+            partial(self._release_block_lease, tracked), ticket=tracked.asked.ticket, wait=wait
+        )
 
     def leave_to_heartbeat(self, tracked: TrackedLease) -> None:
-        """End a block without waiting, and have the next heartbeat release its lease. Any thread may call it."""
+        """End a block without waiting, and have the next heartbeat release its lease. This is thread-safe."""
         tracked.in_block = False
-        tracked.note(Event.RELEASE_LEFT)
-        self._state.hurry()
+        tracked.apply_event(Event.RELEASE_DELEGATED)
+        self._state.request_heartbeat()
 
-    async def _let_go(self, tracked: TrackedLease) -> None:
-        """Release a block's lease without keep. If that fails, a heartbeat repeats it."""
+    async def _release_block_lease(self, tracked: TrackedLease) -> None:
+        """Release a block's lease without keeping the resource. If that fails, a heartbeat retries the release."""
         lease = tracked.lease
-        if tracked.wish is Wish.KEEP or tracked in self._keeps.values():  # the body has asked for a keep itself
+        if tracked.wish is Wish.KEEP or tracked in self._keeps.values():  # The body has already requested a keep.
             return
         try:
             if lease.state is LeaseState.ACTIVE and not (self._state.is_over or lease.lost.is_given_back):
                 await self.release(tracked, None, keep_resource=False)
         finally:
-            tracked.note(Event.RELEASE_LEFT)
+            tracked.apply_event(Event.RELEASE_DELEGATED)
 
     # -- Closing -------------------------------------------------------------------------------------------------------
 
@@ -223,15 +247,17 @@ class Holdings:
             await asyncio.wait(self._keeps, timeout=within_s)
 
     async def finish_keeps(self) -> None:
-        """Give the keeps that are under way the time of one call. Raises `OutcomeUnknown` if one is left."""
+        """Wait for the pending keeps for one default timeout, and raise `OutcomeUnknown` if any is still
+        unconfirmed.
+        """
         await self.wait_for_keeps(self._caller.timeout_s)
-        if left := [tracked for task, tracked in self._keeps.items() if not task.done()]:
-            for tracked in left:
+        if unconfirmed := [tracked for task, tracked in self._keeps.items() if not task.done()]:
+            for tracked in unconfirmed:
                 tracked.lease.lost.set("its session was closed")
-            raise _not_kept(left)
+            raise _unconfirmed_keeps_error(unconfirmed)
 
-    async def stop(self) -> None:
-        """Cancel all that is under way."""
+    async def cancel_pending(self) -> None:
+        """Cancel the acquires and keeps in flight, and wait for them to end."""
         tasks = [*self._acquires, *self._keeps]
         for task in tasks:
             task.cancel()
@@ -240,7 +266,10 @@ class Holdings:
 
 
 class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDecorator):
-    """Holds a lease while the body of `async with`, or a call of a decorated function, runs."""
+    """The context manager that `Session.lease` returns. It holds a lease while the body of `async with` runs.
+
+    It can also decorate an async function, and then holds a lease during each call.
+    """
 
     def __init__(self, caller: Caller, holdings: Holdings, asked: LeaseRequest, *, keep_resource: bool) -> None:
         self._caller = caller
@@ -251,7 +280,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
 
     @property
     def lease(self) -> Lease:
-        """Only after entering."""
+        """The block's lease, which is available only after the block has been entered."""
         return self._tracked.lease
 
     @property
@@ -259,29 +288,39 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         return self._holdings.has_crashed
 
     def abandon(self) -> None:
-        """Give up a block whose body will not run. Any thread may call it."""
+        """Have a heartbeat release the lease of a block whose body will not run. This is thread-safe."""
         self._holdings.abandon(self._tracked)
 
     def leave_to_heartbeat(self) -> None:
-        """End the block without waiting. Any thread may call it."""
+        """End the block without waiting, and have the next heartbeat release its lease. This is thread-safe."""
         self._holdings.leave_to_heartbeat(self._tracked)
 
     def note_admitted(self) -> None:
+        """Record that the block has passed the `fail_fast` check, so that its acquire skips that check."""
         self._tracked.is_admitted = True
 
     def note_scratch(self) -> None:
+        """Record that the block has `fallback`, so that it waits only briefly for its release."""
         self._tracked.is_scratch = True
 
     def note_place(self, place: Place) -> None:
+        """Record the location of the block's temporary file, so that its keep can be repeated after a restore."""
         self._tracked.place = place
 
     def note_moved_away(self, *, kept_as: bool) -> None:
-        """Have the release say that the thing's name is gone. Any thread may call it."""
-        self._tracked.moved_away, self._tracked.kept_as = True, kept_as
+        """Record that the program has renamed or removed the file, so that the release reports it.
+
+        This is thread-safe.
+        """
+        self._tracked.moved_away = True
+        self._tracked.kept_as = kept_as
 
     @override
     def _recreate_cm(self) -> "Block":
-        """`AsyncContextDecorator` asks for this before each call."""
+        """Return a new block with the same arguments.
+
+        `AsyncContextDecorator` calls this for each call of the function.
+        """
         return Block(self._caller, self._holdings, self._tracked.asked, keep_resource=self._keep_resource)
 
     @override
@@ -301,7 +340,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         if is_forked() or (self._holdings.has_crashed and not self._keep_resource):
             return
         if self._caller.connection.is_open:
-            leave = partial(self._holdings.leave, self._tracked, keep_resource=self._keep_resource)
+            leave = partial(self._holdings.exit_block, self._tracked, keep_resource=self._keep_resource)
             if not await self._caller.connection.sends_exit(leave, error):
                 await leave(error)
         elif error is None and not self._tracked.lease.lost.is_given_back:
@@ -309,12 +348,12 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
 
 
 def read_failure(task: asyncio.Task[Any]) -> None:
-    """Its caller may have stopped waiting, and asyncio would log a failure that nobody has read."""
+    """Retrieve a finished task's exception, so that asyncio does not log it if the caller has stopped waiting."""
     if not task.cancelled():
         task.exception()
 
 
-def _not_kept(leases: list[TrackedLease]) -> OutcomeUnknown:
+def _unconfirmed_keeps_error(leases: list[TrackedLease]) -> OutcomeUnknown:
     others = f" and {len(leases) - 1} more" if len(leases) > 1 else ""
     return OutcomeUnknown(
         f"the session was closed before the cluster confirmed the keep of {leases[0].lease.resource!r}{others}; "

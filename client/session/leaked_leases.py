@@ -1,7 +1,9 @@
-"""Releases the leases that a session may have although its program never got them.
+"""Releases *leaked* leases: leases that the cluster may have granted to a session, but that the program never received.
 
-- They are released on behalf of their holder, so a cleanup waits one TTL: the program may be about to try again.
-- An acquire of unknown outcome is released by its request id, which never creates a lease.
+- A leaked lease is released on behalf of its holder, so its cleanup waits for one TTL. The program may be about to
+  acquire the resource again.
+- An acquire with an unknown outcome is released by its request id. Unlike retrying the acquire, that can never create a
+  lease.
 """
 
 from collections import deque
@@ -23,31 +25,40 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.logs import logger_of
 
 REQUEST_AGE_MS_MAX = 60_000
-"""`ClusterBounds.request_age_ms_max`: for so long, in cluster time, a delayed acquire can still make a lease."""
+"""How long a delayed acquire can still create a lease, in cluster time. See `ClusterBounds.request_age_ms_max`."""
 RELEASES_REMEMBERED_MAX = 4_096
-"""How many of its latest releases of each sort a session repeats after a restore."""
+"""The number of recent releases that a session remembers and repeats after a restore.
+
+Ordinary releases and releases of leaked leases are counted separately.
+"""
 
 logger = logger_of("strays")
 
 
 class LeakedLeases:
-    """The leaked leases of one session id. They end with it. Use it on the loop of its connection."""
+    """The leaked leases of one session id, which end when that session does. Use it only on the connection's loop."""
 
     def __init__(self, caller: Caller, session_id: str) -> None:
         self._calls = LeaseCalls(caller)
         self._session_id = session_id
         self.lease_ids: list[str] = []
         self._acquires: dict[str, int | None] = {}
-        """By request id: the cluster time until which it can still make a lease. None: not asked for yet."""
+        """The acquires with an unknown outcome, by request id.
+
+        Each value is the cluster time until which the acquire can still create a lease, or None before the first
+        attempt to release it.
+        """
         self._released: deque[tuple[str, bool]] = deque(maxlen=RELEASES_REMEMBERED_MAX)
-        """Each id, and whether it is that of a request."""
+        """The recent releases, as (id, True if that is a request id rather than a lease id)."""
 
     def __bool__(self) -> bool:
         return bool(self.lease_ids or self._acquires)
 
     @contextmanager
     def acquiring(self, *request_ids: str) -> Iterator[None]:
-        """Wrap acquires that are sent with `unique_request_id`. An unknown outcome counts as a leak."""
+        """Wrap acquires that are sent with `unique_request_id`, and record them as leaked if their outcome is
+        unknown.
+        """
         try:
             yield
         except (Refused, Unavailable):
@@ -57,25 +68,30 @@ class LeakedLeases:
             raise
 
     def add_acquires(self, *request_ids: str) -> None:
+        """Record acquires whose outcome is unknown. Empty request ids are ignored."""
         self._acquires.update(dict.fromkeys(filter(None, request_ids)))
 
     def note_restore(self) -> None:
-        """The restored cluster may have the leases again, so they are released again."""
+        """Queue the recent releases again, because a restored cluster may have lost them."""
         self.lease_ids += [each for each, is_request in self._released if not is_request]
         self.add_acquires(*(each for each, is_request in self._released if is_request))
         self._released.clear()
 
     async def release(self, within_s: float) -> None:
-        """Try to release all, `within_s` seconds for each batch. Repeat it, one call at a time, until none is left."""
+        """Try once to release all leaked leases, with a timeout of `within_s` seconds for each batch.
+
+        Call this again until none is left, but never concurrently.
+        """
         for ids in batched(self.lease_ids, BATCH_ITEMS_MAX):
             refused = item_errors(await self._calls.release_many(ids, within_s, on_behalf=True, is_own=True))
-            over = {each for position, each in enumerate(ids) if is_over(refused.get(position))}
-            self.lease_ids = [each for each in self.lease_ids if each not in over]
-            self._released += ((each, False) for each in ids if each in over)
+            released_ids = {each for position, each in enumerate(ids) if is_release_final(refused.get(position))}
+            self.lease_ids = [each for each in self.lease_ids if each not in released_ids]
+            self._released += ((each, False) for each in ids if each in released_ids)
         for ids in batched(list(self._acquires), BATCH_ITEMS_MAX):
             await self._release_acquires(ids, within_s)
 
     async def _release_acquires(self, request_ids: list[str], within_s: float) -> None:
+        """Release the leases that these acquires created. An acquire that may still arrive stays queued."""
         try:
             answer = await self._calls.release_acquires(self._session_id, request_ids, within_s)
         except (InvalidArgument, FeatureNotEnabled):
@@ -94,11 +110,11 @@ class LeakedLeases:
             until_ms = self._acquires[request_id] or clock_ms + REQUEST_AGE_MS_MAX
             if isinstance(error, LeaseNotFound) and clock_ms <= until_ms:
                 self._acquires[request_id] = until_ms
-            elif is_over(error):
+            elif is_release_final(error):
                 del self._acquires[request_id]
                 self._released.append((request_id, True))
 
 
-def is_over(error: Exception | None) -> bool:
-    """Whether a release that ended like this need not be repeated."""
+def is_release_final(error: Exception | None) -> bool:
+    """Return True if a release with this result need not be retried: it succeeded, or the lease is already gone."""
     return isinstance(error, LeaseEnded | LeaseNotFound | None)

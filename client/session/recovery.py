@@ -1,15 +1,15 @@
-"""Finds the leases of a session that the cluster lacks, and acquires them again where that is safe.
+"""Finds the leases of a session that the cluster no longer has, and acquires them again where that is safe.
 
 - A lease that a restore lost is *registered anew*, with its cleanup, grace and labels (docs/decisions/0024).
-- With `resume`, the resource of a lease whose session expired is *taken back*. The cluster grants that only for the
-  same generation, and only if nothing of it can have been deleted (docs/decisions/0036).
-- Either gives the lease a new id and a higher fencing token. Neither sends `unkeep`, because somebody may have kept
-  the target since.
-- Any other lease that has ended is lost, with the reason. So is one that can never be acquired again. With `resume`,
-  every refusal that may pass is retried (I12).
-- Interrupted work can be repeated from the beginning.
+- With `resume`, the resource of a lease whose session expired is *taken back*. The cluster allows that only for the
+  same generation, and only if no part of the resource can have been deleted (docs/decisions/0036).
+- In both cases the lease gets a new id and a higher fencing token. The new acquire never sends `unkeep`, because
+  somebody may have kept the target in the meantime.
+- Any other lease that has ended is marked as lost, and so is a lease that can never be acquired again. With `resume`,
+  every refusal that may be temporary is retried (I12).
+- An interrupted recovery can safely be restarted from the beginning.
 
-The functions decide about one lease. `lease exec` calls them for its lease, which has no session.
+The module-level functions each decide about one lease. `lease exec` also uses them for its lease, which has no session.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from itertools import compress
 
 from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.keeps import TOKEN_COUNTER_BITS
-from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, batches
+from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, split_into_batches
 from garbagetruck.client.calls.services import Resources
 from garbagetruck.client.connection import Incarnation, final_error, incarnation_of_answer, incarnation_of_refusal
 from garbagetruck.client.connection.caller import Caller
@@ -52,12 +52,12 @@ from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2
 
-READS_AT_ONCE_MAX = 32
+CONCURRENT_READS_MAX = 32
 
-NOT_ABOUT_THE_LEASE = (RequestTooOld, SessionEnded, SessionNotFound, PermissionDenied, Unauthenticated)
-"""Refusals that do not concern the lease, so the whole recovery is retried."""
-GONE_OR_FOREIGN = (NotFound, TargetInUse, TargetOverlaps)
-"""Refusals that say that the holder's thing is gone, or belongs to another resource."""
+UNRELATED_REFUSALS = (RequestTooOld, SessionEnded, SessionNotFound, PermissionDenied, Unauthenticated)
+"""The refusals that are not caused by the lease itself, after which the whole recovery is retried."""
+FINAL_REFUSALS = (NotFound, TargetInUse, TargetOverlaps)
+"""The refusals that mean that the resource is gone, or that another resource now owns its target."""
 
 SESSION_EXPIRED = "session_expired"
 """The `end_reason` of a lease whose session expired."""
@@ -69,33 +69,45 @@ logger = logger_of("recovery")
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """Recovers leases into one session id. Use it on its connection's loop, one call at a time."""
+    """Acquires a session's missing leases again under one session id.
+
+    Use it only on the connection's event loop, and never concurrently.
+    """
 
     caller: Caller
     session_id: str
     leaked: LeakedLeases
     resumes: bool
-    within_s: Callable[[], float]
-    """How long the next call may take."""
-    take: Callable[[TrackedLease, lease_pb2.Lease], None]
-    """Receives the lease that replaces a tracked one."""
+    call_timeout_s: Callable[[], float]
+    """A function that returns the timeout for the next call."""
+    on_replaced: Callable[[TrackedLease, lease_pb2.Lease], None]
+    """The callback that receives a tracked lease and the new lease that replaces it."""
 
     async def recover(self, leases: Iterable[TrackedLease]) -> None:
-        """Make sure that the cluster has each wanted lease, or that it is lost. Repeat it after an error."""
-        wanted = [each for each in leases if each.is_wanted]
+        """Ensure that each lease that should exist is either active on the cluster or marked as lost.
+
+        If this raises an error, call it again.
+        """
+        wanted = [each for each in leases if each.should_exist]
         failure: GarbageTruckError | None = None
         for batch in batched(wanted, BATCH_ITEMS_MAX):
-            requests = await self._missing(batch)
+            requests = await self._find_missing_leases(batch)
             if self.leaked and any(each.generation for each in requests.values()):
-                await self.leaked.release(self.within_s())  # an attempt that got no answer may have used up a comeback
-            await self._drop_cleaned(requests)
-            failure = await self._acquire(requests) or failure
+                # A holder may bypass quotas only once for each expired lease. A leaked lease may have used that up.
+                await self.leaked.release(self.call_timeout_s())
+            await self._drop_cleaned_resources(requests)
+            failure = await self._reacquire(requests) or failure
         if failure is not None:
             raise failure
 
-    async def _missing(self, leases: Sequence[TrackedLease]) -> dict[TrackedLease, LeaseRequest]:
-        """Renew one batch. Returns the request for each lease that has to be replaced."""
-        answer = await LeaseCalls(self.caller).renew_many([each.lease.id for each in leases], 0.0, self.within_s())
+    async def _find_missing_leases(self, leases: Sequence[TrackedLease]) -> dict[TrackedLease, LeaseRequest]:
+        """Renew a batch of leases, and return a new acquire request for each lease that must be replaced.
+
+        A lease that has ended and cannot be replaced is marked as lost.
+        """
+        answer = await LeaseCalls(self.caller).renew_many(
+            [each.lease.id for each in leases], 0.0, self.call_timeout_s()
+        )
         incarnation = incarnation_of_answer(answer.message)
         refused = {each.index: error_of_status(each.status) for each in answer.message.errors}
         requests: dict[TrackedLease, LeaseRequest] = {}
@@ -104,80 +116,92 @@ class Recovery:
                 tracked.incarnation = incarnation
                 continue
             if isinstance(error, PermissionDenied | Unauthenticated | Unavailable):
-                raise error  # it may be alive, so the check is repeated
+                raise error  # The lease may still be active, so the check must be repeated.
             request = replacement(tracked.lease, tracked.asked, error, incarnation.follows(tracked.incarnation))
             is_forgotten = isinstance(error, LeaseNotFound) and tracked.lease.session_id == self.session_id
             if request and not request.existing:
                 requests[tracked] = request
             elif request and self.resumes and not is_forgotten:
-                requests |= {tracked: request} if self._can_take_back(tracked) else {}
+                if self._can_take_back(tracked):
+                    requests[tracked] = request
             elif not tracked.leaving:
                 forgotten = "the cluster does not know it any more: it ended a while ago"
-                lose(tracked, forgotten if isinstance(error, LeaseNotFound) else error.message)
+                reason = forgotten if isinstance(error, LeaseNotFound) else error.message
+                mark_lease_lost(tracked, reason)
         return requests
 
     def _can_take_back(self, tracked: TrackedLease) -> bool:
+        """Return True if the resource of an expired lease can be acquired again now.
+
+        If the cluster is too old to allow that, the lease is marked as lost.
+        """
         lease = tracked.lease
-        # If this very session has expired, the next heartbeat opens another one first.
+        # If the current session has expired, the next heartbeat must open a new session first.
         if lease.session_id == self.session_id or tracked.wish is Wish.RELEASE or lease.lost.is_given_back:
             return False
         if not lease.generation:
-            lose(tracked, "its session expired, and only a cluster of version 0.3 can give its resource back")
+            mark_lease_lost(
+                tracked, "its session expired, and only a cluster of version 0.3 can give its resource back"
+            )
         return bool(lease.generation)
 
-    async def _drop_cleaned(self, requests: dict[TrackedLease, LeaseRequest]) -> None:
+    async def _drop_cleaned_resources(self, requests: dict[TrackedLease, LeaseRequest]) -> None:
+        """Remove the requests whose resources the restored cluster has already cleaned, and mark their leases as
+        lost.
+        """
         resources = Resources(self.caller)
-        for batch in batched(list(requests), READS_AT_ONCE_MAX):
-            reads = (was_cleaned(resources, each.lease, requests[each], self.within_s()) for each in batch)
+        for batch in batched(list(requests), CONCURRENT_READS_MAX):
+            reads = (was_cleaned(resources, each.lease, requests[each], self.call_timeout_s()) for each in batch)
             for tracked in compress(batch, await asyncio.gather(*reads)):
-                lose(tracked, CLEANED_BEFORE)
+                mark_lease_lost(tracked, CLEANED_BEFORE)
                 del requests[tracked]
 
-    async def _acquire(self, asked: dict[TrackedLease, LeaseRequest]) -> GarbageTruckError | None:
-        """Returns an error if a lease has to be retried."""
+    async def _reacquire(self, asked: dict[TrackedLease, LeaseRequest]) -> GarbageTruckError | None:
+        """Send the acquire requests in batches. Return an error if any lease must be retried, and otherwise None."""
         leases = list(asked)
         has_ids = (self.caller.connection.feature_level or 0) >= ITEM_FIELDS_LEVEL
-        new_id = self.caller.world.new_request_id if has_ids else str
+        new_id = self.caller.world.new_request_id if has_ids else lambda: ""
         requests = [replace(each, session_id=self.session_id, request_id=new_id()) for each in asked.values()]
         failure: GarbageTruckError | None = None
-        for start, items in batches(requests):
+        for start, items in split_into_batches(requests):
             for item in items:
                 item.unique_request_id = has_ids
             with self.leaked.acquiring(*(each.request_id for each in items)):
-                answer = await LeaseCalls(self.caller).acquire_many(items, self.within_s())
-            # Record each batch at once, so that it is not acquired again if the next one fails.
+                answer = await LeaseCalls(self.caller).acquire_many(items, self.call_timeout_s())
+            # Each batch is recorded immediately, so that it is not acquired again if the next batch fails.
             incarnation = incarnation_of_answer(answer.message)
             for tracked, item, result in zip(leases[start:], items, answer.message.results, strict=False):
                 if result.HasField("lease"):
-                    failure = self._granted(tracked, item, result.lease, incarnation) or failure
+                    failure = self._handle_grant(tracked, item, result.lease, incarnation) or failure
                 else:
                     error = final_error(error_of_status(result.error), unknown=answer.uncertain)
-                    failure = self._refused(tracked, item, error) or failure
+                    failure = self._handle_refusal(tracked, item, error) or failure
         return failure
 
-    def _granted(
+    def _handle_grant(
         self, tracked: TrackedLease, item: lease_pb2.AcquireItem, lease: lease_pb2.Lease, incarnation: Incarnation
     ) -> GarbageTruckError | None:
-        """Record a new lease. Returns an error if it has to be retried."""
-        if self.resumes and lease.end_reason == SESSION_EXPIRED:  # the first answer to a request that was repeated
+        """Replace the tracked lease with the newly granted one. Return an error if the acquire must be retried."""
+        # A retried request returns the lease of its first attempt, which may have expired since.
+        if self.resumes and lease.end_reason == SESSION_EXPIRED:
             return Unavailable(f"session {self.session_id} expired before its leases were acquired again")
         if reason := loss_despite_grant(item.generation, lease.generation):
             self.leaked.lease_ids.append(lease.id)
-            lose(tracked, reason)
+            mark_lease_lost(tracked, reason)
         else:
-            self.take(tracked, lease)
+            self.on_replaced(tracked, lease)
             tracked.incarnation = incarnation
         return None
 
-    def _refused(
+    def _handle_refusal(
         self, tracked: TrackedLease, item: lease_pb2.AcquireItem, error: GarbageTruckError
     ) -> GarbageTruckError | None:
-        """Record that a lease is lost. Returns the error if it has to be retried instead."""
+        """Handle a refused acquire: mark the lease as lost, or return the error if the acquire must be retried."""
         if isinstance(error, OutcomeUnknown):
             self.leaked.add_acquires(item.request_id)
         asked = after_refusal(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
         if isinstance(asked, str):
-            lose(tracked, asked)
+            mark_lease_lost(tracked, asked)
             return None
         if tracked.asked.cleanup and not asked.cleanup and "kept_by" not in error.metadata:
             logger.warning("%r is leased again without its cleanup: %s", tracked.lease.resource, error.message)
@@ -186,15 +210,22 @@ class Recovery:
 
 
 def follows_restore(end: GarbageTruckError, lease: Lease) -> bool:
-    """Whether a refusal comes from a later incarnation than the lease. A session knows this from its heartbeats."""
+    """Return True if the error `end` comes from a later incarnation of the cluster than the one that granted `lease`.
+
+    This is for leases without a session. A session detects a restore from its heartbeats.
+    """
     return incarnation_of_refusal(end).number > lease.fencing_token >> TOKEN_COUNTER_BITS
 
 
 def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_later: bool) -> LeaseRequest | None:
-    """The request for a lease that was refused with `end`, perhaps by a later incarnation. None: somebody ended it.
+    """Return the request that acquires an ended lease again, or None if somebody ended the lease on purpose.
 
-    It has `existing` after an expiry, so that an older node, which ignores `generation`, creates no resource. It lacks
-    `existing` after a restore, which may have lost the resource, too, or the keep of its target.
+    `end` is the error with which the lease's renewal was refused, and `is_later` is True if the cluster was restored
+    since the lease was granted.
+
+    After an expiry the request has `existing`, so that an older node, which ignores `generation`, does not create the
+    resource. After a restore the request does not have `existing`, because the restore may also have lost the resource,
+    or the keep of its target.
     """
     asked = replace(
         asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None, drawn=False
@@ -208,8 +239,8 @@ def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_la
 
 
 async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest, timeout: float | None) -> bool:
-    """Whether a restored cluster has cleaned the resource, so that `request` would start a new generation of it."""
-    # Who may not read the resource may not start a new generation either. The refusal of that acquire places a hold.
+    """Return True if a restored cluster has cleaned the resource, so that `request` would start a new generation."""
+    # `PermissionDenied` is safe to ignore: the acquire is then refused too, and that refusal places a hold.
     with suppress(ResourceNotFound, PermissionDenied):
         if not request.existing:
             found = await resources.get(lease.resource, timeout=timeout)
@@ -219,27 +250,37 @@ async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest,
 
 
 def loss_despite_grant(asked_generation: int, generation: int) -> str:
-    """Why a new lease does not replace the old one. Empty if it does."""
-    is_same = asked_generation in {0, generation}
-    return "" if is_same else "it expired, and an older node could not say whether the resource is still the same"
+    """Return the reason why a newly granted lease cannot replace the old one, or "" if it can.
+
+    It cannot if the node did not confirm the requested generation.
+    """
+    if asked_generation in {0, generation}:
+        return ""
+    return "it expired, and an older node could not say whether the resource is still the same"
 
 
 def after_refusal(asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool) -> LeaseRequest | str:
-    """What to ask for after a replacement was refused, or why the lease is lost."""
+    """Return the request to retry with after acquiring a lease again was refused, or the reason why the lease is
+    lost.
+    """
     if isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
-        return replace(asked, cleanup=None)  # it became permanent, and can be held without one
+        return replace(asked, cleanup=None)  # The resource was kept, so it can only be leased without a cleanup.
     if resumes and not is_expiry and isinstance(error, CleanupConflict | InvalidArgument):
-        return replace(asked, cleanup=None, grace=asked.grace if asked.cleanup else None)  # it still protects the name
-    is_cleaned = isinstance(error, ResourceBeingCleaned) and "until_ms" not in error.metadata  # an embargo ends
-    is_final = is_cleaned or isinstance(error, GONE_OR_FOREIGN if resumes else Refused)
-    if not is_final or isinstance(error, NOT_ABOUT_THE_LEASE):
+        # A lease without a cleanup still protects the resource. If that was refused too, the grace is dropped next.
+        grace = asked.grace if asked.cleanup else None
+        return replace(asked, cleanup=None, grace=grace)
+    # `until_ms` marks an embargo, which ends by itself.
+    is_cleaned = isinstance(error, ResourceBeingCleaned) and "until_ms" not in error.metadata
+    final_errors = FINAL_REFUSALS if resumes else Refused
+    is_final = is_cleaned or isinstance(error, final_errors)
+    if not is_final or isinstance(error, UNRELATED_REFUSALS):
         return asked
     why = "it expired" if is_expiry else "the restored cluster did not know it"
     return f"{why}, and it could not be acquired again: {error.message}"
 
 
-def lose(tracked: TrackedLease, reason: str) -> None:
-    """Mark one lease of a living session as lost."""
+def mark_lease_lost(tracked: TrackedLease, reason: str) -> None:
+    """Mark a single lease as lost while its session continues, and log a warning."""
     lease = tracked.lease
     logger.warning("the lease on %r is lost: %s", lease.resource, reason)
     lease.described.record = replace(lease.record, state=LeaseState.EXPIRED)

@@ -1,8 +1,9 @@
-"""`Session`, as programs see it: its properties, its calls, and how it opens and closes.
+"""The public `Session` class: its properties and calls, and how it opens and closes.
 
-- Closing the session, or its client, first marks the open blocks as lost. Their cleanups wait for the rest of the TTL.
-- The heartbeat runs on the client's thread. Leaving raises its failure.
-- A forked child that leaves a `with` block releases nothing of its parent's.
+- Closing the session or its client first marks the leases of open blocks as lost. Their cleanups wait for the rest of
+  the TTL.
+- The heartbeat runs on the client's thread. If it fails unexpectedly, leaving the session raises that error.
+- A forked child that leaves a `with` block does not release its parent's leases.
 """
 
 import asyncio
@@ -37,8 +38,8 @@ from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.state import Phase, SessionState, Step
 from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
 
-REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledError)
-"""After these, a heartbeat repeats a release."""
+RETRIED_RELEASE_ERRORS = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledError)
+"""The errors after which a heartbeat retries a failed release."""
 
 logger = logger_of("session")
 
@@ -58,7 +59,20 @@ logger = logger_of("session")
     "wait_for_stream",
 )
 class Session(Openable):
-    """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
+    """A group of leases that the client keeps alive with one heartbeat in the background.
+
+    Create a session with `Truck.session`. Entering it with `async with` opens it, and leaving closes it and releases
+    its leases. If the program dies instead, the leases expire and their resources are cleaned.
+
+    Example:
+        async with truck.session(ttl="10s", resume=True) as session:
+            async with session.lease("uploads/42", cleanup="file:path=42.jpg"):
+                await resize("42.jpg")
+
+    Raises:
+        SessionLost: On leaving, if the session was lost and the body raised no error. Entering raises the same errors
+            as `Sessions.open`.
+    """
 
     def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float, resume: bool = False) -> None:
         self._caller = caller
@@ -74,57 +88,77 @@ class Session(Openable):
 
     @property
     def id(self) -> str:
-        """Unguessable. It is empty before entering, and changes when the session is registered anew."""
+        """The session's unguessable id.
+
+        It is "" before the session is opened, and may change (see `registered_anew`).
+        """
         return self._registration.session_id
 
     @property
     def holder(self) -> str:
-        """The holder of the session and of every lease in it."""
+        """The name of the holder of the session and of all its leases."""
         return self._registration.holder
 
     @property
     def ttl(self) -> float:
-        """How long it lives without a heartbeat, in seconds."""
+        """The number of seconds for which the session stays alive without a heartbeat."""
         return self._state.ttl
 
     @property
     def remaining(self) -> float:
-        """What is left, in seconds, if no further heartbeat gets through."""
+        """The number of seconds until the session expires if no further heartbeat succeeds."""
         return self._state.deadline.remaining_s
 
     @property
     def lost(self) -> Lost:
-        """Set when the session is over without having been closed here. Every lease in it is lost then, too."""
+        """An awaitable flag that is set if the session ends without being closed here. All its leases are then lost."""
         return self._state.lost
 
     @property
     def in_doubt(self) -> bool:
-        """Whether its deadline has passed, and it waits for the cluster's word. Only with `resume`."""
+        """True if the deadline has passed, and the cluster has not yet confirmed whether the session is alive.
+
+        Only a session with `resume` can be in doubt. Any other session is lost at its deadline.
+        """
         return self._state.lost.is_in_doubt
 
     @property
     def leases(self) -> tuple[Lease, ...]:
-        """The leases that were acquired in it and not released yet."""
+        """The leases that were acquired in this session and have not been released."""
         leases = self._state.tracked.copy().values()
         return tuple(each.lease for each in leases if each.wish is not Wish.ABANDON)
 
     @on_client_thread
     async def registered_anew(self, after: int = 0) -> int:
-        """Wait until the session was registered anew more than `after` times; return the count.
+        """Wait until the client has had to register the session or its leases with the cluster again.
 
-        That happens after a restore, and with `resume` after an expiry. By then the session's `id` may have changed,
-        and each lease that the cluster had lost has a new `id` and `fencing_token`. Use the new token from now on.
-        A lease that could not be acquired again is lost.
+        This happens after the cluster was restored from a backup and, with `resume`, after the session expired. The
+        session's `id` may then have changed, and each lease that the cluster had lost has a new `id` and
+        `fencing_token`. Use the new token from then on. A lease that could not be acquired again is lost.
+
+        Args:
+            after: Wait until this has happened more than `after` times. Pass the previous result to wait for the next
+                time.
+
+        Returns:
+            How many times this has happened so far.
         """
         return await self._registration.registered_anew(after)
 
     @on_client_thread
     async def wait_for_stream(self, within_s: float) -> str:
-        """Wait until a node has accepted its stream. Returns why it gets no silence wait, or "" if it does."""
-        return await self._registration.stream.confirm(within_s)
+        """Wait up to `within_s` seconds until a node has accepted the session's stream. For internal use.
+
+        Return "" on success. Otherwise return the reason why the cluster will not wait for this holder if it goes
+        silent.
+        """
+        return await self._registration.stream.wait_until_accepted(within_s)
 
     def note_ticket(self, ticket: str) -> None:
-        """Let this ticket admit the session, if it has to be opened while the cluster has no room."""
+        """Remember a ticket to send when the session is opened, so that no quota or alarm refuses it.
+
+        For internal use.
+        """
         self._registration.ticket = ticket or self._registration.ticket
 
     # -- Leases --------------------------------------------------------------------------------------------------------
@@ -141,13 +175,31 @@ class Session(Openable):
         existing: bool = False,
         unkeep: bool | Literal["all"] = False,
     ) -> Lease:
-        """Take a lease that lives as long as the session does, or until `release`. Renews the session.
+        """Acquire a lease that lasts until you release it or the session ends. This also renews the session.
 
-        Parameters and errors as `Truck.acquire`, and `SessionLost`. Release it through this session, which otherwise
-        remembers it.
+        Release the lease with this session's `release`, because the session otherwise keeps tracking it. If this call
+        fails or is cancelled, the session releases any lease that the call created, and the cleanup waits for one TTL.
 
-        If it raises or is cancelled, the session releases the lease that it may have made, and the cleanup waits one
-        TTL. With a `request_id` that lease stays instead: repeat the call to get it.
+        Args:
+            resource: The name of the resource.
+            cleanup: What to delete after the resource's last lease has ended: one cleanup, or up to eight that run in
+                order.
+            grace: The delay between the end of the last lease and the cleanup. None leaves it to the resource or its
+                namespace.
+            labels: Key-value pairs to store with the lease.
+            request_id: An idempotency key. With a key, the lease of a failed or cancelled call is not released, and
+                repeating the call returns that lease.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+            existing: Fail instead of creating the resource if it does not exist.
+            unkeep: Make targets that were kept temporary again. See `Truck.acquire`.
+
+        Returns:
+            The new lease.
+
+        Raises:
+            SessionLost: The session is lost.
+            SessionEnded: The session was closed.
+            GarbageTruckError: Any other error of `Truck.acquire`.
         """
         asked = LeaseRequest(
             resource=resource,
@@ -161,24 +213,35 @@ class Session(Openable):
         return await self._holdings.acquire(TrackedLease(asked), timeout)
 
     async def release(self, lease: One, *, keep_resource: bool = False, timeout: float | None = None) -> None:
-        """Release a lease of this session. Errors as `Truck.release`.
+        """Release a lease of this session.
 
-        A heartbeat repeats a release without keep that got no answer, was cancelled, or lacked valid credentials.
+        If a release without `keep_resource` gets no answer, is cancelled, or lacks valid credentials, the session
+        retries it in the background. The session also keeps sending a keep whose caller has stopped waiting.
 
-        With `resume`, a keep waits for the cluster's answer through any outage, or for `timeout` if that is given. The
-        session goes on sending a keep whose caller has stopped waiting.
+        Args:
+            lease: The lease, or its id.
+            keep_resource: Make the resource permanent, so that it is not cleaned.
+            timeout: The timeout in seconds. None uses the client's default, except for a keep in a session with
+                `resume`, which then waits through any outage.
+
+        Raises:
+            LeaseEnded: The lease had already expired.
+            LeaseNotFound: The cluster does not know the lease.
+            Unavailable: The cluster did not answer in time, and nothing was changed.
+            OutcomeUnknown: The request was sent but not answered in time, so it may have been applied.
         """
         if self._holdings.has_crashed:
-            raise self._holdings.loss()
+            raise self._holdings.session_lost_error()
         tracked = self._state.tracked.get(lease_id_of(lease))
         if tracked is None:
             await self._leases.release(lease_id_of(lease), keep_resource=keep_resource, timeout=timeout)
             return
         try:
             await self._caller.connection.run(self._holdings.release(tracked, timeout, keep_resource=keep_resource))
-        except REPEATED:  # here, because a cancellation may come before the call has begun
+        except RETRIED_RELEASE_ERRORS:
+            # This is handled here, because a cancellation may arrive before `Holdings.release` has started.
             if not keep_resource:
-                tracked.note(Event.RELEASE_LEFT)
+                tracked.apply_event(Event.RELEASE_DELEGATED)
             raise
 
     def lease(
@@ -192,12 +255,31 @@ class Session(Openable):
         existing: bool = False,
         unkeep: bool | Literal["all"] = False,
     ) -> AbstractAsyncContextManager[Lease]:
-        """Hold a lease while the body runs, and release it after. Heartbeats go on until then, even if it is lost.
+        """Return a context manager that holds a lease while its body runs, and releases the lease afterwards.
 
-        `keep_resource` makes the resource permanent if the body succeeds and the lease is not lost. Unless the body
-        failed, leaving raises `LeaseLost` for a lost lease, and the errors of `release`. A heartbeat retries a failed
-        release, and with `resume` an outage is then no error. After a failed keep, the lease is instead held until you
-        `release` it or the session ends.
+        Heartbeats continue until the body ends, even if the lease is lost. If the release fails, the session retries it
+        in the background, and with `resume` an outage is then not an error. If a keep fails, the lease stays held until
+        you `release` it or the session ends.
+
+        Example:
+            async with session.lease("uploads/42", cleanup="file:path=42.jpg") as lease:
+                await resize("42.jpg")
+
+        Args:
+            resource: The name of the resource.
+            cleanup: What to delete after the resource's last lease has ended: one cleanup, or up to eight that run in
+                order.
+            grace: The delay between the end of the last lease and the cleanup. None leaves it to the resource or its
+                namespace.
+            labels: Key-value pairs to store with the lease.
+            keep_resource: Make the resource permanent if the body succeeds and the lease is not lost.
+            existing: Fail instead of creating the resource if it does not exist.
+            unkeep: Make targets that were kept temporary again. See `Truck.acquire`.
+
+        Raises:
+            LeaseLost: The lease was lost. Leaving the block raises this only if the body succeeded.
+            GarbageTruckError: On entering, an error of `acquire`. On leaving after a successful body, an error of
+                `release`.
         """
         asked = LeaseRequest(
             resource=resource,
@@ -210,27 +292,31 @@ class Session(Openable):
         return Block(self._caller, self._holdings, asked, keep_resource=keep_resource)
 
     def block(self, asked: LeaseRequest) -> Block:
-        """As `lease`, for the blocks of temporary things."""
+        """Return a context manager like that of `lease`, for a temporary file or object. For internal use."""
         block = Block(self._caller, self._holdings, asked, keep_resource=False)
         block.note_admitted()
         return block
 
     def owe(self, call: Callable[[float], Awaitable[object]]) -> None:
-        """Have heartbeats repeat a call until it succeeds. It takes its timeout."""
+        """Queue a call that heartbeats retry until it succeeds.
+
+        The call takes a timeout in seconds. For internal use.
+        """
         self._registration.owed.append(call)
-        self._state.hurry()
+        self._state.request_heartbeat()
 
     @property
     def is_idle(self) -> bool:
+        """True if the session has no leases, no acquires in flight and no queued calls. For internal use."""
         return not (self._state.tracked or self._registration.owed or self._holdings.is_acquiring)
 
     @property
     def is_keeping(self) -> bool:
-        """Whether a keep still has to reach the cluster."""
+        """True if the session is still retrying a keep. For internal use."""
         return any(each.wish is Wish.KEEP for each in self._state.tracked.copy().values())
 
     def abandon(self, lease: Lease) -> None:
-        """For the synchronous client: its caller was interrupted before it got this lease."""
+        """Have a heartbeat release a lease that an interrupted synchronous caller never received. For internal use."""
         if (tracked := self._state.tracked.get(lease.id)) is not None:
             self._holdings.abandon(tracked)
 
@@ -241,12 +327,15 @@ class Session(Openable):
         return await self.start()
 
     async def start(self) -> Self:
-        """Open it even if the cluster is known to be down. A keep may need a session for its copy."""
+        """Open the session without the `fail_fast` check. For internal use.
+
+        A keep that copies a file needs a session even if the cluster is known to be down.
+        """
         assert self._heartbeat is None, "a session is entered once"
         try:
             await self._open()
         except asyncio.CancelledError:
-            await self._stop()  # the client's thread may have started the heartbeat just before
+            await self._stop_heartbeat()  # The client's thread may have just started the heartbeat.
             raise
         return self
 
@@ -263,37 +352,38 @@ class Session(Openable):
         except GarbageTruckError as failure:
             if error is None:
                 raise
-            # What went wrong in the body matters more. The session ends by itself, at the latest after its TTL.
+            # The body's error is more important. The session will expire by itself.
             error.add_note(f"session {self.id} could not be closed: {failure.message}")
         if error is None and self._state.lost.is_set():
-            raise self._holdings.loss()
+            raise self._holdings.session_lost_error()
 
     @on_client_thread
     async def _open(self) -> None:
         self._registration.holder = self.holder or await self._caller.default_holder(None)
         await self._registration.open()
         closers = self._caller.connection.closers
-        closers.add(self._disconnect)
+        closers.add(self._on_client_closing)
         beating = keep_alive(self._state, self._registration, self._caller.world.random)
         self._heartbeat = asyncio.create_task(beating, name=f"heartbeat of session {self.id}")
-        self._heartbeat.add_done_callback(lambda _: closers.discard(self._disconnect))
+        self._heartbeat.add_done_callback(lambda _: closers.discard(self._on_client_closing))
         self._caller.connection.observer.session_opened(self)
 
     @on_client_thread
     async def _close(self) -> None:
-        self._state.take(Step.CLOSE_BEGINS)
+        self._state.advance_phase(Step.CLOSE_BEGINS)
         try:
-            await self._finish_and_close()
+            await self._finish_keeps_and_close()
         finally:
-            self._state.take(Step.CLOSE_ENDS)
+            self._state.advance_phase(Step.CLOSE_ENDS)
 
-    async def _finish_and_close(self) -> None:
+    async def _finish_keeps_and_close(self) -> None:
+        """Wait for the pending keeps, stop the heartbeat, and close the session on the cluster unless it is lost."""
         is_lost = self._state.check_loss()
         is_acquiring = self._holdings.is_acquiring
         self._state.lost.give_back()
         for tracked in self._state.tracked.values():
             if tracked.leaving or tracked.wish is Wish.KEEP:
-                continue  # its caller learns the outcome
+                continue  # The pending release or keep reports the outcome to its caller.
             if tracked.in_block:
                 tracked.lease.lost.set("its session was closed")
             else:
@@ -302,7 +392,7 @@ class Session(Openable):
             try:
                 await self._holdings.finish_keeps()
             finally:
-                await self._stop()
+                await self._stop_heartbeat()
             try:
                 if not is_lost:
                     close = partial(self._registration.close, self._caller.timeout_s, is_busy=is_acquiring)
@@ -312,26 +402,28 @@ class Session(Openable):
                     raise
                 logger.warning("session %s could not be closed, and will expire: %s", self.id, error.message)
 
-    async def _disconnect(self) -> None:
-        """The client is closing under this session, which is left to expire."""
-        self._state.lose("its client was closed")
+    async def _on_client_closing(self) -> None:
+        """Mark the session as lost and stop its heartbeat, because its client is closing. The session then expires."""
+        self._state.mark_lost("its client was closed")
         try:
             await self._holdings.finish_keeps()
         except OutcomeUnknown as error:
             logger.warning("%s", error.message)
         finally:
-            await self._stop()
+            await self._stop_heartbeat()
 
     @on_client_thread
-    async def _stop(self) -> None:
-        self._state.take(Step.HEARTBEAT_STOPS)
+    async def _stop_heartbeat(self) -> None:
+        """Stop the heartbeat, the pending calls and the stream. If the heartbeat had crashed, raise its error."""
+        self._state.advance_phase(Step.HEARTBEAT_STOPS)
         heartbeat = self._heartbeat
         if heartbeat is None:
             return
         heartbeat.cancel()
-        await self._holdings.stop()
+        await self._holdings.cancel_pending()
         await asyncio.wait([heartbeat])
-        await self._registration.stream.close()  # a heartbeat that is cancelled at once never begins
+        # The heartbeat normally closes the stream, but not if it was cancelled before it started.
+        await self._registration.stream.close()
         if not heartbeat.cancelled() and (failure := heartbeat.exception()) is not None:
             raise failure
 
@@ -339,26 +431,26 @@ class Session(Openable):
 
     @property
     def is_beating(self) -> bool:
-        """Whether its heartbeat goes on, or its close is under way."""
+        """True if the heartbeat is still running, or the session is being closed. For internal use."""
         phase = self._state.phase
         return phase in (Phase.FINISHING, Phase.CLOSING) or (phase is Phase.OPEN and self._state.needs_heartbeat())
 
     def skip(self, duration_ms: int) -> None:
-        """Let time pass without a heartbeat, as in an outage."""
+        """Simulate that `duration_ms` has passed without a heartbeat, as in an outage. For internal use."""
         self._state.deadline.until_ns -= duration_ms * NS_PER_MS
 
     async def beat_now(self, within_s: float) -> None:
-        """Do what the next heartbeat would do, and wait for the keeps that are being sent again."""
+        """Send a heartbeat immediately, and wait for the keeps that are being retried. For internal use."""
         try:
             if self._state.phase is Phase.OPEN and self._state.needs_heartbeat():
                 await self._registration.renew(within_s)
                 await self._holdings.wait_for_keeps(within_s)
         except (SessionEnded, SessionNotFound) as error:
-            self._state.lose(error.message)
-            await self._stop()
+            self._state.mark_lost(error.message)
+            await self._stop_heartbeat()
 
     async def crash(self, reason: str = "its holder has crashed") -> None:
-        """Send nothing more, as if the process had been killed."""
-        self._state.take(Step.CRASH)
-        self._state.lose(reason)
-        await self._stop()
+        """Mark the session as lost and send nothing more, as if the process had been killed. For internal use."""
+        self._state.advance_phase(Step.CRASH)
+        self._state.mark_lost(reason)
+        await self._stop_heartbeat()

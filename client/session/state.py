@@ -1,8 +1,11 @@
-"""The state of a session: its phase, its deadline, whether it is lost, and its leases. This module makes no calls.
+"""The local state of a session: its phase, its deadline, its leases, and whether it is lost.
 
-- The session is lost when the cluster says that it has ended. Without `resume` it is also lost when its TTL passes on
-  the local clock without an acknowledged renewal. When the session is lost, so is every lease in it.
-- A loss is no phase (I15): a lost session's heartbeat goes on while a block is open, until the cluster ends it.
+- A session is lost when the cluster reports that it has ended. Without `resume`, it is also lost when its TTL passes on
+  the local clock without an acknowledged renewal. When a session is lost, all its leases are lost.
+- Being lost is independent of the phase. A lost session keeps sending heartbeats while a `with` block is open, until
+  the cluster ends the session (I15).
+
+This module makes no calls.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,19 +16,22 @@ from garbagetruck.client.session.tracked_lease import TrackedLease
 
 
 class Phase(Enum):
+    """The stage of a session's life cycle."""
+
     OPEN = auto()
-    """Heartbeats renew it, from when it is entered."""
+    """The initial phase. Once the session has been entered, heartbeats renew it."""
     FINISHING = auto()
-    """The program has closed it. Heartbeats go on while its keeps get their answers."""
+    """The program has closed the session. Heartbeats continue until the pending keeps are answered."""
     CLOSING = auto()
-    """Heartbeats have stopped, and the cluster is being told."""
+    """Heartbeats have stopped, and the close request is being sent to the cluster."""
     OVER = auto()
+    """Heartbeats have stopped, and no close is in progress."""
     CRASHED = auto()
-    """A test has crashed it. Leaving a block sends nothing, and raises only in place of a keep."""
+    """A test has simulated a crash. Leaving a block sends nothing, and raises only if the block was to keep."""
 
 
 class Step(Enum):
-    """What changes a phase."""
+    """An event that moves a session to another `Phase`."""
 
     CLOSE_BEGINS = auto()
     HEARTBEAT_STOPS = auto()
@@ -40,50 +46,59 @@ PHASES: Mapping[Step, Mapping[Phase, Phase]] = {
     Step.CLOSE_ENDS: {FINISHING: OVER, CLOSING: OVER},
     Step.CRASH: dict.fromkeys(Phase, CRASHED),
 }
-"""The phase after each step. One that a row lacks stays as it is."""
+"""The transition table: for each step, the new phase by the current phase. Unlisted phases do not change."""
 
 
 class SessionState:
-    """Any thread may read it. Only the client's thread changes it, except by `hurry`."""
+    """The local state of one session.
+
+    Any thread may read the state, and may call `request_heartbeat`. Only the client's thread makes other changes.
+    """
 
     def __init__(self, boottime_ns: Callable[[], int], *, ttl: float, resumes: bool) -> None:
         self.ttl = ttl
         self.resumes = resumes
         self.phase = OPEN
         self.deadline = Deadline(boottime_ns, 0, is_final=not resumes)
-        """Shared by the session and all its leases."""
+        """The session's expiry on the local clock, which all its leases share."""
         self.heartbeat_deadline = Deadline(boottime_ns, 0)
-        """The deadline without acquires. They must not postpone heartbeats, which alone find leases that ended."""
+        """The deadline from which the next heartbeat is scheduled. Unlike `deadline`, it is not extended by acquires.
+
+        Acquires must not postpone heartbeats, because only a heartbeat detects leases that have ended.
+        """
         self.lost = Lost(self.deadline, NO_HEARTBEAT)
         self.tracked: dict[str, TrackedLease] = {}
-        """The leases that were not released, by their current ids."""
+        """The leases that have not been released, by their current ids."""
 
-    def take(self, step: Step) -> None:
+    def advance_phase(self, step: Step) -> None:
         self.phase = PHASES[step].get(self.phase, self.phase)
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing renews it any more."""
+        """True if the session's heartbeats have stopped for good."""
         return self.phase not in (OPEN, FINISHING)
 
     def note_renewal(self, sent_ns: int, remaining_ms: int) -> None:
+        """Extend both deadlines after an acknowledged renewal that was sent at `sent_ns`."""
         self.deadline.extend(sent_ns, remaining_ms)
         self.heartbeat_deadline.extend(sent_ns, remaining_ms)
 
-    def hurry(self) -> None:
+    def request_heartbeat(self) -> None:
         """Make the next heartbeat due now."""
         self.heartbeat_deadline.until_ns = 0
 
     def needs_heartbeat(self) -> bool:
+        """Return True if the session is not lost, or if it is lost but a lease still needs protection (I15)."""
         return not self.check_loss() or any(each.is_protected for each in self.tracked.values())
 
     def check_loss(self) -> bool:
-        """Return whether the session is lost. If its deadline has passed, tell its leases."""
+        """Return True if the session is lost. If its deadline has just passed, also mark its leases as lost."""
         if self.lost.is_set():
-            self.lose(self.lost.reason)
+            self.mark_lost(self.lost.reason)
         return bool(self.lost.reason)
 
-    def lose(self, reason: str) -> None:
+    def mark_lost(self, reason: str) -> None:
+        """Mark the session and all its leases as lost, and freeze the deadline."""
         self.lost.set(reason)
         self.deadline.freeze()
         for_leases = f"its session is lost: {self.lost.reason or reason}"

@@ -1,6 +1,7 @@
-"""What a program needs to run cleanups itself. The package offers `work`, and the `Offer` that it takes.
+"""Lets a program run cleanups with its own functions, as a worker. The package exports `work` and its `Offer`.
 
-`protocol` polls for tasks and answers them. `tasks` calls the program's functions, and has the `Task` that they get.
+- `protocol` polls the cluster for tasks, and reports their results.
+- `tasks` calls the program's functions, and defines the `Task` that they receive.
 """
 
-from garbagetruck.client.worker.protocol import *  # noqa: F403  # releases had all of its names here
+from garbagetruck.client.worker.protocol import *  # noqa: F403  # Earlier releases defined these names here.

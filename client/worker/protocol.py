@@ -1,10 +1,12 @@
-"""Speaks worker.proto, on the loop that calls `work`: it polls for tasks, asks to begin them, and answers.
+"""The client side of worker.proto: polls for tasks, requests permission to begin them, and reports their results.
 
-- A CLEAN task runs only after Begin has granted it, and its time counts from when that Begin was sent.
-- At most `concurrency` functions run at once. A task that gets no slot soon is given back as not started.
-- A task is in `held` from its Poll until its function has ended and its answer has arrived.
-- One Poll is always open, on connections of the worker's own: a long Poll that fails says little about a node, and
-  must not move the heartbeats of the same client.
+The worker runs on the event loop that calls `work`. A *slot* is the right to run one of the program's functions.
+
+- A CLEAN task runs only after the Begin RPC has granted it. Its time limit counts from when that request was sent.
+- At most `concurrency` functions run concurrently. A task that does not get a slot soon is returned as not started.
+- A task is listed in each Poll's `held` field until its function has ended and its answer has been delivered.
+- One long Poll is always open. It uses the worker's own connection, because a failed long poll is weak evidence against
+  a node, and must not move the same client's heartbeats to another node.
 """
 
 import asyncio
@@ -35,7 +37,15 @@ from garbagetruck.client.errors import (
     invalid,
 )
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.worker.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
+from garbagetruck.client.worker.tasks import (
+    Function,
+    Task,
+    Threads,
+    clean_with,
+    failed_answer,
+    not_started_answer,
+    observe_with,
+)
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
@@ -47,30 +57,42 @@ CONCURRENCY_MAX = 100
 BATCH_TASKS_MAX = 1_000
 NAME_BYTES_MAX = 128
 NOT_OBSERVED = "not-observed"
+"""The identity that a worker without an `observe` function reports for every target."""
 
 POLL_S_MAX = 12.0
-"""A node answers a Poll within 10 s. After this long it is taken for frozen, and the next one is asked."""
+"""The timeout of a Poll.
+
+A node answers within 10 s, so after this time it counts as frozen and the next is tried.
+"""
 FIRST_POLL_S_MAX = 3.0
-"""Until the worker is accepted, a Poll is answered at once."""
+"""The timeout of a Poll before the worker has been accepted. The leader answers such a Poll immediately."""
 LAST_POLL_S_MAX = 1.0
+"""The timeout of the final Poll, which tells the leader that the worker is stopping."""
 CALL_S_MAX = 5.0
-"""For Begin and Answer, on all nodes together."""
+"""The timeout of a Begin or Answer call, including its retries on other nodes."""
 HOST_IN_USE_S_MAX = 20.0
-"""After a reboot, the host's former worker times out within this."""
-QUIET_S_MAX = 3.0
-"""A shorter outage, such as a failover, is not logged."""
+"""How long a worker retries after `HostInUse`.
+
+After a reboot, the host's former worker times out within this time.
+"""
+UNLOGGED_OUTAGE_S_MAX = 3.0
+"""How long Polls may go unanswered before a warning is logged, so that a failover is not logged."""
 GATHER_S = 0.02
-"""Answers gather for this long while tasks wait for a slot. Each batch costs the cluster two log entries."""
+"""How long answers are collected into one batch while tasks wait for a slot.
+
+Each batch costs the cluster two log entries.
+"""
 WAIT_S_MAX = 0.5
+"""The longest time that a task waits for a slot."""
 WAIT_SHARE_MAX = 0.25
-"""A task waits for a slot no longer than that, and no longer than this share of its time."""
+"""The largest fraction of its remaining time that a task spends waiting for a slot."""
 
 logger = logger_of("worker")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """The arguments of `Truck.work`."""
+    """The validated arguments of `Truck.work`, which describe what the worker offers to do."""
 
     handler: str
     function: Function
@@ -91,69 +113,74 @@ class Offer:
 
 
 async def work(client: Connection, offer: Offer) -> None:
-    """See `Truck.work`."""
+    """Run a worker until it is cancelled or the client is closed. See `Truck.work`."""
     refuse_if_forked()
     if not client.is_open:
         raise RuntimeError(NOT_CONNECTED)
-    leaving = asyncio.Event()
-    with _closing_first(client, leaving), client.observer.working(offer):
+    stopping = asyncio.Event()
+    with _stop_before_client_closes(client, stopping), client.observer.working(offer):
         async with client.sibling() as connection:
-            await _Worker(client, connection, offer, leaving).run()
+            await _Worker(client, connection, offer, stopping).run()
 
 
 @contextmanager
-def _closing_first(client: Connection, leaving: asyncio.Event) -> Iterator[None]:
-    """Make closing the client set `leaving`, and wait for the body."""
+def _stop_before_client_closes(client: Connection, stopping: asyncio.Event) -> Iterator[None]:
+    """While the `with` body runs, make closing the client set `stopping` and wait until the body has finished."""
     loop = asyncio.get_running_loop()
     ended = Future[None]()
     ended.set_running_or_notify_cancel()
 
-    async def close() -> None:
-        with suppress(RuntimeError):  # the worker's loop was closed
-            loop.call_soon_threadsafe(leaving.set)
+    async def stop_worker() -> None:
+        with suppress(RuntimeError):  # The worker's loop may have been closed.
+            loop.call_soon_threadsafe(stopping.set)
             await asyncio.wrap_future(ended)
 
-    client.closers.add(close)
+    client.closers.add(stop_worker)
     try:
         yield
     finally:
-        client.closers.discard(close)
+        client.closers.discard(stop_worker)
         ended.set_result(None)
 
 
-class _Batches(Generic[ItemT, ResultT]):
-    """Sends an item at once, or with all others that come while a call is under way.
+class _Batcher(Generic[ItemT, ResultT]):
+    """Sends items in batches, one batch at a time.
 
-    While `more_follow` is true, the first item waits `GATHER_S` for them.
+    An item is sent immediately if no batch is in flight, and otherwise with the next batch. While `expects_more`
+    returns True, the first item of a batch waits `GATHER_S` for further items.
     """
 
     def __init__(
-        self, send: Callable[[list[ItemT]], Awaitable[list[ResultT]]], more_follow: Callable[[], bool] = lambda: False
+        self, send: Callable[[list[ItemT]], Awaitable[list[ResultT]]], expects_more: Callable[[], bool] = lambda: False
     ) -> None:
         self._send = send
-        self._more_follow = more_follow
+        self._expects_more = expects_more
         self._waiting: asyncio.Queue[tuple[ItemT, asyncio.Future[ResultT]]] = asyncio.Queue()
 
     async def send(self, item: ItemT) -> ResultT:
+        """Queue an item for the next batch, and return the item's result."""
         result: asyncio.Future[ResultT] = asyncio.get_running_loop().create_future()
         self._waiting.put_nowait((item, result))
         return await result
 
     async def run(self) -> None:
+        """Send the queued items in batches, until this task is cancelled."""
         while True:
             batch = [await self._waiting.get()]
-            if self._more_follow():
+            if self._expects_more():
                 await asyncio.sleep(GATHER_S)
-            batch += [self._waiting.get_nowait() for _ in range(min(self._waiting.qsize(), BATCH_TASKS_MAX - 1))]
-            for (_, waiter), result in zip(batch, await self._send([item for item, _ in batch]), strict=True):
+            more_count = min(self._waiting.qsize(), BATCH_TASKS_MAX - 1)
+            batch += [self._waiting.get_nowait() for _ in range(more_count)]
+            results = await self._send([item for item, _ in batch])
+            for (_, waiter), result in zip(batch, results, strict=True):
                 if not waiter.done():
                     waiter.set_result(result)
 
 
 class _Slots:
-    """Bounds the functions that run at once. Tasks get their slots in order.
+    """A first-in, first-out semaphore that limits how many functions run concurrently.
 
-    When the first in line has waited too long, the worker is slower than the leader thought, and all are turned away.
+    When the first waiter times out, the worker is slower than the leader assumed, so all waiters are rejected.
     """
 
     def __init__(self, count: int) -> None:
@@ -161,7 +188,8 @@ class _Slots:
         self._waiting: deque[tuple[float, asyncio.Future[bool]]] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
-    async def take(self, within_s: float) -> bool:
+    async def acquire(self, within_s: float) -> bool:
+        """Wait for a free slot. Return False if the wait was rejected because of a timeout."""
         if self._free:
             self._free -= 1
             return True
@@ -169,32 +197,38 @@ class _Slots:
         taken: asyncio.Future[bool] = loop.create_future()
         self._waiting.append((loop.time() + within_s, taken))
         if self._timer is None:
-            self._watch()
+            self._expire_waiters()
         return await taken
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         while self._waiting:
-            if not (taken := self._waiting.popleft()[1]).done():
+            _, taken = self._waiting.popleft()
+            if not taken.done():
                 taken.set_result(True)
                 return
         self._free += 1
 
-    def are_awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         return bool(self._waiting)
 
-    def _watch(self) -> None:
+    def _expire_waiters(self) -> None:
+        """Reject all waiters if the first one has timed out. Otherwise set a timer for its deadline."""
         loop = asyncio.get_running_loop()
         self._timer = None
-        if self._waiting and (until_s := self._waiting[0][0]) > loop.time():
-            self._timer = loop.call_at(until_s, self._watch)
+        if not self._waiting:
+            return
+        first_deadline_s, _ = self._waiting[0]
+        if first_deadline_s > loop.time():
+            self._timer = loop.call_at(first_deadline_s, self._expire_waiters)
             return
         while self._waiting:
-            if not (taken := self._waiting.popleft()[1]).done():
+            _, taken = self._waiting.popleft()
+            if not taken.done():
                 taken.set_result(False)
 
 
-class _Trouble:
-    """Polls that fail in a row. It decides when they end the worker, and logs each kind of failure once."""
+class _PollFailures:
+    """Tracks consecutive failed Polls, decides when they stop the worker, and logs each kind of failure once."""
 
     def __init__(self, handler: str, now_s: Callable[[], float]) -> None:
         self._handler = handler
@@ -203,55 +237,72 @@ class _Trouble:
         self._contested_since_s: float | None = None
         self._logged: set[str] = set()
 
-    def note(self, error: GarbageTruckError, *, was_accepted: bool) -> None:
-        """Raises the error if the worker has to end. A new or upgraded cluster enables the feature soon."""
+    def record_failure(self, error: GarbageTruckError, *, was_accepted: bool) -> None:
+        """Record a failed Poll, and raise `error` if the worker must stop.
+
+        The worker stops if `HostInUse` persists, or if it is refused before it was ever accepted. `FeatureNotEnabled`
+        is an exception, because a new or upgraded cluster enables the feature soon.
+        """
         now_s = self._now_s()
-        self._since_s = now_s if self._since_s is None else self._since_s
+        if self._since_s is None:
+            self._since_s = now_s
         if isinstance(error, HostInUse):
-            self._contested_since_s = now_s if self._contested_since_s is None else self._contested_since_s
+            if self._contested_since_s is None:
+                self._contested_since_s = now_s
             if now_s - self._contested_since_s >= HOST_IN_USE_S_MAX:
                 raise error
         elif isinstance(error, Refused) and not was_accepted and not isinstance(error, FeatureNotEnabled):
             raise error
         kind = type(error).__name__ if isinstance(error, Refused) else ""
-        if kind not in self._logged and (kind or now_s - self._since_s >= QUIET_S_MAX):
+        is_worth_logging = bool(kind) or now_s - self._since_s >= UNLOGGED_OUTAGE_S_MAX
+        if kind not in self._logged and is_worth_logging:
             self._logged.add(kind)
             logger.warning("the worker for %r gets no tasks, and keeps trying: %s", self._handler, error)
 
-    def end(self) -> None:
+    def record_success(self) -> None:
+        """Reset the state after a successful Poll, and log the recovery if a failure was logged."""
         if self._logged:
             logger.warning("the worker for %r is connected now", self._handler)
-        self._since_s, self._contested_since_s, self._logged = None, None, set()
+        self._since_s = None
+        self._contested_since_s = None
+        self._logged = set()
 
 
 class _Worker:
-    def __init__(self, client: Connection, connection: Connection, offer: Offer, leaving: asyncio.Event) -> None:
+    """One running worker. `client` is the program's connection, and `connection` is the worker's own."""
+
+    def __init__(self, client: Connection, connection: Connection, offer: Offer, stopping: asyncio.Event) -> None:
         self._client = client
         self._connection = connection
         self._offer = offer
-        self._leaving = leaving
+        self._stopping = stopping
         self._id = secrets.token_hex(16)
         self._root = None if offer.root is None else Path(offer.root).absolute()
-        self._host = self._machine = ""
+        self._host = ""
+        self._machine = ""
         self._threads = Threads()
-        self._begins = _Batches(self._send_begins)
+        self._begins = _Batcher(self._send_begins)
         self._slots = _Slots(offer.concurrency)
-        self._answers = _Batches(self._send_answers, self._slots.are_awaited)
-        self._root_checks = _Batches(self._check_root)
+        self._answers = _Batcher(self._send_answers, self._slots.has_waiters)
+        self._root_checks = _Batcher(self._check_root)
         self._held: dict[str, asyncio.Task[None]] = {}
         self._last_deadline_ns = 0
         self._error: BaseException | None = None
 
     async def run(self) -> None:
-        polling = self._start(self._poll_for_ever())
-        services = [polling, *(self._start(each.run()) for each in (self._begins, self._answers, self._root_checks))]
+        """Work until the worker is stopped or cancelled, let the running tasks finish, and raise any fatal error."""
+        polling = self._start_task(self._poll_forever())
+        services = [
+            polling,
+            *(self._start_task(each.run()) for each in (self._begins, self._answers, self._root_checks)),
+        ]
         try:
             try:
-                await self._leaving.wait()
+                await self._stopping.wait()
             finally:
-                self._leaving.set()
+                self._stopping.set()
                 polling.cancel()
-                await self._leave()
+                await self._shut_down()
         finally:
             unfinished = [*services, *self._held.values()]
             for each in unfinished:
@@ -261,59 +312,63 @@ class _Worker:
         if self._error is not None:
             raise self._error
 
-    def _start(self, part: Awaitable[None]) -> asyncio.Task[None]:
-        """Start a part whose exception ends the worker."""
+    def _start_task(self, awaitable: Awaitable[None]) -> asyncio.Task[None]:
+        """Start a background task whose failure stops the worker."""
 
-        def ended(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and task.exception() is not None:
-                self._end_with(task.exception())
+                self._stop_with_error(task.exception())
 
-        task = asyncio.ensure_future(part)
-        task.add_done_callback(ended)
+        task = asyncio.ensure_future(awaitable)
+        task.add_done_callback(on_done)
         return task
 
-    def _end_with(self, error: BaseException | None) -> None:
+    def _stop_with_error(self, error: BaseException | None) -> None:
         self._error = self._error or error
-        self._leaving.set()
+        self._stopping.set()
 
-    async def _leave(self) -> None:
+    async def _shut_down(self) -> None:
+        """Tell the leader that the worker is stopping, and wait for the tasks in progress to finish."""
         if self._root is None or self._machine:
             with suppress(GarbageTruckError):
                 await self._poll(0, LAST_POLL_S_MAX)
         if self._held:
-            await asyncio.wait(self._held.values(), timeout=max(0.0, self._left_s(self._last_deadline_ns)) + CALL_S_MAX)
+            until_last_deadline_s = max(0.0, self._seconds_until(self._last_deadline_ns))
+            await asyncio.wait(self._held.values(), timeout=until_last_deadline_s + CALL_S_MAX)
 
-    def _left_s(self, deadline_ns: int) -> float:
+    def _seconds_until(self, deadline_ns: int) -> float:
         return (deadline_ns - self._connection.world.boottime_ns()) / NS_PER_S
 
     # -- Poll ----------------------------------------------------------------------------------------------------------
 
-    async def _poll_for_ever(self) -> None:
+    async def _poll_forever(self) -> None:
         if self._root is not None:
             self._host = await self._threads.run(partial(ensure_host_id, self._root))
             self._machine = await self._threads.run(partial(machine_of, self._root))
         world = self._connection.world
         accepted = False
-        trouble = _Trouble(self._offer.handler, lambda: world.boottime_ns() / NS_PER_S)
+        failures = _PollFailures(self._offer.handler, lambda: world.boottime_ns() / NS_PER_S)
         backoff = CallBackoff(world.random)
         while True:
+            timeout_s = POLL_S_MAX if accepted else FIRST_POLL_S_MAX
             try:
-                response = await self._poll(self._offer.concurrency, POLL_S_MAX if accepted else FIRST_POLL_S_MAX)
+                response = await self._poll(self._offer.concurrency, timeout_s)
             except GarbageTruckError as error:
-                trouble.note(error, was_accepted=accepted)
+                failures.record_failure(error, was_accepted=accepted)
                 await asyncio.sleep(backoff.next_delay_s(None))
                 continue
-            trouble.end()
+            failures.record_success()
             backoff = CallBackoff(world.random)
             self._client.works_for = response.header.cluster_id
             if not accepted and self._offer.on_ready is not None:
                 self._offer.on_ready()
             accepted = True
-            for sent in response.tasks:
-                if sent.id not in self._held:
-                    self._held[sent.id] = self._start(self._hold(sent))
+            for message in response.tasks:
+                if message.id not in self._held:
+                    self._held[message.id] = self._start_task(self._handle_task(message))
 
     async def _poll(self, concurrency: int, within_s: float) -> worker_pb2.PollResponse:
+        """Send one Poll request. A `concurrency` of 0 tells the leader that the worker is stopping."""
         request = build_message(
             "",
             worker_pb2.PollRequest,
@@ -331,109 +386,142 @@ class _Worker:
 
     # -- One task ------------------------------------------------------------------------------------------------------
 
-    async def _hold(self, sent: worker_pb2.Task) -> None:
+    async def _handle_task(self, message: worker_pb2.Task) -> None:
         try:
-            if sent.kind == worker_pb2.TASK_KIND_OBSERVE:
-                await self._observe(sent)
-            elif sent.kind == worker_pb2.TASK_KIND_CLEAN:
-                await self._clean(sent)
+            if message.kind == worker_pb2.TASK_KIND_OBSERVE:
+                await self._observe(message)
+            elif message.kind == worker_pb2.TASK_KIND_CLEAN:
+                await self._clean(message)
             else:
-                await self._answer(sent, failure("the worker does not know this kind of task; upgrade it"))
+                await self._report_answer(
+                    message, failed_answer("the worker does not know this kind of task; upgrade it")
+                )
         finally:
-            del self._held[sent.id]
+            del self._held[message.id]
 
-    async def _observe(self, sent: worker_pb2.Task) -> None:
-        deadline_ns = self._connection.world.boottime_ns() + sent.timeout_ms * NS_PER_MS
-        task = self._task(sent, None, deadline_ns)
+    async def _observe(self, message: worker_pb2.Task) -> None:
+        """Run an OBSERVE task, which identifies the target before the cleanup is claimed, and report its result."""
+        deadline_ns = self._connection.world.boottime_ns() + message.timeout_ms * NS_PER_MS
+        task = self._build_task(message, None, deadline_ns)
         if self._offer.observe is None:
             observed = TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=NOT_OBSERVED)
-            await self._answer(sent, observed if await self._may_start() else not_started())
+            answer = observed if await self._may_start() else not_started_answer()
+            await self._report_answer(message, answer)
         else:
             async with asyncio.TaskGroup() as group:
-                looking = group.create_task(self._in_slot(observe_with, self._offer.observe, task))
-                await asyncio.wait([looking], timeout=task.remaining)
-                await (self._answer(sent, looking.result()) if looking.done() else self._overrun(sent, looking))
+                observation = group.create_task(self._run_in_slot(observe_with, self._offer.observe, task))
+                await asyncio.wait([observation], timeout=task.remaining)
+                if observation.done():
+                    await self._report_answer(message, observation.result())
+                else:
+                    await self._fail_slow_observe(message, observation)
 
-    async def _overrun(self, sent: worker_pb2.Task, looking: Awaitable[object]) -> None:
-        """Fail a slow `observe`. The call keeps its slot, so the worker holds an id of its own until it has ended."""
-        slot = worker_pb2.Task(id=secrets.token_hex(16))
-        self._held[slot.id] = self._held[sent.id]
+    async def _fail_slow_observe(self, message: worker_pb2.Task, observation: Awaitable[object]) -> None:
+        """Report an `observe` call that has timed out as failed, and wait for the call to end.
+
+        The call still occupies its slot. So that the leader counts it as load, the worker lists a placeholder task
+        until then.
+        """
+        placeholder = worker_pb2.Task(id=secrets.token_hex(16))
+        self._held[placeholder.id] = self._held[message.id]
         try:
-            await self._answer(sent, failure(f"observe took longer than {sent.timeout_ms / 1_000:g} s"))
-            await looking
-            await self._answer(slot, not_started())
+            await self._report_answer(
+                message, failed_answer(f"observe took longer than {message.timeout_ms / 1_000:g} s")
+            )
+            await observation
+            await self._report_answer(placeholder, not_started_answer())
         finally:
-            del self._held[slot.id]
+            del self._held[placeholder.id]
 
-    async def _clean(self, sent: worker_pb2.Task) -> None:
-        deadline_ns = None if self._leaving.is_set() else await self._begins.send(sent.id)
+    async def _clean(self, message: worker_pb2.Task) -> None:
+        """Request permission for a CLEAN task, run the program's function, and report the result."""
+        deadline_ns = None if self._stopping.is_set() else await self._begins.send(message.id)
         if deadline_ns == 0:
-            return
+            return  # The leader refused the task, and expects no answer.
         if deadline_ns is None:
-            await self._answer(sent, not_started())
+            await self._report_answer(message, not_started_answer())
             return
-        task = self._task(sent, None if self._offer.observe is None else sent.identity, deadline_ns)
-        await self._answer(sent, await self._in_slot(clean_with, self._offer.function, task))
+        identity = None if self._offer.observe is None else message.identity
+        task = self._build_task(message, identity, deadline_ns)
+        answer = await self._run_in_slot(clean_with, self._offer.function, task)
+        await self._report_answer(message, answer)
 
-    async def _in_slot(
+    async def _run_in_slot(
         self, call: Callable[[Function, Threads, Task], Awaitable[TaskAnswer]], function: Function, task: Task
     ) -> TaskAnswer:
-        if not await self._slots.take(min(WAIT_S_MAX, task.remaining * WAIT_SHARE_MAX)):
-            return not_started()
+        """Wait for a slot, run `function` through `call`, and return the answer with its duration.
+
+        The answer is NOT_STARTED if no slot becomes free in time, or if the worker is stopping.
+        """
+        if not await self._slots.acquire(min(WAIT_S_MAX, task.remaining * WAIT_SHARE_MAX)):
+            return not_started_answer()
         now_ns = self._connection.world.boottime_ns
         taken_ns = now_ns()
         try:
-            answer = await call(function, self._threads, task) if await self._may_start() else not_started()
+            if await self._may_start():
+                answer = await call(function, self._threads, task)
+            else:
+                answer = not_started_answer()
         finally:
-            self._slots.give_back()
+            self._slots.release()
         answer.duration_us = (now_ns() - taken_ns) // NS_PER_US + 1
         return answer
 
     async def _may_start(self) -> bool:
+        """Check the worker's root folder, if it has one, and return False if the worker is stopping."""
         if self._root is not None:
             await self._root_checks.send(None)
-        return not self._leaving.is_set()
+        return not self._stopping.is_set()
 
     async def _check_root(self, waiting: list[None]) -> list[None]:
-        """In a root that was unmounted or wiped, every target would be "already gone". The worker ends instead."""
+        """Stop the worker if its root folder no longer has the same host id. One check serves all waiting tasks.
+
+        In a root that was unmounted or wiped, every target would wrongly be reported as already gone.
+        """
         assert self._root is not None, "only a root is checked"
         try:
             if await self._threads.run(partial(host_id, self._root)) != self._host:
-                self._end_with(HostError(f"{self._root} has another host id now; start the worker again"))
+                self._stop_with_error(HostError(f"{self._root} has another host id now; start the worker again"))
         except HostError as error:
-            self._end_with(error)
+            self._stop_with_error(error)
         return waiting
 
-    def _task(self, sent: worker_pb2.Task, identity: str | None, deadline_ns: int) -> Task:
+    def _build_task(self, message: worker_pb2.Task, identity: str | None, deadline_ns: int) -> Task:
         self._last_deadline_ns = max(self._last_deadline_ns, deadline_ns)
         return Task(
-            path=sent.path,
-            namespace=sent.namespace,
-            resource=sent.resource,
-            generation=sent.generation,
+            path=message.path,
+            namespace=message.namespace,
+            resource=message.resource,
+            generation=message.generation,
             identity=identity,
-            fencing_token=sent.fencing_token,
-            idempotency_key=sent.idempotency_key,
-            attempt=sent.attempt,
-            cluster_id=sent.cluster_id,
-            founded_ms=sent.founded_ms,
-            erase=sent.erase,
-            within_kept=sent.within_kept,
-            clock=partial(self._left_s, deadline_ns),
-            quiet_ms=sent.quiet_ms if sent.HasField("quiet_ms") else None,
-            orphaned_for_ms=sent.orphaned_for_ms,
+            fencing_token=message.fencing_token,
+            idempotency_key=message.idempotency_key,
+            attempt=message.attempt,
+            cluster_id=message.cluster_id,
+            founded_ms=message.founded_ms,
+            erase=message.erase,
+            within_kept=message.within_kept,
+            clock=partial(self._seconds_until, deadline_ns),
+            quiet_ms=message.quiet_ms if message.HasField("quiet_ms") else None,
+            orphaned_for_ms=message.orphaned_for_ms,
         )
 
-    async def _answer(self, sent: worker_pb2.Task, answer: TaskAnswer) -> None:
-        answer.task_id = sent.id
+    async def _report_answer(self, message: worker_pb2.Task, answer: TaskAnswer) -> None:
+        """Send a task's answer, and retry until it is delivered or the worker is stopping."""
+        answer.task_id = message.id
         backoff = CallBackoff(self._connection.world.random)
-        while not await self._answers.send(answer) and not self._leaving.is_set():  # noqa: ASYNC110  # it retries
+        while not await self._answers.send(answer):
+            if self._stopping.is_set():
+                return
             await asyncio.sleep(backoff.next_delay_s(None))
 
-    # -- Begin and Answer. Their failures are not logged, because a Poll meets the same. -------------------------------
+    # -- Begin and Answer. Their failures are not logged, because the open Poll fails too and logs that. ---------------
 
     async def _send_begins(self, ids: list[str]) -> list[int | None]:
-        """Return each task's deadline; 0 if it was refused, and None if no answer came."""
+        """Request permission to begin these tasks, and return each task's deadline.
+
+        The deadline is 0 if the task was refused, and None if the request failed.
+        """
         request = worker_pb2.BeginRequest(worker_id=self._id, task_ids=ids)
         try:
             answer = await self._connection.call(
@@ -445,7 +533,7 @@ class _Worker:
         return [answer.sent_ns + each * NS_PER_MS if each > 0 else 0 for each in granted]
 
     async def _send_answers(self, answers: list[TaskAnswer]) -> list[bool]:
-        """Return for each whether it need not be sent again."""
+        """Send a batch of answers, and return for each answer False if it must be sent again."""
         request = worker_pb2.AnswerRequest(worker_id=self._id, answers=answers)
         try:
             await self._connection.call(lambda stubs: stubs.worker.Answer, request, timeout_s=CALL_S_MAX, mutates=False)

@@ -1,10 +1,10 @@
-"""A worker's task as the application sees it, and how the application's functions are called for it.
+"""The `Task` that a worker's functions receive, and the code that calls those functions.
 
-- No function starts after its task's deadline, and an asynchronous one is cancelled then.
-- Only a function that has run to its end can report a deletion.
-- Whatever a function returns or raises becomes an answer that the API accepts.
+- No function starts after its task's deadline, and an asynchronous function is cancelled at the deadline.
+- Only a function that has run to completion can report a deletion.
+- Whatever a function returns or raises is converted to an answer that the API accepts.
 
-This module sends nothing: `protocol` does.
+This module sends nothing. The `protocol` module does that.
 """
 
 import asyncio
@@ -37,7 +37,10 @@ T = TypeVar("T")
 _Call = tuple[Callable[[], object], asyncio.Future[Any]]
 
 TEXT_CHARACTERS_MAX = 512
-"""Of an identity, and of a reason. A longer reason is cut."""
+"""The maximum length of an identity or a reason.
+
+A longer reason is truncated, and a longer identity is an error.
+"""
 BYTES_MAX = 2**53 - 1
 
 logger = logger_of("tasks")
@@ -46,76 +49,159 @@ logger = logger_of("tasks")
 @hiding("answer", "clock", "sizes")
 @dataclass(slots=True, eq=False, kw_only=True)
 class Task:
-    """One thing to delete, or to observe before that.
+    """One target that a worker's function must delete, or that its `observe` function must identify first.
 
-    The methods after `may_proceed` record how the task ends, in place of what the function returns. The last one that
-    was called counts, unless the function then raises. Any thread may call them.
+    The function can simply return when it has deleted the target, or return 0 or False if the target did not exist. An
+    exception counts as a failure, and the cleanup is retried.
+
+    For any other outcome, call `already_gone`, `trashed`, `accepted`, `goes_on`, `not_yet`, `keep` or `failed`. The
+    last of these calls replaces the function's return value, unless the function then raises an exception. Any thread
+    may call these methods.
+
+    Example:
+        def delete(task: garbagetruck.Task) -> None:
+            if store.is_busy(task.path):
+                task.not_yet("an export is reading it", again_in="1m")
+            else:
+                store.delete(task.path)
+
+        await truck.work("worker", delete)
     """
 
     path: str
-    """What to delete, as the lease named it. It may hold any syntax, so pass it on as a value."""
+    """The target to delete, as given in the lease's cleanup.
+
+    It can contain any special characters, so pass it as a value, and never insert it into a command or query.
+    """
     namespace: str = ""
     resource: str = ""
+    """The name of the resource whose cleanup this is."""
     generation: int = 0
+    """The generation of the resource, which distinguishes resources that had the same name at different times."""
     identity: str | None = None
-    """What `observe` returned before the claim; empty if nothing was there. None without `observe`, and within it."""
+    """The id that `observe` returned for the target before the claim, or "" if the target did not exist.
+
+    It is None if the worker has no `observe` function, and inside that function.
+    """
     fencing_token: int = 0
-    """The claim's token. Whatever bears a higher one was made later, and must survive. 0 in `observe`."""
+    """The fencing token of the cleanup's claim, or 0 in `observe`.
+
+    Data that carries a higher token was created later, and must not be deleted.
+    """
     idempotency_key: str = ""
-    """The same for all attempts at this cleanup. Empty in `observe`, like `attempt` and `cluster_id`."""
+    """A key that is the same for all attempts at this cleanup, or "" in `observe`."""
     attempt: int = 0
+    """The number of this attempt, starting at 1. It is 0 in `observe`."""
     cluster_id: str = ""
+    """The cluster's id, or "" in `observe`. Fencing tokens of different clusters cannot be compared."""
     erase: bool = False
-    """Whether an operator ran `cleanup now`. A function that has a trash must bypass it."""
+    """True if an operator ran `cleanup now`.
+
+    The function must then delete the target for good, bypassing any trash.
+    """
     within_kept: str = ""
-    """The path of the nearest kept thing that contains this one, if any. It must stay, even if it is left empty."""
+    """The path of the nearest kept target that contains this one, or "".
+
+    Do not remove it, even if it becomes empty.
+    """
     clock: Callable[[], float] = field(default=lambda: float("inf"), repr=False)
-    """Gives the seconds until the deadline."""
+    """A function that returns the seconds until the deadline. For internal use."""
     answer: TaskAnswer | None = field(default=None, repr=False)
-    """What was recorded."""
+    """The outcome that the function has recorded, if any. For internal use."""
     sizes: list[int] = field(default_factory=list, repr=False)
-    """What `removed` was given, unchecked."""
+    """The values that were passed to `removed`, not yet validated. For internal use."""
     quiet_ms: int | None = field(default=None, repr=False)
-    """As in the API's `Task`, like those that follow."""
+    """In `observe`: call `not_yet` if the target is locked, or has changed within this many milliseconds.
+
+    It is None if no such check is wanted, as when an operator has ordered the cleanup.
+    """
     founded_ms: int = field(default=0, repr=False)
+    """The time at which the cluster was founded, in milliseconds since 1970.
+
+    It is 0 if unknown, and in `observe`.
+    """
     orphaned_for_ms: int = field(default=0, repr=False)
+    """In `observe`: the milliseconds since the last lease on a temporary target ended, or 0 if no check is needed.
+
+    If the target is a folder that has changed since then, call `not_yet`.
+    """
 
     @property
     def remaining(self) -> float:
-        """The seconds in which a deletion may still start."""
+        """The number of seconds until the task's deadline. No deletion may start after that."""
         return max(0.0, self.clock())
 
     def removed(self, size_bytes: int) -> None:
-        """Count bytes that this attempt has deleted or trashed. Calls add up, and do not decide how the task ends."""
+        """Report the size of what this attempt has deleted or moved to a trash.
+
+        Several calls add up. They do not affect the task's outcome.
+
+        Args:
+            size_bytes: The size in bytes.
+        """
         self.sizes.append(size_bytes)
 
     def may_proceed(self) -> bool:
-        """Whether a deletion may still start. A function that takes long asks before each one."""
+        """Return True if the deadline has not passed.
+
+        A long-running function should check this before each deletion.
+        """
         return self.remaining > 0
 
     def already_gone(self) -> None:
-        """Nothing was there."""
-        self.answer = _answer(worker_pb2.TASK_OUTCOME_ALREADY_GONE)
+        """Report that the target did not exist."""
+        self.answer = _build_answer(worker_pb2.TASK_OUTCOME_ALREADY_GONE)
 
     def trashed(self, until_s: float) -> None:
-        """The target is in the function's own trash until `until_s` seconds since 1970. Reports will say so."""
+        """Report that the function has moved the target to its own trash instead of deleting it.
+
+        Args:
+            until_s: The time until which the target stays in the trash, in seconds since 1970. The cluster shows this
+                time, but the worker must purge the trash itself.
+        """
         self.answer = TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_DONE, trash_until_wall_ms=round(until_s * 1_000))
 
     def accepted(self, because: str = "", again_in: Duration = 0) -> None:
-        """The deletion was started and goes on elsewhere. The task comes again, and no attempt is used up."""
-        self.answer = _answer(worker_pb2.TASK_OUTCOME_ACCEPTED, because, again_in)
+        """Report that the deletion has started and continues elsewhere, for example in another service.
+
+        The task is sent again later, and this does not count as a failed attempt.
+
+        Args:
+            because: An explanation for operators.
+            again_in: The delay before the task is sent again. 0 lets the cluster choose.
+        """
+        self.answer = _build_answer(worker_pb2.TASK_OUTCOME_ACCEPTED, because, again_in)
 
     def goes_on(self, because: str = "") -> None:
-        """A part is deleted. The task comes again at once, and no attempt is used up."""
-        self.answer = _answer(worker_pb2.TASK_OUTCOME_GOES_ON, because)
+        """Report that a part of the target has been deleted, and that more remains.
+
+        The task is sent again immediately, and this does not count as a failed attempt.
+
+        Args:
+            because: An explanation for operators.
+        """
+        self.answer = _build_answer(worker_pb2.TASK_OUTCOME_GOES_ON, because)
 
     def not_yet(self, because: str, again_in: Duration = 0) -> None:
-        """The target must not be deleted now, and nothing was touched. The resource can still be leased."""
-        self.answer = _answer(worker_pb2.TASK_OUTCOME_NOT_YET, because, again_in)
+        """Report that the target must not be deleted yet, and that nothing was deleted.
+
+        The task is sent again later. Until then, a new lease can still cancel the cleanup.
+
+        Args:
+            because: An explanation for operators.
+            again_in: The delay before the task is sent again. 0 lets the cluster choose.
+        """
+        self.answer = _build_answer(worker_pb2.TASK_OUTCOME_NOT_YET, because, again_in)
 
     def keep(self, because: str) -> None:
-        """The application has made the resource permanent, and nothing was touched. None of its cleanups runs."""
-        self.answer = _answer(worker_pb2.TASK_OUTCOME_KEEP, because)
+        """Report that the application has made the resource permanent, and that nothing was deleted.
+
+        None of the resource's cleanups will run.
+
+        Args:
+            because: An explanation for operators.
+        """
+        self.answer = _build_answer(worker_pb2.TASK_OUTCOME_KEEP, because)
 
     def failed(
         self,
@@ -126,31 +212,36 @@ class Task:
         of_target: bool = False,
         untouched: bool = False,
     ) -> None:
-        """The target is still there, or nobody knows. Without `retry` the cleanup becomes a dead letter at once.
+        """Report that the attempt failed, so the target may still exist.
 
-        `of_target`: the failure concerns this target alone, so it opens no circuit breaker. `untouched`: it is certain
-        that this attempt has deleted nothing and never will, so the resource can be leased again.
+        Args:
+            why: The error message for operators. It is stored and shown, so it must not contain secrets.
+            retry: Whether to retry the cleanup. If False, the cleanup becomes a dead letter immediately.
+            again_in: The delay before the retry. 0 lets the cluster choose.
+            of_target: The failure concerns only this target, so it does not count towards the handler's circuit
+                breaker.
+            untouched: This attempt has certainly deleted nothing and never will, so the resource can be leased again.
         """
         outcome = worker_pb2.TASK_OUTCOME_FAILED if retry else worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY
-        answer = _answer(outcome, why, again_in)
+        answer = _build_answer(outcome, why, again_in)
         answer.of_target = of_target
         answer.untouched = untouched
         self.answer = answer
 
 
 Function = Callable[[Task], object]
-"""Takes a task, synchronously or asynchronously."""
+"""A worker's function, which takes a `Task`. It may be synchronous or asynchronous."""
 
 
-def failure(why: str) -> TaskAnswer:
-    return _answer(worker_pb2.TASK_OUTCOME_FAILED, why)
+def failed_answer(why: str) -> TaskAnswer:
+    return _build_answer(worker_pb2.TASK_OUTCOME_FAILED, why)
 
 
-def not_started() -> TaskAnswer:
-    return _answer(worker_pb2.TASK_OUTCOME_NOT_STARTED)
+def not_started_answer() -> TaskAnswer:
+    return _build_answer(worker_pb2.TASK_OUTCOME_NOT_STARTED)
 
 
-def _answer(outcome: worker_pb2.TaskOutcome.ValueType, reason: object = "", again_in: Duration = 0) -> TaskAnswer:
+def _build_answer(outcome: worker_pb2.TaskOutcome.ValueType, reason: object = "", again_in: Duration = 0) -> TaskAnswer:
     text = "".join(each if each.isprintable() else " " for each in str(reason)[:TEXT_CHARACTERS_MAX])
     return TaskAnswer(outcome=outcome, reason=text.strip(), retry_after_ms=max(0, milliseconds(again_in, "again_in")))
 
@@ -159,47 +250,52 @@ def _answer(outcome: worker_pb2.TaskOutcome.ValueType, reason: object = "", agai
 
 
 class Threads:
-    """Runs blocking calls on as many threads as there are calls at once, and reuses them. It belongs to one loop.
+    """A thread pool for blocking calls, with one daemon thread for each concurrent call. Use it from one event loop.
 
-    `ThreadPoolExecutor` refuses work once the main thread has ended, and a call that hangs keeps the program alive.
+    `ThreadPoolExecutor` is not suitable: it refuses work once the main thread has ended, and a call that hangs keeps
+    the program from exiting.
     """
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._ended: deque[tuple[asyncio.Future[Any], Any, BaseException | None]] = deque()
         self._is_waking = False
-        """Whether the loop is about to read `_ended`. Calls that end together wake it once."""
-        self._count = self._busy = 0
+        """True if the loop has been scheduled to read `_ended`, so that calls that end together wake it only once."""
+        self._count = 0
+        self._busy = 0
 
     async def run(self, call: Callable[[], T]) -> T:
+        """Run `call` on a thread of the pool, and return its result."""
         ended: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         if self._busy == self._count:
-            threading.Thread(target=self._serve, name="garbagetruck-function", daemon=True).start()
+            threading.Thread(target=self._thread_main, name="garbagetruck-function", daemon=True).start()
             self._count += 1
         self._busy += 1
         self._calls.put((partial(copy_context().run, call), ended))
         return await ended
 
     def close(self) -> None:
-        """Let each thread end after its call."""
+        """Make each thread exit after its current call. This does not wait for the threads."""
         for _ in range(self._count):
             self._calls.put(None)
 
-    def _serve(self) -> None:
+    def _thread_main(self) -> None:
         while (call := self._calls.get()) is not None:
-            self._call(*call)
+            self._run_call(*call)
 
-    def _call(self, call: Callable[[], object], ended: asyncio.Future[Any]) -> None:
+    def _run_call(self, call: Callable[[], object], ended: asyncio.Future[Any]) -> None:
         try:
-            self._ended.append((ended, None if ended.cancelled() else call(), None))
-        except BaseException as error:  # noqa: BLE001  # the caller gets it
+            result = None if ended.cancelled() else call()
+            self._ended.append((ended, result, None))
+        except BaseException as error:  # noqa: BLE001  # The error is passed on to the caller.
             self._ended.append((ended, None, error))
         if not self._is_waking:
             self._is_waking = True
-            with suppress(RuntimeError):  # the loop was closed
-                ended.get_loop().call_soon_threadsafe(self._report)
+            with suppress(RuntimeError):  # The loop may have been closed.
+                ended.get_loop().call_soon_threadsafe(self._deliver_results)
 
-    def _report(self) -> None:
+    def _deliver_results(self) -> None:
+        """Resolve the futures of the finished calls. This runs on the event loop."""
         self._is_waking = False
         while self._ended:
             ended, result, error = self._ended.popleft()
@@ -213,64 +309,79 @@ class Threads:
 
 
 class _TooLate(Exception):
-    """The deadline passed before the function could start."""
+    """Raised when the task's deadline passed before the function could start."""
 
 
 async def observe_with(function: Function, threads: Threads, task: Task) -> TaskAnswer:
-    """Call `observe`, and return its answer."""
-    return await _answer_of(function, threads, task, _observed)
+    """Call the program's `observe` function for the task, and return the answer for the cluster."""
+    return await _call_and_build_answer(function, threads, task, _build_observe_answer)
 
 
 async def clean_with(function: Function, threads: Threads, task: Task) -> TaskAnswer:
-    """Call the function that deletes, and return its answer. A function that blocks is awaited past its deadline."""
-    return await _answer_of(function, threads, task, cleaned)
+    """Call the program's delete function for the task, and return the answer for the cluster.
+
+    A synchronous function cannot be cancelled, so it is awaited even past its deadline.
+    """
+    return await _call_and_build_answer(function, threads, task, cleaned)
 
 
-async def _answer_of(
-    function: Function, threads: Threads, task: Task, read: Callable[[Task, object], TaskAnswer]
+async def _call_and_build_answer(
+    function: Function, threads: Threads, task: Task, build_answer: Callable[[Task, object], TaskAnswer]
 ) -> TaskAnswer:
+    """Call the function, and convert its result with `build_answer`, or its exception to a failure."""
     try:
-        return read(task, await _result(function, threads, task))
+        return build_answer(task, await _call_function(function, threads, task))
     except _TooLate:
-        return not_started()
+        return not_started_answer()
     except (Exception, SystemExit, BaseExceptionGroup, asyncio.CancelledError) as error:
-        if (current := asyncio.current_task()) is not None and current.cancelling():
-            raise
+        current = asyncio.current_task()
+        if current is not None and current.cancelling():
+            raise  # The worker itself is being cancelled.
         return raised(task, error)
 
 
 def raised(task: Task, error: BaseException) -> TaskAnswer:
-    """Log what a function has raised, and return the failure."""
+    """Log the exception that a function raised, and return a failure answer that describes it."""
     logger.warning("the function failed for %r", task.path, exc_info=error)
     text = ""
-    with suppress(Exception):  # `__str__` is the application's, too
+    with suppress(Exception):  # The exception's `__str__` is application code, and may fail too.
         text = str(error)
-    return _with_sizes(task, failure(f"{type(error).__name__}: {text}" if text else type(error).__name__))
+    error_type = type(error).__name__
+    reason = f"{error_type}: {text}" if text else error_type
+    return _add_removed_bytes(task, failed_answer(reason))
 
 
-async def _result(function: Function, threads: Threads, task: Task) -> object:
-    def start() -> object:
+async def _call_function(function: Function, threads: Threads, task: Task) -> object:
+    """Call the function, on a thread if it is synchronous, and await any awaitable or future that it returns."""
+
+    def call_if_in_time() -> object:
         if not task.may_proceed():
             raise _TooLate
         try:
             return function(task)
-        except (StopIteration, KeyboardInterrupt) as error:  # neither may pass through a loop
+        except (StopIteration, KeyboardInterrupt) as error:  # Neither can safely propagate through an event loop.
             raise RuntimeError(f"the function raised {type(error).__name__}") from error
 
-    result = start() if inspect.iscoroutinefunction(function) else await threads.run(start)
+    if inspect.iscoroutinefunction(function):
+        result = call_if_in_time()
+    else:
+        result = await threads.run(call_if_in_time)
     while inspect.isawaitable(result) or isinstance(result, Future):
-        result = await _awaited(asyncio.wrap_future(result) if isinstance(result, Future) else result, task)
+        awaitable = asyncio.wrap_future(result) if isinstance(result, Future) else result
+        result = await _await_until_deadline(awaitable, task)
     return result
 
 
-def _refuse_generator(result: object) -> None:
+def _reject_lazy_result(result: object) -> None:
+    """Raise `TypeError` if the function returned a generator or a lazy iterator, whose work has not been done."""
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError("the function returned a generator, whose body has not run; use `return` in place of `yield`")
     if isinstance(result, map | filter | starmap):
         raise TypeError(f"the function returned a {type(result).__name__}, which has not run; use a loop")
 
 
-async def _awaited(result: Awaitable[object], task: Task) -> object:
+async def _await_until_deadline(result: Awaitable[object], task: Task) -> object:
+    """Await `result`, but cancel it and raise `TimeoutError` at the task's deadline."""
     if not task.may_proceed() and inspect.iscoroutine(result):
         result.close()
         raise TimeoutError("the deadline passed before the function's coroutine could start")
@@ -279,13 +390,14 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
     found = None
     timer: asyncio.TimerHandle
 
-    def check_clock() -> None:
+    def refresh_timeout() -> None:
+        """Recompute the timeout from the task's clock, because the loop's timers do not count a system suspend."""
         nonlocal timer
         if not limit.expired():
             limit.reschedule(loop.time() + task.remaining)
-            timer = loop.call_later(CLOCK_CHECK_S_MAX, check_clock)
+            timer = loop.call_later(CLOCK_CHECK_S_MAX, refresh_timeout)
 
-    timer = loop.call_later(CLOCK_CHECK_S_MAX, check_clock)
+    timer = loop.call_later(CLOCK_CHECK_S_MAX, refresh_timeout)
     try:
         async with limit:
             found = await result
@@ -294,63 +406,77 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
             raise
     finally:
         timer.cancel()
-    if limit.expired():  # also if it swallowed the cancellation: it has not run to its end
+    if limit.expired():  # A function that swallowed the cancellation has not run to completion either.
         raise TimeoutError("the function was cancelled at its deadline")
     return found
 
 
 def cleaned(task: Task, result: object) -> TaskAnswer:
-    """The answer to a task whose function has returned `result`. Raises `TypeError` for a generator."""
-    _refuse_generator(result)
-    return _with_sizes(task, _ending(task, result))
+    """Return the answer for a task whose delete function returned `result`. Raises `TypeError` for a generator."""
+    _reject_lazy_result(result)
+    return _add_removed_bytes(task, _decide_clean_outcome(task, result))
 
 
-def _with_sizes(task: Task, answer: TaskAnswer) -> TaskAnswer:
-    """One size that is no number of bytes makes the sum unknown. It never fails the cleanup."""
-    if task.sizes and all(map(_is_size, task.sizes)) and (total := sum(map(int, task.sizes))) <= BYTES_MAX:
+def _add_removed_bytes(task: Task, answer: TaskAnswer) -> TaskAnswer:
+    """Add the total of the sizes passed to `Task.removed` to the answer, and return the answer.
+
+    If any size is invalid, a warning is logged and no total is reported. That never fails the cleanup.
+    """
+    if not task.sizes:
+        return answer
+    are_valid = all(map(_is_valid_size, task.sizes))
+    if are_valid and (total := sum(map(int, task.sizes))) <= BYTES_MAX:
         answer.removed_bytes = total
-    elif task.sizes:
+    else:
         logger.warning("the size of %r is not reported; give `removed` a whole number of bytes", task.path)
     return answer
 
 
-def _is_size(value: object) -> bool:
+def _is_valid_size(value: object) -> bool:
     return not isinstance(value, bool) and isinstance(value, Integral) and 0 <= int(value) <= BYTES_MAX
 
 
-def _ending(task: Task, result: object) -> TaskAnswer:
+def _decide_clean_outcome(task: Task, result: object) -> TaskAnswer:
+    """Return the outcome that the function recorded on the task, or else derive one from its return value."""
     if task.answer is not None:
         return task.answer
-    if not task.may_proceed():  # it may have stopped for that reason
-        return failure("the function returned after its deadline")
-    if problem := _problem_in(result):
-        return failure(problem)
+    if not task.may_proceed():  # The function may have returned early because its time ran out.
+        return failed_answer("the function returned after its deadline")
+    if problem := _describe_returned_failure(result):
+        return failed_answer(problem)
     found_nothing = isinstance(result, int) and result == 0
-    return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE)
+    outcome = worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE
+    return TaskAnswer(outcome=outcome)
 
 
-def _problem_in(result: object) -> str:
-    """Recognise the failures that common libraries return and do not raise."""
+def _describe_returned_failure(result: object) -> str:
+    """Return an error message if `result` is a failure that a common library returns instead of raising, or else ""."""
     if isinstance(result, Future | asyncio.Future) and result.done() and not result.cancelled():
-        return _problem_in(result.exception() or result.result())
+        return _describe_returned_failure(result.exception() or result.result())
     if isinstance(result, Future) or inspect.isawaitable(result):
         return "the function returned work that has not ended; wait for it"
     if isinstance(result, CompletedProcess | Popen | Process) and result.returncode != 0:
         ending = "has not ended" if result.returncode is None else f"exited with {result.returncode}"
         return f"the function returned a process that {ending}"
-    if any(getattr(result, name, None) is False for name in ("ok", "is_success")):  # requests and aiohttp; httpx
+    # The HTTP responses of requests and aiohttp have `ok`, and those of httpx have `is_success`.
+    if any(getattr(result, name, None) is False for name in ("ok", "is_success")):
         return f"the function returned a {type(result).__name__} that is no success"
     if isinstance(result, list | tuple | set):
-        return next(filter(None, map(_problem_in, result)), "")
-    return f"the function returned a {type(result).__name__}" if isinstance(result, BaseException) else ""
+        return next(filter(None, map(_describe_returned_failure, result)), "")
+    if isinstance(result, BaseException):
+        return f"the function returned a {type(result).__name__}"
+    return ""
 
 
-def _observed(task: Task, result: object) -> TaskAnswer:
-    _refuse_generator(result)
+def _build_observe_answer(task: Task, result: object) -> TaskAnswer:
+    """Return the answer for a task whose `observe` function returned `result`."""
+    _reject_lazy_result(result)
     if task.answer is None:
-        identity, size = _identity(result), getattr(result, "size_bytes", None)  # as of a handler's `SizedIdentity`
-        size_bytes = size if _is_size(size) else None
-        is_cached = getattr(result, "is_cached", None) is True  # as of the `file` handler's `CachedIdentity`
+        identity = _format_identity(result)
+        # A handler's `SizedIdentity` has `size_bytes`, and the `file` handler's `CachedIdentity` has `is_cached`.
+        size = getattr(result, "size_bytes", None)
+        size_bytes = size if _is_valid_size(size) else None
+        is_cached = getattr(result, "is_cached", None) is True
         return TaskAnswer(
             outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=identity, size_bytes=size_bytes, is_cached=is_cached
         )
@@ -365,7 +491,8 @@ def _observed(task: Task, result: object) -> TaskAnswer:
     return task.answer
 
 
-def _identity(result: object) -> str:
+def _format_identity(result: object) -> str:
+    """Convert the result of `observe` to a string. Raises `TypeError` or `ValueError` if it is not a usable id."""
     if result is None:
         return ""
     if isinstance(result, bool) or not isinstance(result, str | bytes | int | UUID):
