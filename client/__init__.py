@@ -1,6 +1,7 @@
-"""The Python client of the public API, for asyncio and for synchronous code.
+"""The Python client of GarbageTruck, for asyncio and for synchronous code.
 
-Users may rely on the names that this module exports.
+The most common names, such as `connect` and `temp_file`, are also available directly from `garbagetruck`. This package
+adds the types of the records that calls return. Every name in `__all__` is part of the stable public API.
 """
 
 from garbagetruck.base.hosts import HostError, host_id

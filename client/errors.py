@@ -1,12 +1,14 @@
-"""The client's exceptions, and the tables that map the API's reasons and gRPC's statuses to them.
+"""The client's exceptions, and the tables that map the API's error reasons and gRPC's status codes to them.
 
-- `Refused` changed nothing and will be refused again.
-- `Unavailable` changed nothing and may succeed later.
-- `OutcomeUnknown` may or may not have been applied.
-- The rest are a slow read (`DeadlineExceeded`), a loss (`LeaseLost`, `SessionLost`) and a bug (`ServerFault`).
+- `Refused`: the call changed nothing, and repeating it unchanged will not help.
+- `Unavailable`: the call changed nothing, and may succeed later.
+- `OutcomeUnknown`: the call may or may not have taken effect.
+- `DeadlineExceeded`: a read timed out.
+- `LeaseLost` and `SessionLost`: a lease or session ended while it was in use.
+- `ServerFault`: the server has a bug.
 
-Every reason of the API has a class here, which mostly has its name. An unknown reason from a newer server falls back to
-the class of its gRPC status, never to a milder one. This module does not import gRPC.
+Every error reason of the API maps to a class, usually of the same name. An unknown reason from a newer server maps to
+the class of its gRPC status code, so it is never treated as less serious. This module does not import gRPC.
 """
 
 from collections.abc import Mapping
@@ -19,16 +21,25 @@ from garbagetruck.base.printing import printable, without_tickets
 
 @dataclass(frozen=True, slots=True)
 class FieldViolation:
-    """A field of the request that is outside its bounds."""
+    """A description of one invalid field in a request."""
 
     field: str
-    """Its path, for example `items[3].ttl_ms`."""
+    """The path of the field within the request, such as `items[3].ttl_ms`."""
     description: str
-    """What is wrong with it, and what would be right."""
+    """What is wrong with the field's value, and which values are allowed."""
 
 
 class GarbageTruckError(Exception):
-    """Root of everything that this client raises on account of the cluster."""
+    """The base class of the errors that a call to the cluster can raise.
+
+    Attributes:
+        message: A description for people, which may change between versions.
+        reason: A stable code for programs, such as "LEASE_ENDED". It may be empty.
+        metadata: Further details from the server, by name.
+        advice: The name of the command that the server recommends, if any.
+        retry_after_s: How many seconds to wait before a retry, or None.
+        violations: The invalid fields of the request.
+    """
 
     def __init__(
         self,
@@ -40,90 +51,99 @@ class GarbageTruckError(Exception):
         violations: tuple[FieldViolation, ...] = (),
     ) -> None:
         self.message = printable(without_tickets(message))
-        """One sentence for people, with unprintable characters escaped. `metadata` has the true values."""
+        """The error's description for people. Unprintable characters are escaped here, but not in `metadata`."""
         super().__init__(self.message)
         self.reason = reason or _REASON_OF.get(type(self), "")
-        """An `ErrorReason` of error.proto, such as "LEASE_ENDED". Empty if none fits, as for a loss or no answer."""
-        self.metadata: Mapping[str, str] = dict(metadata)  # a plain one, so that the error can be pickled
-        """What the server added, for example the endpoint of the leader."""
+        """A stable code from `ErrorReason` in error.proto, such as "LEASE_ENDED".
+
+        It is empty if no code applies, as when a lease was lost or no node responded.
+        """
+        self.metadata: Mapping[str, str] = dict(metadata)  # a plain dict, so that the error can be pickled
+        """Further details from the server, such as the leader's endpoint."""
         self.advice = metadata.get("advice", "")
-        """The command that the server advises, such as "namespace set". Empty if none, and before version 0.4."""
+        """The command that the server recommends, such as "namespace set". Empty if none, or before version 0.4."""
         self.retry_after_s = retry_after_s
-        """Seconds after which the server thinks that another attempt makes sense. None: it did not say."""
+        """How many seconds the server recommends waiting before a retry, or None if it made no recommendation."""
         self.violations = violations
-        """Which fields of the request it is about. Every `InvalidArgument` has some."""
+        """The invalid fields of the request. An `InvalidArgument` has at least one."""
 
 
 class Refused(GarbageTruckError):
-    """The cluster refused the call. Nothing was changed."""
+    """The cluster refused the call, and changed nothing. The subclass and the message say why."""
 
 
 class Unavailable(GarbageTruckError):
-    """Not applied, despite retries until the deadline: no leader, no majority, overloaded or unreachable."""
+    """The call did not take effect, although it was retried until its timeout. Try again later.
+
+    Typical causes are that the cluster is unreachable or overloaded, or has no leader.
+    """
 
 
 class OutcomeUnknown(GarbageTruckError):
-    """Sent, but not answered before the deadline: it may or may not have been applied."""
+    """The call was sent, but got no response before its timeout, so it may or may not have taken effect.
+
+    Repeat the call. If it is an `acquire`, pass the same `request_id`.
+    """
 
 
 class DeadlineExceeded(GarbageTruckError, TimeoutError):
-    """A read was not answered before the deadline, and its node showed no other trouble."""
+    """A read reached a node, but the node did not respond before the timeout. Try again."""
 
 
 class ServerFault(GarbageTruckError):
-    """The server met a bug of its own."""
+    """The call failed because of a bug in the server. The node's log has the details."""
 
 
 class LeaseLost(GarbageTruckError):
-    """A lease ended while its holder was still using it."""
+    """A lease ended while you were still using it. Stop using the resource, because it may have been deleted."""
 
 
 class SessionLost(GarbageTruckError):
-    """A session ended, and all its leases with it, while its holder was still using it."""
+    """A session ended while you were still using it, and so did all its leases."""
 
 
 class InvalidArgument(Refused):
-    """A field is outside its bounds; `violations` names it."""
+    """An argument is malformed or not allowed. `violations` names the argument."""
 
 
 class UnknownHandler(InvalidArgument):
-    """No node knows a cleanup handler of this name."""
+    """The cluster has no cleanup handler with this name."""
 
 
 class RequestIdReused(InvalidArgument):
-    """The request id was used before, for something else."""
+    """The `request_id` was recently used for a different request."""
 
 
 class NotFound(Refused):
-    """What the call names does not exist."""
+    """The base class of the errors for a lease, resource or other record that does not exist."""
 
 
 class LeaseNotFound(NotFound):
-    """There is no such lease, or it ended so long ago that it has been forgotten."""
+    """The lease does not exist, or ended so long ago that the cluster has forgotten it."""
 
 
 class SessionNotFound(NotFound):
-    """There is no such session, or it ended so long ago that it has been forgotten."""
+    """The session does not exist, or ended so long ago that the cluster has forgotten it."""
 
 
 class ResourceNotFound(NotFound):
-    """There is no such resource."""
+    """The namespace has no resource with this name."""
 
 
 class Gone(ResourceNotFound):
-    """The thing that a path or a ticket names is gone, or is being cleaned."""
+    """The file, folder or object has been deleted or is being deleted, or the cluster has forgotten its ticket."""
 
 
 class NamespaceNotFound(NotFound):
-    """There is no such namespace."""
+    """The namespace does not exist."""
 
 
 class HoldNotFound(NotFound):
-    """The resource has no such hold."""
+    """The resource has no hold with this id."""
 
 
 class CleanupNotFound(NotFound):
-    """The resource has holders, or nothing that could be cleaned."""
+    """The resource has no pending cleanup, because it still has leases or has nothing to delete."""
 
 
 class MemberNotFound(NotFound):
@@ -131,35 +151,41 @@ class MemberNotFound(NotFound):
 
 
 class PreconditionFailed(Refused):
-    """What the call names is not in a state that allows it."""
+    """The call is not allowed in the current state of the lease, resource or other record that it refers to."""
 
 
 class LeaseEnded(PreconditionFailed):
-    """The lease has ended; see the metadata `ended_ms` and `end_reason`."""
+    """The lease has already ended. The metadata `ended_ms` and `end_reason` say when and why."""
 
 
 class SessionEnded(PreconditionFailed):
-    """The session has ended; see the metadata `ended_ms` and `end_reason`."""
+    """The session has already ended. The metadata `ended_ms` and `end_reason` say when and why."""
 
 
 class ResourceInUse(PreconditionFailed):
-    """The resource has leases; `force` would end them."""
+    """The call is not allowed while the resource has leases. Wait until they end, or end them with `force`."""
 
 
 class ResourceBeingCleaned(PreconditionFailed):
-    """The resource's cleanup has begun. `retry_after_s` bounds its duration; None if an operator must decide."""
+    """The resource's cleanup has begun, or has finished too recently for the name to be leased again.
+
+    Retry after `retry_after_s` seconds. If that is None, an operator must first resolve the cleanup.
+    """
 
 
 class CleanupConflict(PreconditionFailed):
-    """The resource has a cleanup already, and a different one."""
+    """The resource already has a different cleanup. Pass the same cleanup, or none."""
 
 
 class KeptByOthers(CleanupConflict):
-    """The target is kept under another name, too; `unkeep="all"` ends the keeps of all names."""
+    """`unkeep=True` was refused, because the target is also kept under another resource name.
+
+    Pass `unkeep="all"` to end the keeps under all names.
+    """
 
 
 class TargetInUse(PreconditionFailed):
-    """Another resource owns this cleanup's target."""
+    """The file or other target already belongs to another resource, whose cleanup would delete it."""
 
 
 class TargetOverlaps(PreconditionFailed):
@@ -171,67 +197,71 @@ class HolderMismatch(PreconditionFailed):
 
 
 class NotPaused(PreconditionFailed):
-    """Cleanups are not paused there."""
+    """There is nothing to resume, because cleanups are not paused or the circuit breaker is not open."""
 
 
 class RequestTooOld(PreconditionFailed):
-    """The request took so long to arrive that its outcome could have been forgotten already."""
+    """The request was delayed for so long that the cluster refused to apply it. Send it as a new call."""
 
 
 class ResourceHasOtherHolders(PreconditionFailed):
-    """The resource cannot be kept for good by one holder while others hold it too."""
+    """The resource cannot be kept while it has other holders, because a node is too old to support that."""
 
 
 class HoldConflict(PreconditionFailed):
-    """The resource has a hold of this id with another reason."""
+    """The hold cannot be placed, or an existing hold on the resource forbids the call. The message says which."""
 
 
 class NotDeadLetter(PreconditionFailed):
-    """Only a dead letter can be retried or discarded."""
+    """The cleanup is not a dead letter (one that has failed for good), so it cannot be retried or discarded."""
 
 
 class ResourceChanged(PreconditionFailed):
-    """The resource has changed since it was read."""
+    """The resource is no longer at the expected generation or revision. Read it again."""
 
 
 class NamespaceChanged(PreconditionFailed):
-    """Somebody changed the namespace in the meantime."""
+    """The namespace is no longer at the expected revision. Read it again."""
 
 
 class MemberExists(PreconditionFailed):
-    """The cluster has a member of this id, or one with this address."""
+    """A member of the cluster already has this id or address."""
 
 
 class MembershipChangePending(PreconditionFailed):
-    """Another membership change is under way; see the metadata `member` and `role`."""
+    """Another member is still joining or leaving. The metadata `member` and `role` identify that member."""
 
 
 class LastVoter(PreconditionFailed):
-    """The only member that votes cannot be removed."""
+    """The member cannot be removed, because it is the cluster's only voter."""
 
 
 class StoresDiffer(PreconditionFailed):
-    """The voters do not all see the same stores of a handler."""
+    """A handler's stores, such as its folders or buckets, are not the same on all voting nodes."""
 
 
 class QuorumAtRisk(PreconditionFailed):
-    """Without this member, the reachable voters would not be a majority."""
+    """The member cannot be removed, because the remaining reachable voters would not be a majority."""
 
 
 class TransferFailed(PreconditionFailed):
-    """Leadership was not handed over."""
+    """The leadership transfer failed: the chosen node is not connected, has no vote, or did not take over in time."""
 
 
 class QuotaExceeded(Refused):
-    """A limit of the namespace is reached; metadata `limit` names it."""
+    """A quota has been reached. The metadata `limit` names the quota."""
 
 
 class FeatureNotBuilt(Refused):
-    """The cluster's version cannot do this yet."""
+    """The node's version is too old to support this call."""
 
 
 class EventsLost(Refused):
-    """Events that old are gone; metadata `oldest_index` is the first that can still be had."""
+    """A watch cannot continue without missing events. Read the current state again, and start a new watch.
+
+    Either the cluster was restored or replaced, or it has discarded the events. In the second case, the metadata
+    `oldest_index` is the index of the oldest event that remains.
+    """
 
 
 class StorageLow(Refused):
@@ -243,7 +273,7 @@ class MemoryLow(Refused):
 
 
 class NamespaceNotEmpty(PreconditionFailed):
-    """The namespace still has resources or sessions."""
+    """The namespace cannot be deleted, because it still has resources, sessions or keeps."""
 
 
 class HostInUse(PreconditionFailed):
@@ -251,51 +281,56 @@ class HostInUse(PreconditionFailed):
 
 
 class NotInGrace(PreconditionFailed):
-    """The resource has no cleanup, or its grace is over."""
+    """`cleanups.now` found no grace to end, for example because the resource has no cleanup or is kept."""
 
 
 class StorageAbsent(PreconditionFailed):
-    """The node has no storage configured."""
+    """The node has no backup storage configured."""
 
 
 class StorageRefused(PreconditionFailed):
-    """The storage is reachable, but refused the request."""
+    """The backup storage is reachable, but refused the request."""
 
 
 class SnapshotNotFound(NotFound):
-    """The storage has no such snapshot, or none any more."""
+    """The snapshot does not exist in the backup storage."""
 
 
 class FeatureNotEnabled(PreconditionFailed):
-    """Not every member of the cluster has the feature level that this needs."""
+    """The call needs a feature that some members of the cluster are too old for. Finish their upgrade."""
 
 
 class PermissionDenied(Refused):
-    """The caller may not do this."""
+    """The client's grant (the permissions of its token or certificate) does not allow this call."""
 
 
 class Unauthenticated(Refused):
-    """The caller did not prove who it is."""
+    """The cluster did not accept the client's token or certificate, or the client sent none."""
 
 
-# Each of the next two has two parents, because version 0.5 raised one of them and version 0.6 the other.
+# The next two classes each have two base classes. Version 0.5 raised one base class and version 0.6 raised the other,
+# so `except` clauses that were written for either version keep working.
 
 
 class LeasedByOtherTenant(PermissionDenied, TargetInUse):
-    """The thing is leased in a namespace that the caller's grant does not have."""
+    """The file or object is leased in a namespace that the client's grant does not cover."""
 
 
 class Unanswered(Unavailable, DeadlineExceeded):
-    """A read got no answer in time. It was a step of a block, or its node had just been unavailable."""
+    """A read timed out, and the cluster should be treated as unavailable.
+
+    This replaces a plain `DeadlineExceeded` if the read was made for `temp_file` or a related function, or if the node
+    had just been unavailable.
+    """
 
     @classmethod
     def like(cls, error: GarbageTruckError) -> Self:
-        """Make one with the message and the details of `error`."""
+        """Return an `Unanswered` with the same message and details as `error`."""
         return cls(error.message, reason=error.reason, metadata=error.metadata, retry_after_s=error.retry_after_s)
 
 
 def invalid(field: str, problem: str) -> InvalidArgument:
-    """Build the error for an argument that the client cannot send."""
+    """Return an `InvalidArgument` for an argument that the client itself rejects. Tickets in the text are masked."""
     message = without_tickets(f"{field}: {problem}" if field else problem)
     return InvalidArgument(message, violations=(FieldViolation(field, message),))
 
@@ -369,10 +404,13 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "TICKET_LOST": PreconditionFailed,
     }
 )
-"""The class of every `ErrorReason` of the API."""
+"""The exception class for each `ErrorReason` of the API."""
 
 _REASON_OF = {kind: reason for reason, kind in BY_REASON.items() if kind not in (Unavailable, PreconditionFailed)}
-"""The reason of an error that this client raises by itself. The two that are left out stand for many reasons."""
+"""The default `reason` of each exception class, for errors that the client itself creates.
+
+`Unavailable` and `PreconditionFailed` have no default, because many reasons map to each of them.
+"""
 
 BY_CODE: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
     {
@@ -390,9 +428,9 @@ BY_CODE: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "UNAVAILABLE": Unavailable,
         "DATA_LOSS": ServerFault,
         "UNAUTHENTICATED": Unauthenticated,
-        # The API answers UNKNOWN for an unknown outcome. A call that is CANCELLED is retried: see `code_of`.
+        # The API returns UNKNOWN if a call's outcome is unknown. The client retries a CANCELLED call: see `code_of`.
         "UNKNOWN": OutcomeUnknown,
         "CANCELLED": OutcomeUnknown,
     }
 )
-"""The class of a gRPC status that came without a reason that we know, by the status's name."""
+"""The exception class for each gRPC status code, for responses that have no known `ErrorReason`."""

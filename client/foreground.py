@@ -1,7 +1,7 @@
-"""Runs a coroutine for a synchronous caller until it ends, or until the program is told to stop.
+"""Runs a long-lived coroutine, such as a worker, for a synchronous caller until it ends or a signal stops it.
 
-It gets a loop and a thread of its own. So it cannot block heartbeats, the caller may already have a loop, and an
-exception from a signal handler never lands in the middle of it.
+The coroutine gets its own thread and event loop. So it cannot block heartbeats, it works even if the caller already has
+an event loop, and an exception from a signal handler never interrupts it halfway through a step.
 """
 
 import asyncio
@@ -20,20 +20,24 @@ from garbagetruck.client.connection.portal import SyncMethod, sync_method
 P = ParamSpec("P")
 
 WAKE_S_MAX = 0.25
-"""A signal that another thread receives, and Ctrl-C on Windows, are noticed this late."""
+"""How often the waiting thread wakes up to notice Ctrl-C on Windows, or a signal that another thread received."""
 
 
 class _Terminated(BaseException):
-    """SIGTERM has come."""
+    """Raised in the main thread when the process receives SIGTERM."""
 
 
 def in_foreground(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]) -> SyncMethod[P, None]:
-    """Make a method that blocks until the asynchronous one ends, or the program is told to stop."""
-    return sync_method(method, lambda _, coroutine: _run(coroutine))
+    """Wrap an asynchronous method in a synchronous one that blocks until it ends, or until Ctrl-C or SIGTERM."""
+    return sync_method(method, lambda _, coroutine: _run_until_interrupted(coroutine))
 
 
-def _run(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Block until the coroutine ends. Each of the first two interruptions cancels it, and waits for its end."""
+def _run_until_interrupted(coroutine: Coroutine[Any, Any, None]) -> None:
+    """Run the coroutine on a new thread, and block until it ends.
+
+    The first and the second interruption each cancel the coroutine, and go on waiting for it. A third stops the
+    waiting.
+    """
     first = Future[None]()
     second = Future[None]()
     ended = Future[None]()
@@ -45,15 +49,15 @@ def _run(coroutine: Coroutine[Any, Any, None]) -> None:
         with suppress(asyncio.CancelledError):
             await task
 
-    def serve() -> None:
+    def run_loop() -> None:
         try:
             ended.set_result(asyncio.run(main()))
-        except BaseException as error:  # noqa: BLE001  # the caller gets it
+        except BaseException as error:  # noqa: BLE001  # the calling thread raises it again
             ended.set_exception(error)
 
     def wait(*interruptions: Future[None]) -> None:
         try:
-            # Not `Thread.join`: once that is interrupted, some versions of Python take the thread for ended.
+            # `Thread.join` is unsafe here: after it is interrupted, some Python versions treat the thread as ended.
             while not done.wait(WAKE_S_MAX):
                 pass
         except BaseException:
@@ -65,14 +69,17 @@ def _run(coroutine: Coroutine[Any, Any, None]) -> None:
     done = threading.Event()
     ended.add_done_callback(lambda _: done.set())
     with _delayed_sigterm():
-        threading.Thread(target=copy_context().run, args=[serve], name="garbagetruck-worker", daemon=True).start()
+        threading.Thread(target=copy_context().run, args=[run_loop], name="garbagetruck-worker", daemon=True).start()
         wait(first, second)
     ended.result()
 
 
 @contextmanager
 def _delayed_sigterm() -> Iterator[None]:
-    """Let SIGTERM interrupt the body, and end the process only after that. A program's own handler is left alone."""
+    """Turn SIGTERM into an exception in the body, and terminate the process only after the body has exited.
+
+    This does nothing outside the main thread, or if the program has its own SIGTERM handler.
+    """
     if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
         yield
         return
@@ -80,20 +87,21 @@ def _delayed_sigterm() -> Iterator[None]:
 
     def interrupt(*_: object) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if os.getpid() != pid:  # a child that no fork hook has reached
+        if os.getpid() != pid:  # this is a forked child in which the fork hooks did not run
             signal.raise_signal(signal.SIGTERM)
         raise _Terminated
 
-    def restore() -> None:
+    def restore_default_action() -> None:
         if signal.getsignal(signal.SIGTERM) is interrupt:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-    at_fork(ForkStep.SIGTERM, in_child=restore)  # there our handler would wait for a blocking call to return
+    # A forked child gets the default action back, because a Python handler runs only after a blocking call returns.
+    at_fork(ForkStep.SIGTERM, in_child=restore_default_action)
     signal.signal(signal.SIGTERM, interrupt)
     try:
         yield
     except _Terminated:
         signal.raise_signal(signal.SIGTERM)
-        raise SystemExit(128 + signal.SIGTERM) from None  # the first process of a container ignores the signal
+        raise SystemExit(128 + signal.SIGTERM) from None  # PID 1 in a container survives the signal
     finally:
-        restore()
+        restore_default_action()

@@ -1,7 +1,7 @@
-"""A lease on the holder's side: its deadline by the local clock, and the signal that it is lost.
+"""The client's view of a lease: its deadline by the local clock, and the signal that the lease is lost.
 
-A deadline counts from when the acknowledged call was *sent*, on a clock that includes suspend. So it passes here no
-later than on the cluster. A loss is final. This module makes no calls.
+A deadline counts from when the acknowledged request was *sent*, on a clock that keeps running during suspend. So the
+deadline passes on the client no later than on the cluster. A lost lease stays lost. This module sends no requests.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from garbagetruck.client.records.translate import record_of
 from garbagetruck.v1 import lease_pb2
 
 CLOCK_CHECK_S_MAX = 1.0
-"""The loop's timers do not count suspend, so a wait for a deadline reads the clock at least this often."""
+"""The longest interval between two clock checks in `Lost.wait`. The event loop's timers stop during suspend."""
 
 NOT_RENEWED = "its TTL ran out before a renewal was acknowledged"
 NO_HEARTBEAT = (
@@ -30,57 +30,59 @@ NO_HEARTBEAT = (
 
 
 class Deadline:
-    """When a lease or session expires by the local clock. A session shares it with its leases."""
+    """The time at which a lease or session expires, by the local clock. A session shares one with its leases."""
 
-    __slots__ = ("_boottime_ns", "_moved_ns", "is_final", "is_frozen", "until_ns")
+    __slots__ = ("_boottime_ns", "_ttl_changed_ns", "is_final", "is_frozen", "until_ns")
 
     def __init__(self, boottime_ns: Callable[[], int], until_ns: int, *, is_final: bool = True) -> None:
         self._boottime_ns = boottime_ns
         self.is_final = is_final
-        """Whether passing it is a loss. Otherwise it is doubt, which a later renewal ends."""
+        """True if the lease is lost once the deadline passes. If False, it is only in doubt until the next renewal."""
         self.is_frozen = False
-        self._moved_ns = 0
+        self._ttl_changed_ns = 0
         """When the TTL last changed. A renewal sent earlier may have been applied before or after that change."""
         self.until_ns = until_ns
-        """On the clock `boottime_ns`."""
+        """The expiry time, on the clock `boottime_ns`."""
 
     @property
     def remaining_ns(self) -> int:
-        """What is left, in nanoseconds, never below 0."""
+        """The nanoseconds until the deadline, or 0 if it has passed."""
         return max(0, self.until_ns - self._boottime_ns())
 
     @property
     def remaining_s(self) -> float:
-        """What is left, in seconds, never below 0."""
+        """The seconds until the deadline, or 0 if it has passed."""
         return self.remaining_ns / NS_PER_S
 
     def extend(self, sent_ns: int, remaining_ms: int) -> None:
-        """Record an acknowledged renewal. A late answer neither shortens the deadline nor restores an earlier TTL."""
-        if sent_ns >= self._moved_ns and not self.is_frozen:
+        """Extend the deadline after an acknowledged renewal that was sent at `sent_ns`.
+
+        A response that arrives late neither shortens the deadline nor restores an earlier TTL.
+        """
+        if sent_ns >= self._ttl_changed_ns and not self.is_frozen:
             self.until_ns = max(self.until_ns, sent_ns + remaining_ms * NS_PER_MS)
 
     def freeze(self) -> None:
-        """Let no renewal extend it any more: its session is lost, although heartbeats may go on."""
+        """Ignore all further renewals. This is for a session that is lost, but whose heartbeats may continue."""
         self.is_frozen = True
 
     def move(self, sent_ns: int, remaining_ms: int) -> None:
-        """Record an acknowledged renewal with another TTL, which may be shorter."""
+        """Set the deadline after an acknowledged renewal that changed the TTL. The deadline may become earlier."""
         until_ns = sent_ns + remaining_ms * NS_PER_MS
-        self.until_ns = until_ns if sent_ns >= self._moved_ns else min(self.until_ns, until_ns)
-        self._moved_ns = self._boottime_ns()
+        self.until_ns = until_ns if sent_ns >= self._ttl_changed_ns else min(self.until_ns, until_ns)
+        self._ttl_changed_ns = self._boottime_ns()
 
     def doubt(self, sent_ns: int, ttl_ms: int) -> None:
-        """Record a renewal with another TTL whose outcome is unknown."""
+        """Shorten the deadline if needed, after a renewal that may or may not have changed the TTL to `ttl_ms`."""
         self.until_ns = min(self.until_ns, sent_ns + ttl_ms * NS_PER_MS)
-        self._moved_ns = self._boottime_ns()
+        self._ttl_changed_ns = self._boottime_ns()
 
 
 @hiding("set", "give_back", "is_in_doubt")
 class Lost:
-    """An awaitable flag that is set when a lease or session ends without its holder having ended it.
+    """A flag that is set when a lease or session ends although its holder has not released it.
 
-    It is set once and never cleared, and any thread or loop may use it. `overdue` is the reason to give when the
-    deadline passes.
+    Check the flag with `is_set`, or `await` it. It is never cleared, and any thread or event loop may use it.
     """
 
     __slots__ = ("_deadline", "_given_back", "_overdue", "_reasons", "_waiters")
@@ -88,14 +90,19 @@ class Lost:
     def __init__(self, deadline: Deadline, overdue: str = NOT_RENEWED) -> None:
         self._deadline = deadline
         self._overdue = overdue
+        """The reason to report if the deadline passes."""
         self._given_back = False
         self._reasons: list[str] = []
-        """Two threads may append at once; the first counts. A lock might be held for ever in a forked child."""
+        """The reasons for the loss, of which only the first counts.
+
+        Two threads may append concurrently. There is no lock, because a forked child could inherit it in the locked
+        state.
+        """
         self._waiters: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
 
     @override
     def __repr__(self) -> str:
-        """Avoids `is_set`: printing must not turn a late renewal into a loss."""
+        """Describe the state without calling `is_set`, so that printing cannot turn a late renewal into a loss."""
         if self._reasons:
             return f"lost: {self.reason}"
         if self._given_back:
@@ -104,40 +111,49 @@ class Lost:
 
     @property
     def reason(self) -> str:
-        """Why, in a sentence. Empty while not lost."""
+        """A sentence that explains why the lease or session was lost. Empty if it is not lost."""
         return self._reasons[0] if self._reasons else ""
 
     @property
     def is_given_back(self) -> bool:
-        """Whether the holder ended it by itself."""
+        """True if the holder itself has released the lease or closed the session."""
         return self._given_back
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether a deadline that is not final has passed, and it is neither lost nor released."""
+        """True if a session with `resume` is past its deadline, and has been neither lost nor released."""
         return not (self._deadline.is_final or self._deadline.remaining_ns or self._reasons or self._given_back)
 
     def is_set(self) -> bool:
-        """Whether it is lost. A deadline that has passed counts as a loss, except with `resume`."""
+        """Return True if the lease or session is lost.
+
+        A deadline that has passed counts as a loss, except in a session with `resume=True`.
+        """
         if self._deadline.is_final and self._deadline.remaining_ns == 0:
             self.set(self._overdue)
         return bool(self._reasons)
 
     def set(self, reason: str) -> None:
-        """Mark it lost, unless the holder has released it. The first reason is kept."""
+        """Mark the lease or session as lost, and wake the waiters. Only the client itself calls this.
+
+        This does nothing if the holder has released it, or if it is already lost.
+        """
         if self._given_back or self._reasons:
             return
         self._reasons.append(reason)
         for event, loop in self._waiters.copy().items():
-            with suppress(RuntimeError):  # that loop was closed
+            with suppress(RuntimeError):  # the waiter's event loop is closed
                 loop.call_soon_threadsafe(event.set)
 
     def give_back(self) -> None:
-        """Record that the holder ended it. It cannot be lost from now on, and waiters are never woken."""
+        """Record that the holder has released the lease or session, so that it can no longer become lost.
+
+        Waiters are not woken. Only the client itself calls this.
+        """
         self._given_back = True
 
     async def wait(self) -> None:
-        """Return when it is lost."""
+        """Wait until the lease or session is lost. If the holder releases it instead, this never returns."""
         event = asyncio.Event()
         self._waiters[event] = asyncio.get_running_loop()
         try:
@@ -156,9 +172,10 @@ class Lost:
 
 
 class Described:
-    """A mutable cell for a lease's record, which is replaced when its session registers it anew.
+    """A mutable cell that holds a lease's record. The record is replaced when a session acquires the lease again.
 
-    A message is converted on first use, since that is a large part of a coalesced call's cost.
+    A protobuf message is converted to a record only at first use, because that conversion is a large part of the cost
+    of a batched call.
     """
 
     __slots__ = ("_decoded", "_encoded", "_replaced", "cleanup", "id", "is_active")
@@ -166,7 +183,10 @@ class Described:
     def __init__(self, record: LeaseSummary | lease_pb2.Lease) -> None:
         self.id = record.id
         self.cleanup: CleanupArgument = None
-        """What its acquire asked for, if that had no session. A repetition of its keep needs it."""
+        """The cleanup that was passed to `acquire`, for a lease without a session.
+
+        The client needs it to repeat the lease's keep after a restore.
+        """
         self._decoded: LeaseSummary | None
         if isinstance(record, LeaseSummary):
             self.is_active = record.state is LeaseState.ACTIVE
@@ -176,7 +196,8 @@ class Described:
             self.is_active = record.state == lease_pb2.LEASE_STATE_ACTIVE
             self._decoded = None
             self._encoded = record.SerializeToString()
-        self._replaced: LeaseSummary | None = None  # kept apart, so that a thread that is decoding cannot undo it
+        # This is separate from `_decoded`, so that a thread that is still decoding cannot overwrite a newer record.
+        self._replaced: LeaseSummary | None = None
 
     @property
     def record(self) -> LeaseSummary:
@@ -186,112 +207,142 @@ class Described:
 
     @record.setter
     def record(self, record: LeaseSummary) -> None:
-        self._replaced, self.id, self.is_active = record, record.id, record.state is LeaseState.ACTIVE
+        self._replaced = record
+        self.id = record.id
+        self.is_active = record.state is LeaseState.ACTIVE
 
 
 @hiding("described", "deadline", "loss", "wrapped")
 @dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
 class HeldLease:
-    """The properties that `Lease` and `SyncLease` share.
+    """The base class of `Lease` and `SyncLease`, with the properties that they share.
 
-    Renewals update a lease that was acquired here. A lease that was only read counts `remaining` down from the
-    cluster's answer. A read never prolongs an acquired lease.
+    If this client acquired the lease, its renewals update `remaining`. If the lease was only read, `remaining` counts
+    down from the cluster's response. Reading a lease never extends the deadline of one that was acquired.
     """
 
     described: Described
     deadline: Deadline
-    """Until when it holds, by this machine's clock."""
+    """When the lease expires, by this machine's clock."""
 
     @property
     def record(self) -> LeaseSummary:
-        """As the cluster last described it."""
+        """The full record of the lease, as the cluster last reported it."""
         return self.described.record
 
     @property
     def id(self) -> str:
-        """Unguessable. It changes when the session registers the lease anew (`Session.registered_anew`)."""
+        """The lease's unguessable id.
+
+        It changes if the session acquires the lease again (`Session.registered_anew`).
+        """
         return self.described.id
 
     @property
     def namespace(self) -> str:
+        """The namespace that the lease belongs to."""
         return self.record.namespace
 
     @property
     def resource(self) -> str:
+        """The name of the resource that the lease protects."""
         return self.record.resource
 
     @property
     def holder(self) -> str:
+        """The name of the program that holds the lease."""
         return self.record.holder
 
     @property
     def fencing_token(self) -> int:
-        """Higher than that of every earlier lease, and below 2^53. Stamp what you create with it.
+        """A number that is higher than the token of every earlier lease, and below 2^53.
 
-        It rises when the session registers the lease anew.
+        Store it with whatever you create, so that a delayed deletion can recognize and spare newer data. The token
+        rises if the session acquires the lease again.
         """
         return self.record.fencing_token
 
     @property
     def ttl(self) -> float:
-        """How long it lives after a renewal, in seconds, as of when it was acquired or read."""
+        """How many seconds the lease lasts after each renewal, as of when it was acquired or read."""
         return self.record.ttl_ms / 1_000
 
     @property
     def remaining(self) -> float:
-        """What is left, in seconds; 0 when over."""
+        """The seconds until the lease expires unless it is renewed, or 0 if that time has passed."""
         return self.deadline.remaining_s if self.described.is_active else 0.0
 
     @property
     def kind(self) -> str:
-        """As it was when the lease was acquired or read: "heartbeat", "timer" or "ticket"."""
+        """The kind of lease when it was acquired or read: "heartbeat", "timer" or "ticket"."""
         return self.record.kind
 
     @property
     def session_id(self) -> str:
-        """The session that renews it; empty if it has none."""
+        """The id of the session that renews the lease, or "" if the lease has no session."""
         return self.record.session_id
 
     @property
     def state(self) -> LeaseState:
-        """As of when it was acquired or read."""
+        """The state of the lease when it was acquired or read. It is not updated when the lease ends."""
         return LeaseState.ACTIVE if self.described.is_active else self.record.state
 
     @property
     def labels(self) -> Mapping[str, str]:
+        """The key-value labels that were attached when the lease was acquired."""
         return self.record.labels
 
     @property
     def similar_resource(self) -> str:
-        """If acquiring it created its resource: another one of nearly the same name, which it does not protect."""
+        """The name of another resource that is spelled almost like this lease's, which suggests a typo.
+
+        It is empty unless acquiring this lease created a new resource. The lease does not protect the similar resource.
+        """
         return self.record.similar_resource
 
     @property
     def kept(self) -> bool:
-        """Whether the resource or one of its targets was kept before. That will not be cleaned, but may not exist."""
+        """True if the resource, or one of its targets, was made permanent earlier and so will not be deleted.
+
+        This does not tell you whether the file or object exists.
+        """
         return self.record.kept
 
     @property
     def contains_kept(self) -> bool:
-        """Whether a target contains something that was kept, so that the resource will not be cleaned."""
+        """True if something inside a target, such as a file in a leased folder, was made permanent.
+
+        The cluster then deletes no part of the resource.
+        """
         return self.record.contains_kept
 
     @property
     def generation(self) -> int:
-        """Which life of its resource it was acquired in; 0 if it was only read, or the cluster does not say."""
+        """The resource's generation when the lease was acquired. A name that is cleaned and leased again gets a new
+        one.
+
+        It is 0 if the lease was only read, or if the cluster does not report it.
+        """
         return self.record.generation
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Lease(HeldLease):
-    """A holder's right to use a resource, with the signal that it is lost."""
+    """A holder's statement that it is using a resource. The cluster does not delete the resource while the lease lasts.
+
+    Get one from `Session.lease`, `Session.acquire` or `Truck.acquire`. Use `lost` or `guard` to notice if it ends
+    early.
+    """
 
     lost: Lost
-    """Set when it is over without having been released here. `await lease.lost` waits for it."""
+    """A flag that is set if the lease ends without your releasing it. `await lease.lost` waits for that."""
 
     @property
     def in_doubt(self) -> bool:
-        """Whether its deadline has passed, and its session with `resume` waits for the cluster's word."""
+        """True if the lease is past its deadline, and the cluster has not yet reported whether it still holds.
+
+        This happens only in a session with `resume=True`, and in the blocks of `temp_file` and the related functions.
+        """
         return self.lost.is_in_doubt
 
     @override
@@ -301,7 +352,15 @@ class Lease(HeldLease):
 
     @asynccontextmanager
     async def guard(self) -> AsyncIterator[None]:
-        """Cancel the body as soon as the lease is lost, and raise `LeaseLost` in its place."""
+        """Return a context manager that cancels its body as soon as the lease is lost.
+
+        Raises:
+            LeaseLost: The lease was lost, and the body has been cancelled.
+
+        Example:
+            async with session.lease("uploads/42") as lease, lease.guard():
+                await asyncio.sleep(1)  # work that must not outlast the lease
+        """
         scope = asyncio.timeout(None)
         try:
             async with scope:
@@ -318,7 +377,7 @@ class Lease(HeldLease):
             raise self.loss() from expired
 
     def loss(self) -> LeaseLost:
-        """Build the exception for the loss of this lease."""
+        """Return the `LeaseLost` exception that describes the loss of this lease, without raising it."""
         text = f"the lease on {self.resource!r} is lost: {self.lost.reason}"
         return LeaseLost(text, metadata={"lease_id": self.id, "resource": self.resource})
 

@@ -1,6 +1,7 @@
-"""The client's loggers. Their messages are printable, whatever the names and errors in them hold.
+"""The client's loggers, which escape unprintable characters in every message.
 
-The program's log handlers never run on the client's thread, where one that blocks or raises would stop all heartbeats.
+The program's log handlers run on a helper thread instead of the client's background thread. There, a handler that
+blocks or raises would stop all heartbeats.
 """
 
 import _thread
@@ -15,37 +16,43 @@ from garbagetruck.client.world import monotonic_s
 
 CLIENT_THREAD = "garbagetruck-client"
 RECORDS_WAITING_MAX = 10_000
-"""Behind a handler that blocks, the oldest records are dropped."""
+"""The most log records to queue while a log handler blocks. Beyond this, the oldest records are dropped."""
 HANDLERS_S_MAX = 0.1
-"""The client's thread waits this long in each second, so that a warning usually appears before the call's result."""
+"""How long in each second the client's thread may wait for log handlers.
+
+The wait lets a warning usually appear before the result of the call that caused it.
+"""
 
 
 class _Writer:
-    """Passes the records of the client's thread to the handlers, on a thread that lives while there are any."""
+    """Passes log records from the client's thread to the log handlers, on a thread that exits when it is idle."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[Context, logging.LogRecord]] = deque(maxlen=RECORDS_WAITING_MAX)
         self._writing = threading.Lock()
         self._second = 0
-        self._patience_s = 0.0
+        self._wait_budget_s = 0.0
 
     def add(self, record: logging.LogRecord) -> None:
+        """Queue a record. If no writer thread is running, start one, and wait briefly for it to finish."""
         self._waiting.append((copy_context(), record))
         if not self._writing.acquire(blocking=False):
             return
         try:
-            _thread.start_new_thread(self._write, ())  # `Thread.start` would wait for any finalizer on the new thread
-        except RuntimeError:  # Python is ending, or has no room for a thread
-            self._write()
-        if int(began_s := monotonic_s()) != self._second:
+            # `Thread.start` waits for the new thread, on which the garbage collector may run a finalizer that blocks.
+            _thread.start_new_thread(self._drain_queue, ())
+        except RuntimeError:  # the interpreter is shutting down, or cannot start another thread
+            self._drain_queue()
+        began_s = monotonic_s()
+        if int(began_s) != self._second:
             self._second = int(began_s)
-            self._patience_s = HANDLERS_S_MAX
-        if self._writing.acquire(timeout=max(0.0, self._patience_s)):
+            self._wait_budget_s = HANDLERS_S_MAX
+        if self._writing.acquire(timeout=max(0.0, self._wait_budget_s)):
             self._writing.release()
-        self._patience_s -= monotonic_s() - began_s
+        self._wait_budget_s -= monotonic_s() - began_s
 
-    def _write(self) -> None:
-        """Call it with the lock, which it releases."""
+    def _drain_queue(self) -> None:
+        """Pass all queued records to their handlers. The caller must hold `_writing`, which this method releases."""
         while True:
             while self._waiting:
                 context, record = self._waiting.popleft()
@@ -60,14 +67,19 @@ _WRITER = _Writer()
 
 
 def logger_of(name: str) -> logging.Logger:
-    """Applications configure loggers by name, so a name stays when its module moves."""
+    """Return the logger `garbagetruck.client.<name>`, with the client's filter attached.
+
+    Applications configure loggers by name, so do not change a logger's name when its module moves.
+    """
     logger = logging.getLogger(f"garbagetruck.client.{name}")
-    logger.addFilter(_filter)  # a parent's filter would not see its children's records
+    logger.addFilter(_escape_and_defer)  # a filter on a parent logger does not apply to its children
     return logger
 
 
-def _filter(record: logging.LogRecord) -> bool:
-    if not (message := record.getMessage()).isprintable():
+def _escape_and_defer(record: logging.LogRecord) -> bool:
+    """Escape the record's message. On the client's thread, queue the record and return False to defer its handling."""
+    message = record.getMessage()
+    if not message.isprintable():
         record.msg = printable(message)
         record.args = ()
     if threading.current_thread().name != CLIENT_THREAD:

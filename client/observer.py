@@ -1,4 +1,7 @@
-"""The one seam through which other code can follow the clients of this process. The client itself adds no observer."""
+"""Hooks through which other code, such as `garbagetruck.testing`, can observe the clients of this process.
+
+The client itself never adds an observer.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -8,23 +11,26 @@ from typing import Any
 
 @dataclass(eq=False)
 class Observer:
-    """Any thread may call its methods, which do nothing here. Their arguments' modules import this one, hence `Any`."""
+    """A set of callbacks for the clients that connect to certain addresses. The default callbacks do nothing.
+
+    Any thread may call them. Their arguments are typed `Any`, because importing the real types would be circular.
+    """
 
     addresses: frozenset[str] = frozenset()
-    """It follows each connection that is made to one of these."""
+    """The addresses to observe. The observer applies to each client that has one of them among its endpoints."""
     redirect: Callable[[], str] | None = None
-    """Gives the endpoints that `connect` calls in place of its default ones, without a token or TLS."""
+    """A function that returns the endpoints for `connect` to use instead of its defaults, without a token or TLS."""
     outage: str = ""
-    """Why the cluster is known to be unreachable. While it is set, calls fail at once, not after their timeout."""
+    """The reason for a simulated outage, or "". While it is set, calls fail without waiting for their timeout."""
 
     def client_made(self, leases: Any, /) -> None:
-        """Receives the `HeldLeases` of a new client."""
+        """Handle the creation of a client. `leases` is the new client's `HeldLeases`."""
 
     def session_opened(self, session: Any, /) -> None:
-        """Receives a `Session`, on the loop of its heartbeat."""
+        """Handle the opening of a `Session`. This is called on the event loop that runs the session's heartbeat."""
 
     def working(self, _offer: Any, /) -> AbstractContextManager[None]:
-        """Surrounds the run of a worker with this `Offer`, on the worker's loop."""
+        """Return a context manager that stays entered while a worker runs, on the worker's event loop."""
         return nullcontext()
 
 
@@ -32,4 +38,5 @@ OBSERVERS: set[Observer] = set()
 
 
 def observer_of(addresses: Sequence[str]) -> Observer:
+    """Return the observer that is registered for one of these addresses, or else an observer that does nothing."""
     return next((each for each in OBSERVERS.copy() if each.addresses.intersection(addresses)), Observer())

@@ -1,8 +1,10 @@
-"""The process's own client, which serves `garbagetruck.temp_dir` and its three siblings.
+"""The process-wide client behind `garbagetruck.temp_dir`, `temp_file`, `use` and `take_over`.
 
-It is made at first use, from the usual variables, and again when those change. While no block is open, it closes before
-a fork and at the program's end. With an open block it never closes (I15). If it has kept something, it opens again
-soon after a fork, because a restore may lose that keep.
+The client is created at first use from the GARBAGETRUCK_* environment variables, and again whenever they change. If no
+`with` block is open, it closes before a fork and at exit. It never closes while a block is open (I15).
+
+If the client has kept a file, it reopens in the parent soon after a fork. It has to be connected to repeat that keep,
+in case the cluster is restored from an older backup.
 """
 
 import atexit
@@ -11,7 +13,9 @@ import os
 import threading
 import time
 from collections import OrderedDict
+from collections.abc import Mapping
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
@@ -20,10 +24,12 @@ from garbagetruck.client.calls.keeps import Kept, Key
 from garbagetruck.client.connection.members import Known
 from garbagetruck.client.connection.process import CONNECT_S_MAX, FORKED, PROCESS, is_forked, let_grpc_stop
 from garbagetruck.client.observer import OBSERVERS
+from garbagetruck.client.records import NOTHING, Duration
 from garbagetruck.client.sync import SyncTruck, connect_sync
-from garbagetruck.client.temporary import TemporaryCalls
+from garbagetruck.client.temporary import TTL_S_DEFAULT, TemporaryCalls
 from garbagetruck.client.temporary.blocks import FORKED_IN_BLOCK, Temporary
 from garbagetruck.client.temporary.leasing import Leasing
+from garbagetruck.client.temporary.places import Location
 
 VARIABLES = tuple(
     f"GARBAGETRUCK_{name}"
@@ -38,24 +44,32 @@ VARIABLES = tuple(
         "FAIL_FAST",
     )
 )
+"""The environment variables that configure the shared client."""
 REOPEN_AFTER_S = 2.0
+"""How long after a fork the parent process reopens the shared client."""
 REOPEN_AFTER_S_MIN = 0.3
-"""Forks come in bursts. A later one puts the reopening off only by the minimum."""
+"""The shortest delay between any fork and the reopening of the shared client.
+
+Forks come in bursts, so only the first fork starts the full delay. Each later fork ensures only this minimum.
+"""
 JOIN_S_MAX = 0.1
-"""A timer that has just fired waits for the lock, and then does nothing."""
+"""How long to wait for the thread of a cancelled reopening timer to exit.
+
+The wait is limited, because a timer that has just fired is blocked on the lock. That timer later does nothing.
+"""
 
 
 class SharedClient(TemporaryCalls):
-    """Any thread may use it."""
+    """Opens and closes the process-wide client on demand. It is thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._trucks: dict[tuple[object, ...], SyncTruck] = {}
-        """By what decides whom a new client calls. An outdated one stays while it has blocks."""
+        """The open clients, by their settings. A client with outdated settings stays open while it has open blocks."""
         self._keeps: tuple[object, OrderedDict[Key, Kept]] | None = None
-        """Those of the latest client, with its key."""
+        """The latest client's settings and recent keeps. A new client with the same settings inherits the keeps."""
         self._members: tuple[object, Known] | None = None
-        """What the client that closed last has learned, with its key."""
+        """The settings of the client that closed last, and the cluster members that it had discovered."""
         self._has_hooks = False
         self._reopening: threading.Timer | None = None
         self._reopen_at_s = math.inf
@@ -64,31 +78,41 @@ class SharedClient(TemporaryCalls):
     def _borrow(self, block: Temporary) -> Leasing:
         key = _key()
         if is_forked():
-            raise RuntimeError(FORKED_IN_BLOCK if self._trucks and PROCESS.refusal == FORKED else PROCESS.refusal)
+            if self._trucks and PROCESS.refusal == FORKED:
+                raise RuntimeError(FORKED_IN_BLOCK)
+            raise RuntimeError(PROCESS.refusal)
         with self._lock:
             leasing = self._truck(key).wrapped.leasing
             leasing.blocks.add(block)
         return leasing
 
     def _truck(self, key: tuple[object, ...]) -> SyncTruck:
+        """Return the open client for these settings, and create it if needed. The caller must hold the lock."""
         if key not in self._trucks:
             self.close_idle()
             if self._keeps is None or self._keeps[0] != key:
                 self._keeps = (key, OrderedDict())
-            (truck := connect_sync()).wrapped.keeps.latest = self._keeps[1]
+            truck = connect_sync()
+            truck.wrapped.keeps.latest = self._keeps[1]
             if self._members is not None and self._members[0] == key:
                 truck.wrapped.leasing.caller.connection.members.known = self._members[1]
             self._trucks[key] = truck.open()
-            self._add_hooks()
+            self._register_fork_and_exit_hooks()
         return self._trucks[key]
 
     def _reopen(self) -> None:
-        with self._lock, suppress(ValueError, RuntimeError):  # its files have changed, or the program is ending
-            if self._reopening is threading.current_thread() and self._keeps and self._keeps[0] == (key := _key()):
+        """Reopen the client after a fork, unless this timer was superseded or the settings have changed."""
+        # Opening fails if the credential files have become unusable, or if the interpreter is shutting down.
+        with self._lock, suppress(ValueError, RuntimeError):
+            if self._reopening is not threading.current_thread() or not self._keeps:
+                return
+            key = _key()
+            if self._keeps[0] == key:
                 self._reopen_at_s = math.inf
                 self._truck(key)
 
-    def _close_for_now(self) -> None:
+    def _close_before_fork_or_exit(self) -> None:
+        """Close the idle clients, stop their outage probes, and cancel a scheduled reopening."""
         timer = self._reopening
         self._reopening = None
         self.close_idle()
@@ -98,53 +122,229 @@ class SharedClient(TemporaryCalls):
             timer.join(JOIN_S_MAX)
 
     def close_idle(self) -> None:
-        """Close each client that has no open block. The next block opens another."""
+        """Close each client that has no open block and no pending keep. The next block opens a new client."""
         if is_forked():
             return
         PROCESS.wait_for_exits()
         with self._lock:
-            for key in [key for key, truck in self._trucks.items() if not truck.wrapped.leasing.is_busy]:
+            idle_keys = [key for key, truck in self._trucks.items() if not truck.wrapped.leasing.is_busy]
+            for key in idle_keys:
                 self._members = (key, self._trucks[key].wrapped.leasing.caller.connection.members.known)
                 self._trucks.pop(key).close()
 
-    def _add_hooks(self) -> None:
+    def _register_fork_and_exit_hooks(self) -> None:
         if not self._has_hooks:
             self._has_hooks = True
-            atexit.register(self._close_for_now)
-            at_fork(ForkStep.SHARED_CLIENT, before=self._before_fork, in_parent=self._after_fork, in_child=self._forget)
+            atexit.register(self._close_before_fork_or_exit)
+            at_fork(
+                ForkStep.SHARED_CLIENT,
+                before=self._before_fork,
+                in_parent=self._after_fork,
+                in_child=self._reset_in_child,
+            )
 
     def _before_fork(self) -> None:
-        self._lock.acquire()  # until after the fork, so that no other thread connects again
-        asked = [each.wrapped.keeps for each in self._trucks.values()]
-        self._close_for_now()
-        was_connecting = not self._trucks and any(each.may_be_connecting for each in asked)
-        asked.clear()  # gRPC stops only when its objects are freed
+        self._lock.acquire()  # held until after the fork, so that no other thread reconnects
+        keep_trackers = [each.wrapped.keeps for each in self._trucks.values()]
+        self._close_before_fork_or_exit()
+        was_connecting = not self._trucks and any(each.may_be_connecting for each in keep_trackers)
+        keep_trackers.clear()  # gRPC stops its threads only after all its channels have been freed
         if was_connecting:
             let_grpc_stop(CONNECT_S_MAX)
 
     def _after_fork(self) -> None:
+        """In the parent, release the lock, and schedule the client's reopening if it has keeps to protect."""
         if self._keeps and self._keeps[1] and not self._trucks:
             self._reopen_at_s = min(self._reopen_at_s, time.monotonic() + REOPEN_AFTER_S)
-            self._reopening = threading.Timer(
-                max(self._reopen_at_s - time.monotonic(), REOPEN_AFTER_S_MIN), self._reopen
-            )
+            delay_s = max(self._reopen_at_s - time.monotonic(), REOPEN_AFTER_S_MIN)
+            self._reopening = threading.Timer(delay_s, self._reopen)
             self._reopening.daemon = True
-            with suppress(RuntimeError):  # the program is ending
+            with suppress(RuntimeError):  # the interpreter is shutting down
                 self._reopening.start()
-        with suppress(RuntimeError):  # another thread has added the hooks during this fork
+        with suppress(RuntimeError):  # the lock is not held if the hooks were registered during this fork
             self._lock.release()
 
-    def _forget(self) -> None:
+    def _reset_in_child(self) -> None:
         self._lock = threading.RLock()
         self._keeps = None
 
 
 def _key() -> tuple[object, ...]:
+    """Return the current settings that determine which cluster a new client calls, as a dictionary key."""
     return (*map(os.environ.get, VARIABLES), *(each for each in OBSERVERS.copy() if each.redirect))
 
 
 SHARED = SharedClient()
-temp_dir = SHARED.temp_dir
-temp_file = SHARED.temp_file
-use = SHARED.use
-take_over = SHARED.take_over
+
+# Editors that use Jedi show no help for an assignment, so the four functions are also declared here. The declarations
+# are copies from `TemporaryCalls`, and tests/unit/client/test_docstrings.py checks that they stay equal.
+if TYPE_CHECKING:
+
+    def temp_dir(
+        dir: Location | None = None,  # noqa: A002 - as in `tempfile`
+        *,
+        prefix: str | None = "",
+        suffix: str | None = "",
+        mode: int | None = None,
+        grace: Duration | None = None,
+        ttl: Duration = TTL_S_DEFAULT,
+        labels: Mapping[str, str] = NOTHING,
+        fallback: bool = False,
+    ) -> Temporary:
+        """Create a temporary folder, which the cluster deletes after the block, even if this process is killed.
+
+        Use the result in `with` or `async with`. In a bucket, you get a new key prefix instead of a folder.
+
+        Args:
+            dir: Where to create the folder: a folder in a root (a place that the cluster cleans), or
+                `s3://bucket/prefix/`. The default is GARBAGETRUCK_DIR, or else the cluster's default root.
+            prefix: The text before the random part of the name.
+            suffix: The text after the random part of the name.
+            mode: The folder's permissions, such as 0o750, regardless of the umask. By default only you have access.
+            grace: How long the folder stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+            fallback: Whether to use the system's temporary folder if the cluster does not respond within a second. Such
+                a block refuses `keep`, `hand_over` and buckets. Its `keep_as` accepts only a file, and a path in a
+                root.
+
+        Returns:
+            A context manager that creates the folder on entering, and has its `path`.
+
+        Raises:
+            InvalidArgument: An argument is not valid, or the cluster could not delete a folder in `dir`.
+            TargetOverlaps: On entering, if `dir` is inside another temporary folder.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the folder may have been deleted during the block.
+
+        Example:
+            with garbagetruck.temp_dir() as work:
+                (work.path / "notes.txt").write_text("in use")
+        """
+
+    def temp_file(
+        dir: Location | None = None,  # noqa: A002 - as in `tempfile`
+        *,
+        prefix: str | None = "",
+        suffix: str | None = "",
+        mode: int | None = None,
+        grace: Duration | None = None,
+        ttl: Duration = TTL_S_DEFAULT,
+        labels: Mapping[str, str] = NOTHING,
+        fallback: bool = False,
+    ) -> Temporary:
+        """Create an empty temporary file, which the cluster deletes after the block, even if this process is killed.
+
+        Use the result in `with` or `async with`. To save the file, call `keep`, `keep_as` or `hand_over` in the block.
+        In a bucket, you get a new key instead of a file, and write the object yourself.
+
+        Args:
+            dir: Where to create the file: a folder in a root (a place that the cluster cleans), or
+                `s3://bucket/prefix/`. The default is GARBAGETRUCK_DIR, or else the cluster's default root.
+            prefix: The text before the random part of the name.
+            suffix: The text after the random part of the name, such as ".jpg".
+            mode: The file's permissions, such as 0o640, regardless of the umask. By default only you have access.
+            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+            fallback: Whether to use the system's temporary folder if the cluster does not respond within a second. Such
+                a block refuses `keep`, `hand_over` and buckets. Its `keep_as` accepts only a path in a root.
+
+        Returns:
+            A context manager that creates the file on entering, and has its `path`. It is not an open file.
+
+        Raises:
+            InvalidArgument: An argument is not valid, or the cluster could not delete a file in `dir`.
+            TargetOverlaps: On entering, if `dir` is inside a temporary folder.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the file may have been deleted during the block.
+
+        Example:
+            with garbagetruck.temp_file(suffix=".txt") as report:
+                report.path.write_text("done")
+                report.keep_as(report.path.parent / "report.txt")
+        """
+
+    def use(
+        path: Location | Temporary,
+        *,
+        grace: Duration | None = None,
+        ttl: Duration = TTL_S_DEFAULT,
+        labels: Mapping[str, str] = NOTHING,
+    ) -> Temporary:
+        """Protect an existing file, folder or object from deletion during the block, whichever program created it.
+
+        Use the result in `with` or `async with`. A path inside a temporary folder protects that whole folder. A
+        permanent file needs no lease, and gets none. A ticket stays valid after the block, unless you call
+        `end_ticket`.
+
+        Args:
+            path: A path, an `s3://` URL, a ticket from `hand_over`, or the `Temporary` of another block.
+            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+
+        Returns:
+            A context manager that protects the file on entering, and has its `path`.
+
+        Raises:
+            Gone: On entering, if the file has been deleted or is being deleted, or the ticket has been forgotten.
+            InvalidArgument: On entering, if the path or ticket is not valid, or this program cannot see the file's
+                root.
+            TargetInUse: On entering, if the file is leased in another namespace.
+            TargetOverlaps: On entering, if the path is a permanent folder that contains temporary files.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the file may have been deleted during the block.
+
+        Example:
+            with garbagetruck.use(ticket) as upload:
+                print(upload.path.read_bytes())
+                upload.end_ticket()
+        """
+
+    def take_over(
+        ticket: str | bytes,
+        *,
+        grace: Duration | None = None,
+        ttl: Duration = TTL_S_DEFAULT,
+        labels: Mapping[str, str] = NOTHING,
+    ) -> Temporary:
+        """Protect a ticket's file during the block, and end the ticket if the block completes.
+
+        Use the result in `with` or `async with`. The ticket stays valid if the block raises, or if one of its calls,
+        such as `keep_as`, has failed. Any other exit ends the ticket, including `return` and `break`. To decide for
+        yourself when the ticket ends, call `use` and `end_ticket` instead.
+
+        Args:
+            ticket: The string that `hand_over` returned.
+            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+
+        Returns:
+            A context manager that protects the file on entering, and has its `path`.
+
+        Raises:
+            Gone: On entering, if the file has been deleted, as can happen when a queue delivers the ticket twice.
+            InvalidArgument: `ticket` is not a ticket of this cluster and namespace.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the file may have been deleted during the block.
+
+        Example:
+            with garbagetruck.take_over(ticket) as upload:
+                upload.keep_as(upload.path.parent / "picture.jpg")
+        """
+
+else:
+    temp_dir = SHARED.temp_dir
+    temp_file = SHARED.temp_file
+    use = SHARED.use
+    take_over = SHARED.take_over

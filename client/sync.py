@@ -1,14 +1,18 @@
 """The synchronous client, for programs without an event loop.
 
-`connection.portal` derives each method from its asynchronous namesake, whose documentation applies. Any thread may
-call them. Heartbeats run on the client's thread, whatever the caller is doing.
+Most methods are derived at import time from the asynchronous method of the same name (see `connection.portal`), and
+share its signature and docstring. Any thread may call them. Heartbeats run on the client's background thread, whatever
+the caller is doing.
+
+Editors that use Jedi cannot follow that derivation. So each derived method is followed by a one-line summary, and the
+main methods are also declared under `TYPE_CHECKING`. A test checks that those declarations match the real signatures.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Generic, Literal, Self, TypeVar, overload
 
 from typing_extensions import override
 
@@ -32,7 +36,7 @@ from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.client.foreground import in_foreground
 from garbagetruck.client.lease import HeldLease, Lease, Lost
-from garbagetruck.client.records import Duration
+from garbagetruck.client.records import NOTHING, CleanupArgument, Duration
 from garbagetruck.client.session import Session
 from garbagetruck.client.truck import TIMEOUT_S_DEFAULT, Truck, connect
 from garbagetruck.client.world import World
@@ -41,28 +45,38 @@ T = TypeVar("T")
 S = TypeVar("S")
 
 SyncMany = list[str] | list["SyncLease"] | list[One] | tuple[One, ...]
-"""Several leases, by themselves or by id."""
+"""Several leases, given as lease objects or as ids."""
 
 
 class SyncLost(SyncWrapper[Lost]):
-    """Set when a lease or a session is over without its holder having ended it."""
+    """A flag that is set when a lease or session ends although its holder has not released it. It is never cleared."""
 
     @property
     def reason(self) -> str:
-        """Why, in a sentence. Empty while not lost."""
+        """A sentence that explains why the lease or session was lost. Empty if it is not lost."""
         return self.wrapped.reason
 
     @property
     def is_given_back(self) -> bool:
-        """Whether the holder ended it by itself."""
+        """True if the holder itself has released the lease or closed the session."""
         return self.wrapped.is_given_back
 
     def is_set(self) -> bool:
-        """Whether it is lost. A deadline that has passed counts as a loss, except with `resume`."""
+        """Return True if the lease or session is lost.
+
+        A deadline that has passed counts as a loss, except in a session with `resume=True`.
+        """
         return self.wrapped.is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Return True when it is lost, False when it is not after `timeout` seconds. None waits for ever."""
+        """Block until the lease or session is lost.
+
+        Args:
+            timeout: The most seconds to wait. None waits indefinitely.
+
+        Returns:
+            True if the lease or session is lost, or False if `timeout` has passed first.
+        """
 
         async def wait() -> bool:
             try:
@@ -77,16 +91,22 @@ class SyncLost(SyncWrapper[Lost]):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SyncLease(HeldLease):
-    """A holder's right to use a resource, with the signal that it is lost."""
+    """A holder's statement that it is using a resource. The cluster does not delete the resource while the lease lasts.
+
+    This is the synchronous client's form of `Lease`. Check `lost.is_set()` during long work to notice if it ends early.
+    """
 
     lost: SyncLost
-    """Set when it is over without having been released here."""
+    """A flag that is set if the lease ends without your releasing it."""
     wrapped: Lease
-    """A strong reference: the client updates a lease only while one exists."""
+    """The underlying `Lease`. The client tracks leases weakly, so this reference keeps the lease's state up to date."""
 
     @property
     def in_doubt(self) -> bool:
-        """Whether its deadline has passed, and its session with `resume` waits for the cluster's word."""
+        """True if the lease is past its deadline, and the cluster has not yet reported whether it still holds.
+
+        This happens only in a session with `resume=True`.
+        """
         return self.wrapped.in_doubt
 
     @override
@@ -95,7 +115,7 @@ class SyncLease(HeldLease):
 
 
 class SyncListing(ShortTracebacks, Generic[T, S]):
-    """A list on the cluster. `for` goes through all of it, page by page; `page` gets one page."""
+    """The result of a list call. Iterating over it fetches all pages, one at a time. `page` fetches a single page."""
 
     def __init__(self, portal: Portal, listing: Listing[T], wrap: Callable[[Portal, T], S]) -> None:
         self._portal = portal
@@ -103,7 +123,11 @@ class SyncListing(ShortTracebacks, Generic[T, S]):
         self._wrap = wrap
 
     def page(self, page_token: str = "") -> Page[S]:
-        """Get the page that begins at a token of an earlier one; empty = the first."""
+        """Fetch one page of the list.
+
+        Args:
+            page_token: The `next_page_token` of the previous page, or "" for the first page.
+        """
         page = self._portal.run(self._listing.page(page_token))
         items = tuple(self._wrap(self._portal, item) for item in page.items)
         return Page(items, page.next_page_token, page.record_since_ms, page.record_since_wall_ms)
@@ -113,102 +137,216 @@ class SyncListing(ShortTracebacks, Generic[T, S]):
             yield self._wrap(self._portal, item)
 
 
-def _lease(portal: Portal, lease: Lease) -> SyncLease:
+def _wrap_lease(portal: Portal, lease: Lease) -> SyncLease:
     return SyncLease(lease.described, lease.deadline, SyncLost(portal, lease.lost), lease)
 
 
-def _leases_or_errors(portal: Portal, results: list[Lease | GarbageTruckError]) -> list[SyncLease | GarbageTruckError]:
-    return [_lease(portal, result) if isinstance(result, Lease) else result for result in results]
+def _wrap_leases_or_errors(
+    portal: Portal, results: list[Lease | GarbageTruckError]
+) -> list[SyncLease | GarbageTruckError]:
+    return [_wrap_lease(portal, result) if isinstance(result, Lease) else result for result in results]
 
 
-def _leases(portal: Portal, listing: Listing[Lease]) -> SyncListing[Lease, SyncLease]:
-    return SyncListing(portal, listing, _lease)
+def _wrap_lease_listing(portal: Portal, listing: Listing[Lease]) -> SyncListing[Lease, SyncLease]:
+    return SyncListing(portal, listing, _wrap_lease)
 
 
-def _records(portal: Portal, listing: Listing[T]) -> SyncListing[T, T]:
-    return SyncListing(portal, listing, _itself)
+def _wrap_record_listing(portal: Portal, listing: Listing[T]) -> SyncListing[T, T]:
+    return SyncListing(portal, listing, _unwrapped)
 
 
-def _itself(_portal: Portal, item: T) -> T:
+def _unwrapped(_portal: Portal, item: T) -> T:
+    """Return `item` unchanged. This is the converter for results that need no synchronous wrapper."""
     return item
 
 
 class SyncSessions(SyncWrapper[Sessions]):
-    """The sessions of one namespace."""
+    """The calls of `SyncTruck.sessions`, which look up sessions or manage them by hand."""
 
     open = blocking(Sessions.open)
+    """Open a session that you renew yourself. See `Sessions.open`."""
     renew = blocking(Sessions.renew)
+    """Renew a session. See `Sessions.renew`."""
     close = blocking(Sessions.close)
+    """Close a session and release its leases. See `Sessions.close`."""
     get = blocking(Sessions.get)
-    list = plain_as(Sessions.list, _records)
+    """Read one session. See `Sessions.get`."""
+    list = plain_as(Sessions.list, _wrap_record_listing)
+    """List the active sessions. See `Sessions.list`."""
 
 
 class SyncResources(SyncWrapper[Resources]):
-    """The resources of one namespace."""
+    """The calls of `SyncTruck.resources`, which look up resources, put holds on them, or stop tracking them."""
 
     get = blocking(Resources.get)
-    list = plain_as(Resources.list, _records)
+    """Read one resource with its leases and holds. See `Resources.get`."""
+    list = plain_as(Resources.list, _wrap_record_listing)
+    """List the resources that match the filters. See `Resources.list`."""
     hold = blocking(Resources.hold)
+    """Put a hold on a resource, which prevents its cleanup. See `Resources.hold`."""
     unhold = blocking(Resources.unhold)
+    """Remove a hold from a resource. See `Resources.unhold`."""
     forget = blocking(Resources.forget)
+    """Stop tracking a resource without deleting anything. See `Resources.forget`."""
     explain = blocking(Resources.explain)
+    """Explain why a resource was, was not, or will be cleaned. See `Resources.explain`."""
     bound_stories = blocking(Resources.bound_stories)
+    """Set for how long the cluster remembers what has ended. See `Resources.bound_stories`."""
 
 
 class SyncCleanups(SyncWrapper[Cleanups]):
-    """The cleanups of one namespace."""
+    """The calls of `SyncTruck.cleanups`, which look up, retry, pause and resume cleanups."""
 
     get = blocking(Cleanups.get)
-    list = plain_as(Cleanups.list, _records)
+    """Read the pending cleanup of one resource. See `Cleanups.get`."""
+    list = plain_as(Cleanups.list, _wrap_record_listing)
+    """List the cleanups that match the filters. See `Cleanups.list`."""
     history = blocking(Cleanups.history)
-    preview = plain_as(Cleanups.preview, _records)
+    """Search the history of finished cleanups. See `Cleanups.history`."""
+    preview = plain_as(Cleanups.preview, _wrap_record_listing)
+    """List what will be cleaned soon. See `Cleanups.preview`."""
     retry = blocking(Cleanups.retry)
+    """Retry a cleanup that has failed for good. See `Cleanups.retry`."""
     discard = blocking(Cleanups.discard)
+    """Abandon a failed cleanup, and forget its resource. See `Cleanups.discard`."""
     settle = blocking(Cleanups.settle)
+    """Apply an operator's decision to a cleanup. See `Cleanups.settle`."""
     now = blocking(Cleanups.now)
+    """End a resource's grace, so that its cleanup is due. See `Cleanups.now`."""
     settle_many = blocking(Cleanups.settle_many)
+    """Apply an operator's decision to many cleanups. See `Cleanups.settle_many`."""
     pause = blocking(Cleanups.pause)
+    """Stop new cleanups from starting. See `Cleanups.pause`."""
     resume = blocking(Cleanups.resume)
+    """Let paused cleanups start again. See `Cleanups.resume`."""
     close_breaker = blocking(Cleanups.close_breaker)
+    """Close a handler's circuit breaker. See `Cleanups.close_breaker`."""
     accept_stores = blocking(Cleanups.accept_stores)
+    """Let handlers delete in their changed folders or buckets. See `Cleanups.accept_stores`."""
     set_fleet_brake = blocking(Cleanups.set_fleet_brake)
+    """Configure the cluster-wide brake on cleanups. See `Cleanups.set_fleet_brake`."""
 
 
 class SyncNamespaces(SyncWrapper[Namespaces]):
-    """The namespaces of the cluster."""
+    """The calls of `SyncTruck.namespaces`, which look up, create, configure and delete namespaces."""
 
     get = blocking(Namespaces.get)
-    list = plain_as(Namespaces.list, _records)
+    """Read one namespace's settings. See `Namespaces.get`."""
+    list = plain_as(Namespaces.list, _wrap_record_listing)
+    """List all namespaces. See `Namespaces.list`."""
     set = blocking(Namespaces.set)
+    """Create a namespace, or change its settings. See `Namespaces.set`."""
     delete = blocking(Namespaces.delete)
+    """Delete an empty namespace. See `Namespaces.delete`."""
     set_limits = blocking(Namespaces.set_limits)
+    """Change the limits of the whole cluster. See `Namespaces.set_limits`."""
 
 
 class SyncAccess(SyncWrapper[Access]):
-    """The grants of the answering node."""
+    """The calls of `SyncTruck.access`, which show this client's permissions and check a grants file."""
 
     who = blocking(Access.who)
+    """Return this client's identity and grant. See `Access.who`."""
     check = blocking(Access.check)
+    """Check a grants file without applying it. See `Access.check`."""
 
 
 class SyncSnapshots(SyncWrapper[Snapshots]):
-    """The snapshots of the cluster."""
+    """The calls of `SyncTruck.snapshots`, which create, list, verify and download the cluster's backups."""
 
     create = blocking(Snapshots.create)
-    list = plain_as(Snapshots.list, _records)
+    """Take a snapshot and copy it to the backup storage. See `Snapshots.create`."""
+    list = plain_as(Snapshots.list, _wrap_record_listing)
+    """List the snapshots in the backup storage. See `Snapshots.list`."""
     verify = iterating(Snapshots.verify)
+    """Check a stored snapshot for damage. See `Snapshots.verify`."""
     save = iterating(Snapshots.save)
+    """Download a snapshot in parts. See `Snapshots.save`."""
 
 
 @hiding("portal", "wrapped")
 class SyncSession(SyncWrapper[Session]):
-    """A holder's heartbeat, which goes on by itself on the portal's thread."""
+    """An open session, which renews all its leases with one background heartbeat. Get one from `SyncTruck.session`."""
 
-    acquire = blocking_as(Session.acquire, _lease, Session.abandon)
+    if TYPE_CHECKING:
+
+        def acquire(
+            self,
+            resource: str,
+            *,
+            cleanup: CleanupArgument = None,
+            grace: Duration | None = None,
+            labels: Mapping[str, str] = NOTHING,
+            request_id: str = "",
+            timeout: float | None = None,
+            existing: bool = False,
+            unkeep: bool | Literal["all"] = False,
+        ) -> SyncLease:
+            """Take a lease that lasts until you pass it to this session's `release`, or until the session ends.
+
+            If the call raises, the session releases any lease that it has created, unless you passed a `request_id`.
+
+            Args:
+                resource: The name of the resource, which is created if it does not exist.
+                cleanup: How to delete the resource, such as "file:path=42.jpg", or a list of up to eight such steps.
+                grace: The time between the end of the last lease and the cleanup. The default is the namespace's.
+                labels: Key-value labels for the lease.
+                request_id: An id that makes it safe to repeat the call: a repetition returns the same lease.
+                timeout: The time limit in seconds. The default is the client's.
+                existing: Whether to require that the resource already exists or was kept. Readers should pass True.
+                unkeep: Whether to make kept targets temporary again. "all" also ends keeps under other names.
+
+            Returns:
+                The new lease.
+
+            Raises:
+                SessionLost: The session has ended. All errors of `SyncTruck.acquire` are possible, too.
+            """
+
+        def lease(
+            self,
+            resource: str,
+            *,
+            cleanup: CleanupArgument = None,
+            grace: Duration | None = None,
+            labels: Mapping[str, str] = NOTHING,
+            keep_resource: bool = False,
+            existing: bool = False,
+            unkeep: bool | Literal["all"] = False,
+        ) -> SyncContext[Lease, SyncLease]:
+            """Return a context manager that takes a lease on entering, and releases it on leaving.
+
+            Enter the block before you create the file, so that a crash leaves nothing behind.
+
+            Args:
+                resource: The name of the resource, which is created if it does not exist.
+                cleanup: How to delete the resource, such as "file:path=42.jpg", or a list of up to eight such steps.
+                grace: The time between the end of the last lease and the cleanup. The default is the namespace's.
+                labels: Key-value labels for the lease.
+                keep_resource: Whether to make the resource permanent if the block completes without an exception. If
+                    that keep fails, the lease stays until you `release` it or the session ends.
+                existing: Whether to require that the resource already exists or was kept. Readers should pass True.
+                unkeep: Whether to make kept targets temporary again. "all" also ends keeps under other names.
+
+            Raises:
+                SessionLost: On entering, if the session has ended. All errors of `SyncTruck.acquire` are possible, too.
+                LeaseLost: On leaving, if the lease was lost. The errors of `release` are possible, too.
+
+            Example:
+                with garbagetruck.connect_sync() as truck, truck.session(resume=True) as session:
+                    with session.lease("invoices/1", cleanup="file:path=1.pdf", keep_resource=True):
+                        ...  # write 1.pdf, which is deleted if this raises
+            """
+
+    else:
+        acquire = blocking_as(Session.acquire, _wrap_lease, Session.abandon)
+        lease = entering(Session.lease, _wrap_lease, Session.abandon)
     release = blocking(Session.release)
+    """Release a lease of this session. See `Session.release`."""
     registered_anew = blocking(Session.registered_anew)
-    lease = entering(Session.lease, _lease, Session.abandon)
+    """Wait until the session has recovered from an expiry or a restore. See `Session.registered_anew`."""
     close = blocking(Session.close)
+    """Close the session and release its leases. See `Session.close`."""
 
     @override
     def __repr__(self) -> str:
@@ -216,92 +354,221 @@ class SyncSession(SyncWrapper[Session]):
 
     @property
     def id(self) -> str:
-        """Unguessable. It changes when the session is registered anew."""
+        """The session's unguessable id. It can change after an expiry or a restore: see `registered_anew`."""
         return self.wrapped.id
 
     @property
     def holder(self) -> str:
-        """The holder of the session and of every lease in it."""
+        """The holder name of the session, and of every lease in it."""
         return self.wrapped.holder
 
     @property
     def ttl(self) -> float:
-        """How long it lives without a heartbeat, in seconds."""
+        """How many seconds the session lasts without a heartbeat."""
         return self.wrapped.ttl
 
     @property
     def remaining(self) -> float:
-        """What is left, in seconds, if no further heartbeat gets through."""
+        """The seconds until the session's deadline, if no further heartbeat succeeds."""
         return self.wrapped.remaining
 
     @property
     def lost(self) -> SyncLost:
-        """Set when the session is over without having been closed here. Every lease in it is lost then, too."""
+        """A flag that is set if the session ends without your closing it. All its leases are then lost, too."""
         return SyncLost(self.portal, self.wrapped.lost)
 
     @property
     def in_doubt(self) -> bool:
-        """Whether its deadline has passed, and it waits for the cluster's word. Only with `resume`."""
+        """True if a session with `resume=True` is past its deadline, and the cluster has not yet reported its state."""
         return self.wrapped.in_doubt
 
     @property
     def leases(self) -> tuple[SyncLease, ...]:
-        """The leases that were acquired in it and not released yet."""
-        return tuple(_lease(self.portal, lease) for lease in self.wrapped.leases)
+        """The leases that were acquired in this session, and have not been released yet."""
+        return tuple(_wrap_lease(self.portal, lease) for lease in self.wrapped.leases)
 
 
 class SyncSessionContext(SyncContext[Session, SyncSession]):
-    """A session before it is opened."""
+    """A session that is not open yet. Open it with a `with` statement, or by calling `open`."""
 
     def open(self) -> SyncSession:
-        """Open it without a `with` block, as in a notebook."""
+        """Open the session without a `with` block, as in a notebook. Call `close` on the result when you are done."""
         return self.__enter__()
 
 
 @hiding("portal", "wrapped")
 class SyncTruck(SyncWrapper[Truck]):
-    """A client for one namespace of a cluster. `with` connects and disconnects."""
+    """A synchronous client for one namespace of a cluster. Get one from `connect_sync`. All threads can share it.
 
+    Each call is retried until its `timeout`, which is in seconds and defaults to that of `connect_sync`. Besides the
+    errors that it lists, any call can raise `Unavailable`, `Unauthenticated` or `PermissionDenied`. A write that gets
+    no response raises `OutcomeUnknown`, and a read that gets none raises `DeadlineExceeded`.
+    """
+
+    # `__init__` sets these six attributes. They are declared here so that `create_autospec` finds them on the class.
+    # Both places have the docstring, because Pyright reads this one and Jedi the other.
     sessions = declared(SyncSessions)
+    """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
     resources = declared(SyncResources)
+    """Calls that look up resources, put holds on them, or stop tracking them."""
     cleanups = declared(SyncCleanups)
+    """Calls that look up, retry, pause and resume cleanups."""
     namespaces = declared(SyncNamespaces)
+    """Calls that look up, create, configure and delete namespaces."""
     snapshots = declared(SyncSnapshots)
+    """Calls that create, list, verify and download the cluster's backups."""
     access = declared(SyncAccess)
+    """Calls that show this client's permissions, and check a grants file."""
 
     def __init__(self, portal: Portal, truck: Truck) -> None:
         super().__init__(portal, truck)
         self.sessions = SyncSessions(portal, truck.sessions)
+        """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
         self.resources = SyncResources(portal, truck.resources)
+        """Calls that look up resources, put holds on them, or stop tracking them."""
         self.cleanups = SyncCleanups(portal, truck.cleanups)
+        """Calls that look up, retry, pause and resume cleanups."""
         self.namespaces = SyncNamespaces(portal, truck.namespaces)
+        """Calls that look up, create, configure and delete namespaces."""
         self.snapshots = SyncSnapshots(portal, truck.snapshots)
+        """Calls that create, list, verify and download the cluster's backups."""
         self.access = SyncAccess(portal, truck.access)
+        """Calls that show this client's permissions, and check a grants file."""
 
-    acquire = blocking_as(Truck.acquire, _lease)
-    acquire_many = blocking_as(Truck.acquire_many, _leases_or_errors)
+    if TYPE_CHECKING:
+
+        def acquire(  # noqa: PLR0913  # one keyword for each field of the request
+            self,
+            resource: str,
+            *,
+            holder: str = "",
+            ttl: Duration = 0.0,
+            session_id: str = "",
+            cleanup: CleanupArgument = None,
+            grace: Duration | None = None,
+            labels: Mapping[str, str] = NOTHING,
+            request_id: str = "",
+            timeout: float | None = None,
+            renewed: bool = False,
+            existing: bool = False,
+            unkeep: bool | Literal["all"] = False,
+            generation: int = 0,
+        ) -> SyncLease:
+            """Take a lease that lasts for `ttl`, even after this process exits, unless you `renew` or `release` it.
+
+            For a lease that the client renews for you, use `session` instead.
+
+            Args:
+                resource: The name of the resource, which is created if it does not exist.
+                holder: The name under which to hold the lease. The default is the session's, or `default_holder()`.
+                ttl: How long the lease lasts, in seconds or as a string such as "1h".
+                session_id: The id of a session from `sessions.open`. The lease then lasts as long as that session.
+                cleanup: How to delete the resource, such as "file:path=42.jpg", or a list of up to eight such steps.
+                grace: The time between the end of the last lease and the cleanup. The default is the namespace's.
+                labels: Key-value labels for the lease.
+                request_id: An id that makes it safe to repeat the call: a repetition returns the same lease.
+                timeout: The time limit in seconds. The default is the client's.
+                renewed: Whether you will renew the lease regularly, so that its expiry counts as a failed holder.
+                existing: Whether to require that the resource already exists or was kept. Readers should pass True.
+                unkeep: Whether to make kept targets temporary again. "all" also ends keeps under other names.
+                generation: Succeed only if the resource is still in this `generation` of an earlier lease, and nothing
+                    of it has been deleted. Use it with `existing` to take a resource back after an expiry.
+
+            Returns:
+                The new lease.
+
+            Raises:
+                ResourceBeingCleaned: The resource's cleanup has begun. Retry after `retry_after_s`.
+                ResourceNotFound: `existing` or `generation` was given, and there is no such resource.
+                CleanupConflict: The resource already has a different cleanup.
+                KeptByOthers: `unkeep` is True, and the target is also kept under another name.
+                TargetInUse: Another resource has the same target. `TargetOverlaps` means that the targets are nested.
+                SessionEnded: The session has ended. `SessionNotFound` and `HolderMismatch` also concern `session_id`.
+                QuotaExceeded: A limit of the namespace is reached.
+                InvalidArgument: An argument is not valid.
+                NamespaceNotFound: The client's namespace does not exist.
+
+            Example:
+                with garbagetruck.connect_sync() as truck:
+                    lease = truck.acquire("drafts/7", ttl="1h", cleanup="file:path=7.txt")
+                    truck.renew(lease.id)
+            """
+
+        def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = False) -> SyncSessionContext:
+            """Create a session, which renews any number of leases with one background heartbeat.
+
+            Open the session in a `with` statement. Leaving that block closes the session and releases its leases.
+
+            Args:
+                holder: The name under which the leases are held. The default is `user@host`, or a name that your grant
+                    allows.
+                ttl: How long the session lasts without a heartbeat, in seconds or as a string such as "30s". Without
+                    `resume`, the leases are lost if no heartbeat succeeds for this long.
+                resume: Whether the session survives outages, as a service's session should. Its leases are then lost
+                    only if the cluster reports that they have ended. `Truck.session` has the details.
+
+            Returns:
+                The session, not yet open.
+
+            Raises:
+                InvalidArgument: `holder` or `ttl` is not valid.
+                NamespaceNotFound: On entering, if the client's namespace does not exist.
+                QuotaExceeded: On entering, if a limit of the namespace is reached.
+                Unavailable: On entering, if the cluster cannot be reached.
+
+            Example:
+                with garbagetruck.connect_sync() as truck, truck.session(ttl="30s", resume=True) as session:
+                    with session.lease("uploads/42", cleanup="file:path=42.jpg"):
+                        ...  # 42.jpg is protected until this block ends
+            """
+
+    else:
+        acquire = blocking_as(Truck.acquire, _wrap_lease)
+        session = plain_as(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
+    acquire_many = blocking_as(Truck.acquire_many, _wrap_leases_or_errors)
+    """Take many leases, each of which succeeds or fails by itself. See `Truck.acquire_many`."""
     check_acquires = blocking(Truck.check_acquires)
+    """Validate requests for `acquire_many` without taking leases. See `Truck.check_acquires`."""
     default_holder = blocking(Truck.default_holder)
+    """Return the holder name of calls that pass none. See `Truck.default_holder`."""
     renew_holder = blocking(Truck.renew_holder)
+    """Renew every lease of a holder. See `Truck.renew_holder`."""
     release_holder = blocking(Truck.release_holder)
-    get_lease = blocking_as(Truck.get_lease, _lease)
-    list_leases = plain_as(Truck.list_leases, _leases)
-    list_holders = plain_as(Truck.list_holders, _records)
-    list_events = plain_as(Truck.list_events, _records)
-    session = plain_as(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
-    temp_dir = plain_as(Truck.temp_dir, _itself)
-    temp_file = plain_as(Truck.temp_file, _itself)
-    use = plain_as(Truck.use, _itself)
-    take_over = plain_as(Truck.take_over, _itself)
+    """Release every lease of a holder. See `Truck.release_holder`."""
+    get_lease = blocking_as(Truck.get_lease, _wrap_lease)
+    """Read one lease without renewing it. See `Truck.get_lease`."""
+    list_leases = plain_as(Truck.list_leases, _wrap_lease_listing)
+    """List the active leases that match the filters. See `Truck.list_leases`."""
+    list_holders = plain_as(Truck.list_holders, _wrap_record_listing)
+    """List the holders that have active leases. See `Truck.list_holders`."""
+    list_events = plain_as(Truck.list_events, _wrap_record_listing)
+    """List the recent events that match the filters. See `Truck.list_events`."""
+    temp_dir = plain_as(Truck.temp_dir, _unwrapped)
+    """Create a temporary folder for a `with` block. See `garbagetruck.temp_dir`."""
+    temp_file = plain_as(Truck.temp_file, _unwrapped)
+    """Create a temporary file for a `with` block. See `garbagetruck.temp_file`."""
+    use = plain_as(Truck.use, _unwrapped)
+    """Protect an existing file during a `with` block. See `garbagetruck.use`."""
+    take_over = plain_as(Truck.take_over, _unwrapped)
+    """Protect a ticket's file during a `with` block, then end the ticket. See `garbagetruck.take_over`."""
     work = in_foreground(Truck.work)
+    """Run a worker that deletes things with your function, until Ctrl-C or SIGTERM. See `Truck.work`."""
     handlers = blocking(Truck.handlers)
+    """List the cleanup handlers and their workers. See `Truck.handlers`."""
     inspect_targets = blocking(Truck.inspect_targets)
+    """Report what each cleanup would delete, and whether it is tracked. See `Truck.inspect_targets`."""
     status = blocking(Truck.status)
+    """Return the cluster's status. See `Truck.status`."""
     members = blocking(Truck.members)
+    """List the nodes of the cluster. See `Truck.members`."""
     add_member = blocking(Truck.add_member)
+    """Add a node to the cluster. See `Truck.add_member`."""
     remove_member = blocking(Truck.remove_member)
+    """Remove a node from the cluster. See `Truck.remove_member`."""
     transfer_leadership = blocking(Truck.transfer_leadership)
+    """Make another node the leader. See `Truck.transfer_leadership`."""
     watch = iterating(Truck.watch)
+    """Yield the cluster's events as they happen. See `Truck.watch`."""
 
     def __enter__(self) -> Self:
         self.portal.__enter__()
@@ -331,18 +598,24 @@ class SyncTruck(SyncWrapper[Truck]):
                 self.portal.__exit__(kind, error, traceback)
 
     def open(self) -> Self:
-        """Connect without a `with` block, as in a notebook."""
+        """Open the client without a `with` block, as in a notebook, and return it. Call `close` when you are done."""
         return self.__enter__()
 
     def close(self) -> None:
-        """Do what leaving `with` does."""
+        """Close the client and its connection, as leaving its `with` block does."""
         self.__exit__(None, None, None)
 
     def in_namespace(self, name: str) -> "SyncTruck":
-        """Return a client for another namespace that shares this connection. Do not enter it."""
+        """Return a client for another namespace, which shares this client's connection.
+
+        The new client works for as long as this client is open. Do not open or close it.
+
+        Args:
+            name: The name of the other namespace.
+        """
         return SyncTruck(self.portal, self.wrapped.in_namespace(name))
 
-    # These two have two signatures each, which no wrapper can carry over.
+    # `renew` and `release` are written out, because a derived method would lose their overloaded signatures.
 
     @overload
     def renew(self, leases: One, *, ttl: Duration = 0.0, timeout: float | None = None) -> float: ...
@@ -353,7 +626,21 @@ class SyncTruck(SyncWrapper[Truck]):
     def renew(
         self, leases: One | SyncMany, *, ttl: Duration = 0.0, timeout: float | None = None
     ) -> float | list[float | GarbageTruckError]:
-        """As `Truck.renew`."""
+        """Renew one lease, or several.
+
+        Args:
+            leases: A lease or its id, or a list of leases or ids.
+            ttl: A new TTL, in seconds or as a string such as "1h". 0 keeps each lease's current TTL.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            For one lease, the seconds that it has left. For a list, the seconds or the exception for each lease, in
+            order.
+
+        Raises:
+            LeaseEnded: The single lease has expired or was released.
+            LeaseNotFound: The single lease does not exist.
+        """
         if isinstance(leases, One):
             return self.portal.run(self.wrapped.renew(leases, ttl=ttl, timeout=timeout))
         return self.portal.run(self.wrapped.renew(tuple(leases), ttl=ttl, timeout=timeout))
@@ -387,7 +674,23 @@ class SyncTruck(SyncWrapper[Truck]):
         reason: str = "",
         timeout: float | None = None,
     ) -> list[GarbageTruckError | None] | None:
-        """As `Truck.release`."""
+        """Release one lease, or several. Releasing a lease twice is not an error.
+
+        Args:
+            leases: A lease or its id, or a list of leases or ids.
+            keep_resource: Whether to make the resource permanent, so that it is not cleaned. Other holders keep their
+                leases.
+            on_behalf: Pass True if you are not the holder. The cleanup then waits until the lease would have expired.
+            reason: Why you are ending another holder's lease.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            For one lease, None. For a list, None or the exception for each lease, in order.
+
+        Raises:
+            LeaseEnded: The single lease had already expired.
+            LeaseNotFound: The single lease does not exist.
+        """
         ones = leases if isinstance(leases, One) else tuple(leases)
         return self.portal.run(
             self.wrapped.release(ones, keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout)
@@ -405,7 +708,40 @@ def connect_sync(
     tls: Tls | bool | None = None,
     fail_fast: bool | None = None,
 ) -> SyncTruck:
-    """As `connect`, for use with `with` and without an event loop."""
+    """Create a synchronous client for a cluster. For asyncio, use `connect`.
+
+    Open the client in a `with` statement, or call `open` now and `close` later. The first call connects to the cluster.
+    A process needs only one client, which all its threads can share, and must create it after any fork.
+
+    Args:
+        endpoints: The nodes' addresses, as `"host:port,host:port"` or as a list. The default is GARBAGETRUCK_ENDPOINTS,
+            or else the nodes of `garbagetruck up`.
+        namespace: The namespace that all calls use. The default is GARBAGETRUCK_NAMESPACE if you pass no `endpoints`,
+            or else "default".
+        timeout: The default time limit of a call, including its retries, in seconds or as a string such as "30s".
+        prefer_leader: Whether to send calls straight to the leader, so that no node has to forward them, and watches to
+            a follower.
+        world: A replacement for the client's clock and randomness, for simulations.
+        token: The access token as a `str`, or its file as a `Path`. The default is GARBAGETRUCK_TOKEN_FILE, or else
+            GARBAGETRUCK_TOKEN. Pass "" to send no token. Until the file holds a usable token, calls are sent without
+            one.
+        tls: A `Tls` with the paths of PEM files, True to trust the system's CAs, or False to turn TLS off. The default
+            comes from GARBAGETRUCK_TLS_AUTHORITY, GARBAGETRUCK_TLS_CERTIFICATE and GARBAGETRUCK_TLS_KEY.
+        fail_fast: Whether new blocks, sessions and acquires raise `Unavailable` immediately while the cluster is known
+            to be down. That is from when a call has waited the whole `timeout` in vain until the cluster responds
+            again. Turn it on in a web server. The default is GARBAGETRUCK_FAIL_FAST, or else off.
+
+    Returns:
+        The client, not yet open.
+
+    Raises:
+        ValueError: An endpoint or the token is malformed, or a TLS file is unusable.
+
+    Example:
+        with garbagetruck.connect_sync() as truck:
+            lease = truck.acquire("drafts/7", ttl="1h", cleanup="file:path=7.txt")
+            truck.release(lease)
+    """
     truck = connect(
         endpoints,
         namespace=namespace,

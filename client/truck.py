@@ -1,6 +1,6 @@
-"""The client's entry point: `connect` returns a `Truck`, which offers all calls.
+"""The asyncio client: `connect` returns a `Truck`, which has a method for every call to the cluster.
 
-A truck opens its connection on entering and closes it on leaving. The result of `in_namespace` borrows it.
+A `Truck` opens its connection when it is entered with `async with`, and closes the connection when it is left.
 """
 
 import asyncio
@@ -45,31 +45,51 @@ ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 TIMEOUT_S_DEFAULT = 5.0
 WATCH_PATIENCE_S_DEFAULT = 60.0
 FIRST_RESPONSE_S_MAX = 5.0
-"""The API promises the first response at once."""
+"""How long `watch` waits for a stream's first response, which a healthy node sends immediately."""
 SILENCE_S_MAX = 30.0
-"""The API promises a response every 10 seconds; after this long without one the stream is taken for broken."""
+"""How long `watch` waits for the next response before it reconnects. A healthy node sends one every 10 seconds."""
 
 
 @hiding("attach", "keeps", "leasing", "note_release", "register_anew")
 class Truck(Leases, TemporaryCalls, Openable):
-    """A client for one namespace of a cluster. Use it on the event loop on which it was entered."""
+    """An asyncio client for one namespace of a cluster. Get one from `connect`.
 
+    Use the client only on the event loop on which you opened it. All tasks of that loop can share it.
+
+    Each call is retried until its `timeout`, which is in seconds and defaults to that of `connect`. Besides the errors
+    that it lists, any call can raise `Unavailable`, `Unauthenticated` or `PermissionDenied`. A write that gets no
+    response raises `OutcomeUnknown`, and a read that gets none raises `DeadlineExceeded`.
+    """
+
+    # `__init__` sets these six attributes. They are declared here so that `create_autospec` finds them on the class.
+    # Both places have the docstring, because Pyright reads this one and Jedi the other.
     sessions = declared(Sessions)
+    """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
     resources = declared(Resources)
+    """Calls that look up resources, put holds on them, or stop tracking them."""
     cleanups = declared(Cleanups)
+    """Calls that look up, retry, pause and resume cleanups."""
     namespaces = declared(Namespaces)
+    """Calls that look up, create, configure and delete namespaces."""
     snapshots = declared(Snapshots)
+    """Calls that create, list, verify and download the cluster's backups."""
     access = declared(Access)
+    """Calls that show this client's permissions, and check a grants file."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
         self.sessions = Sessions(caller)
-        """Sessions as the cluster sees them; `session` opens one that keeps itself alive."""
+        """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
         self.resources = Resources(caller)
+        """Calls that look up resources, put holds on them, or stop tracking them."""
         self.cleanups = Cleanups(caller)
+        """Calls that look up, retry, pause and resume cleanups."""
         self.namespaces = Namespaces(caller)
+        """Calls that look up, create, configure and delete namespaces."""
         self.snapshots = Snapshots(caller)
+        """Calls that create, list, verify and download the cluster's backups."""
         self.access = Access(caller)
+        """Calls that show this client's permissions, and check a grants file."""
         self.leasing = Leasing(caller, self)
 
     async def __aenter__(self) -> Self:
@@ -86,7 +106,9 @@ class Truck(Leases, TemporaryCalls, Openable):
             return
         try:
             if connection.is_open and self.leasing.has_sessions:
-                await connection.run(connection.postponed.finish())  # its releases leave sessions idle
+                await connection.run(
+                    connection.postponed.finish()
+                )  # postponed releases go first, so sessions become idle
                 await connection.run(self.leasing.close_idle())
         finally:
             await connection.__aexit__(kind, error, traceback)
@@ -96,19 +118,46 @@ class Truck(Leases, TemporaryCalls, Openable):
         return self.leasing
 
     def in_namespace(self, name: str) -> "Truck":
-        """Return a client for another namespace that shares this connection. Do not enter it."""
+        """Return a client for another namespace, which shares this client's connection.
+
+        The new client works for as long as this client is open. Do not open or close it.
+
+        Args:
+            name: The name of the other namespace.
+        """
         other = Truck(Caller(self._caller.connection, name, self._caller.timeout_s))
         other.keeps = self.keeps
         return other
 
     def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = False) -> Session:
-        """A heartbeat for any number of leases. Opened by `async with`, which raises what `Sessions.open` raises.
+        """Create a session, which renews any number of leases with one background heartbeat.
 
-        `ttl`: seconds after which the cluster gives the holder up for dead. While it lives, this process may lose
-        every node it knows for nearly that long without losing a lease.
-        `resume`: for services. Past its deadline the session is `in_doubt`, and only the cluster's word makes a lease
-        lost. After an expiry it opens another session and takes back each resource that is still untouched. A holder
-        that is cut off alone can lose its thing while in doubt. It also outlasts a native call that holds the GIL.
+        Open the session with `async with`. Leaving that block closes the session and releases its leases.
+
+        Args:
+            holder: The name under which the leases are held. The default is `user@host`, or a name that your grant
+                allows.
+            ttl: How long the session lasts without a heartbeat, in seconds or as a string such as "30s". Without
+                `resume`, the leases are lost if no heartbeat succeeds for this long.
+            resume: Whether the session survives outages, as a service's session should. If no heartbeat succeeds for
+                `ttl`, the leases are only `in_doubt`, and are lost only if the cluster reports that they have ended.
+                The cluster also waits for a silent program (by default for an hour), such as one whose native call
+                holds the GIL. If the session expires anyway, the client leases again each resource whose cleanup has
+                not begun. A program that is cut off for longer can lose a resource while its lease is still `in_doubt`.
+
+        Returns:
+            The session, not yet open.
+
+        Raises:
+            InvalidArgument: `holder` or `ttl` is not valid.
+            NamespaceNotFound: On entering, if the client's namespace does not exist.
+            QuotaExceeded: On entering, if a limit of the namespace is reached.
+            Unavailable: On entering, if the cluster cannot be reached.
+
+        Example:
+            async with garbagetruck.connect() as truck, truck.session(ttl="30s", resume=True) as session:
+                async with session.lease("uploads/42", cleanup="file:path=42.jpg"):
+                    ...  # 42.jpg is protected until this block ends
         """
         return Session(self._caller, self, holder=holder, ttl=seconds(ttl, "ttl"), resume=resume)
 
@@ -124,18 +173,37 @@ class Truck(Leases, TemporaryCalls, Openable):
         name: str = "",
         on_ready: Callable[[], object] | None = None,
     ) -> None:
-        """Run the cleanups of a handler of the kind `worker`, until this is cancelled or the client is closed.
+        """Run a worker, which deletes things with your own function whenever their cleanups are due.
 
-        `function(task)` deletes `task.path`. Returning means deleted, but 0 and False mean that nothing was there. An
-        exception is a failure that is retried; `Task` has the other ends. A synchronous function runs on a thread. An
-        asynchronous one, and an awaitable that a function returns, run on this loop and are cancelled at the deadline.
-        `observe(task)` runs before the claim, and returns the target's id for `task.identity`; None if it is not there.
-        `root`: for a handler with `per_host`, the folder that stores this host's id. `fences`: the function spares a
-        target that was re-created, however late it runs, so no embargo is needed. `name`: for `handlers`; by default
-        the host's name and the process id. `on_ready()` is called once, when the leader has accepted the worker.
+        The worker runs until it is cancelled or the client is closed, and then waits for the functions that are
+        running. An outage of the cluster does not end it.
 
-        It outlives outages, and lets running functions end before it does. Raises a `Refused` at the first contact,
-        `HostInUse`, and `HostError` if `root` has no usable id or loses it.
+        A synchronous function runs on a thread. An asynchronous function, or an awaitable that a function returns, runs
+        on the caller's event loop, and is cancelled at the task's deadline.
+
+        Args:
+            handler: The name of the handler whose cleanups to run. Its kind must be `worker`.
+            function: Called with a `Task`, and deletes `task.path`. It must be safe to run twice. Returning means
+                "deleted", except that 0 and False mean "nothing was there". An exception is a failure, which is
+                retried. The methods of `Task` report other outcomes.
+            observe: Called with a `Task` before the cleanup is claimed. It returns the target's id, which `function`
+                receives as `task.identity`, or None if the target does not exist.
+            concurrency: How many functions may run concurrently, at most 100.
+            root: For a handler with `per_host`, the folder in which this host's id is stored.
+            fences: Your promise that `function` never deletes a re-created target, however late it runs. A cleaned name
+                can then be leased again without an embargo.
+            name: The worker's name in `handlers`. The default is the host name and the process id.
+            on_ready: Called once, when the cluster has accepted the worker.
+
+        Raises:
+            Refused: The cluster refused the worker's first request, for example because the handler is unknown.
+            HostInUse: A worker on another machine, or with another `root`, has the same host id.
+            HostError: `root` has no usable host id, or has lost it.
+
+        Example:
+            carts = {"cart:42": "apples"}
+            async with garbagetruck.connect() as truck:
+                await truck.work("worker", lambda task: carts.pop(task.path, False))
         """
         offer = Offer(
             handler=handler,
@@ -150,9 +218,16 @@ class Truck(Leases, TemporaryCalls, Openable):
         await work(self._caller.connection, offer)
 
     async def handlers(self, *, timeout: float | None = None) -> tuple[Handler, ...]:
-        """The leader's handlers by name, with their workers and what waits for them.
+        """List the leader's cleanup handlers, with their workers and the number of waiting cleanups.
 
-        A grant for a part of the cluster sees only `name`, `kind` and `per_host` of the handlers that it may use.
+        If your grant covers only a part of the cluster, you get only the `name`, `kind` and `per_host` of the handlers
+        that you may use.
+
+        Args:
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The handlers, sorted by name.
         """
         answer = await self._caller.read(
             lambda stubs: stubs.cleanup.ListHandlers, timeout, cleanup_pb2.ListHandlersRequest
@@ -162,20 +237,41 @@ class Truck(Leases, TemporaryCalls, Openable):
     async def inspect_targets(
         self, cleanups: Sequence[OneCleanup], *, names_only: bool = False, timeout: float | None = None
     ) -> Inspection:
-        """Say what each cleanup would delete, and whether any namespace tracks or keeps that. Changes nothing.
+        """Report what each cleanup would delete, and whether any namespace tracks or keeps that target.
 
-        `names_only`: only derive the canonical targets. `timeout` is for each thousand. Raises `PermissionDenied` for
-        a target outside the grant, `InvalidArgument` for an unknown handler, and `FeatureNotBuilt` before version 0.3.
+        The call changes nothing.
+
+        Args:
+            cleanups: The cleanups to inspect, such as `["file:path=42.jpg"]`.
+            names_only: Only work out each target's canonical name, without looking the target up.
+            timeout: The time limit in seconds for each batch of 1,000 cleanups. The default is the client's.
+
+        Returns:
+            One result for each cleanup, in the same order.
+
+        Raises:
+            PermissionDenied: A target lies outside your grant.
+            InvalidArgument: A cleanup names an unknown handler.
+            FeatureNotBuilt: The node is older than version 0.3.
         """
         return await inspect_targets(self._caller, cleanups, timeout, names_only=names_only)
 
     async def status(self, *, timeout: float | None = None) -> ClusterStatus:
-        """The cluster at a glance, as the asked member sees it, also when there is no leader."""
+        """Return the cluster's status, as the responding node sees it. This works even without a leader.
+
+        Args:
+            timeout: The time limit in seconds. The default is the client's.
+        """
         answer = await self._caller.read(lambda stubs: stubs.cluster.GetStatus, timeout, cluster_pb2.GetStatusRequest)
         return cluster_status(answer.message)
 
     async def members(self, *, stale: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
-        """The nodes of the cluster, by rising id."""
+        """List the nodes of the cluster, sorted by id.
+
+        Args:
+            stale: Accept a response that may be out of date, which works without a leader.
+            timeout: The time limit in seconds. The default is the client's.
+        """
         answer = await self._caller.read(
             lambda stubs: stubs.cluster.ListMembers,
             timeout,
@@ -195,11 +291,27 @@ class Truck(Leases, TemporaryCalls, Openable):
         disk_id: str = "",
         timeout: float | None = None,
     ) -> Member:
-        """Add a node as a learner. It becomes a voter once it has joined and caught up; `members` shows that.
+        """Add a node to the cluster as a learner, which does not vote yet.
 
-        Addresses are `"host:port"`, as other nodes and clients reach them. `disk_id`: the only data folder to accept
-        under this id; empty accepts the first. Naming the `disk_id` of a leaving member cancels its removal. Raises
-        `MemberExists`, `MembershipChangePending`.
+        The node becomes a voter once it has joined and caught up, as `members` shows. Give each address as
+        `"host:port"`, in the form in which other nodes and clients reach it.
+
+        Args:
+            member_id: The new node's id.
+            api: The address of the node's gRPC API, which clients call.
+            http: The address of the node's HTTP server.
+            raft: The address at which the node receives Raft messages.
+            peer: The address at which the node receives the other nodes' calls.
+            disk_id: The id of the only data folder to accept for this member. By default the first folder to join is
+                accepted. Passing the `disk_id` of a member that is leaving cancels its removal.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The new member's record.
+
+        Raises:
+            MemberExists: A member already has this id or one of these addresses.
+            MembershipChangePending: Another member is still joining or leaving.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cluster.AddMember,
@@ -210,9 +322,20 @@ class Truck(Leases, TemporaryCalls, Openable):
         return record_of(Member, answer.message.member)
 
     async def remove_member(self, member_id: str, *, timeout: float | None = None) -> Member:
-        """Remove a member, and return its previous record. `members` lists it until it no longer votes.
+        """Remove a node from the cluster. `members` still lists the node until it has stopped voting.
 
-        Raises `MemberNotFound`, `MembershipChangePending`, `LastVoter`, `QuorumAtRisk`.
+        Args:
+            member_id: The id of the node to remove.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The member's record from before the removal.
+
+        Raises:
+            MemberNotFound: No member has this id.
+            MembershipChangePending: Another member is still joining or leaving.
+            LastVoter: The node is the only voter.
+            QuorumAtRisk: Without this node, the reachable voters would not be a majority.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cluster.RemoveMember, timeout, cluster_pb2.RemoveMemberRequest, member_id=member_id
@@ -220,9 +343,18 @@ class Truck(Leases, TemporaryCalls, Openable):
         return record_of(Member, answer.message.member)
 
     async def transfer_leadership(self, to: str = "", *, timeout: float | None = None) -> str:
-        """Transfer leadership, by default to the most up-to-date other node. Returns the new leader's id.
+        """Make another node the leader.
 
-        Raises `MemberNotFound`, `TransferFailed`.
+        Args:
+            to: The id of the new leader. The default is the most up-to-date other node.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The new leader's id.
+
+        Raises:
+            MemberNotFound: No member has this id.
+            TransferFailed: The node is not connected, has no vote, or did not take over in time.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cluster.TransferLeadership, timeout, cluster_pb2.TransferLeadershipRequest, member_id=to
@@ -240,7 +372,23 @@ class Truck(Leases, TemporaryCalls, Openable):
         stale: bool = False,
         timeout: float | None = None,
     ) -> Listing[Event]:
-        """List the recent events that match every filter given, the newest first. `timeout` is for each page."""
+        """List the recent events that match all the given filters, newest first.
+
+        Args:
+            all_namespaces: Include the events of every namespace, and of the cluster itself.
+            resource: List only the events of the resource with this name.
+            types: List only events with one of these values of `Event.type`. Empty means all types.
+            actor: List only the events of this holder or operator.
+            page_size: How many events to fetch with each request. 0 means the server's default.
+            stale: Accept a response that may be out of date, which works without a leader.
+            timeout: The time limit in seconds for each page. The default is the client's.
+
+        Returns:
+            A listing that fetches its pages as you iterate over it.
+
+        Raises:
+            InvalidArgument: During iteration, if `types` contains an unknown type.
+        """
         return self._caller.listing(
             lambda stubs: stubs.event.ListEvents,
             timeout,
@@ -265,11 +413,23 @@ class Truck(Leases, TemporaryCalls, Openable):
         types: Collection[str] = (),
         patience: float = WATCH_PATIENCE_S_DEFAULT,
     ) -> AsyncGenerator[Event, None]:
-        """Yield events for ever, starting at `from_index` (0: now). A broken stream resumes where it broke.
+        """Yield the cluster's events as they happen, until you stop iterating.
 
-        From the first response on, no event is repeated, and none is missed silently.
-        `types`: values of `Event.type`; empty means all. Raises `EventsLost` when events were missed, and `Unavailable`
-        when no node has answered for `patience` seconds.
+        After a lost connection, the watch resumes where it stopped. From the first response on, it never repeats an
+        event, and never skips one without raising `EventsLost`.
+
+        Args:
+            from_index: The `index` of the first event to yield. 0 means only future events.
+            all_namespaces: Include the events of every namespace, and of the cluster itself.
+            resource: Yield only the events of the resource with this name.
+            types: Yield only events with one of these values of `Event.type`. Empty means all types.
+            patience: For how many seconds to keep reconnecting while no node responds.
+
+        Raises:
+            EventsLost: The next events are too old, or the cluster was restored or replaced. Read the current state
+                again, and start a new watch.
+            Unavailable: No node has responded for `patience` seconds.
+            InvalidArgument: `types` contains an unknown type.
         """
         loop = asyncio.get_running_loop()
         request = self._caller.request(
@@ -298,16 +458,19 @@ class Truck(Leases, TemporaryCalls, Openable):
                         was_accepted = True
                         backoff = CallBackoff(self._caller.world.random)
                         answering = incarnation_of_answer(response)
-                        _require_same_events(incarnation, answering)
-                        incarnation = answering if answering.number else incarnation
+                        _require_same_event_history(incarnation, answering)
+                        if answering.number:
+                            incarnation = answering
                         for event in response.events:
                             yield record_of(Event, event)
                         request.from_index = response.next_index
             except Unauthenticated:
-                if not was_accepted:  # otherwise its token was rotated, and the next stream has the new one
+                # If the stream was accepted at first, the token has been rotated. The next stream sends the new token.
+                if not was_accepted:
                     raise
             except (Unavailable, OutcomeUnknown, DeadlineExceeded) as error:
-                failing_since = loop.time() if failing_since is None else failing_since
+                if failing_since is None:
+                    failing_since = loop.time()
                 delay_s = backoff.next_delay_s(error.retry_after_s)
                 if loop.time() + delay_s - failing_since >= patience:
                     raise
@@ -325,18 +488,39 @@ def connect(
     tls: Tls | bool | None = None,
     fail_fast: bool | None = None,
 ) -> Truck:
-    """A client for the cluster behind `"host:port,host:port"`. Use it with `async with`, or `await` and `close` it.
+    """Create an asyncio client for a cluster. For synchronous code, use `connect_sync`.
 
-    Without `endpoints` it follows GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE, or calls the cluster of `up`.
-    `namespace`: empty means "default". `timeout`: seconds for calls that name none, all repetitions included.
-    `prefer_leader`: send calls to the leader, which saves a hop, and watches to a follower. `world`: another clock.
-    `token`: the token, or the `Path` of its file. `tls`: the files, or True for the system's authorities. Both default
-    to the command line's variables; `token=""` and `tls=False` ignore those.
-    `fail_fast`: once a call has waited the whole `timeout` in vain, new blocks, sessions and acquires raise
-    `Unavailable` at once, until the cluster answers again. Turn it on in a web server. Default: GARBAGETRUCK_FAIL_FAST.
+    Open the client with `async with`, or `await` it and call `close` later. The first call connects to the cluster. A
+    process needs only one client, and must create it after any fork.
 
-    Raises `ValueError` for a malformed endpoint or token, or an unusable TLS file. While the token's file is unusable,
-    calls go without a token. Connecting itself happens with the first call.
+    Args:
+        endpoints: The nodes' addresses, as `"host:port,host:port"` or as a list. The default is GARBAGETRUCK_ENDPOINTS,
+            or else the nodes of `garbagetruck up`.
+        namespace: The namespace that all calls use. The default is GARBAGETRUCK_NAMESPACE if you pass no `endpoints`,
+            or else "default".
+        timeout: The default time limit of a call, including its retries, in seconds or as a string such as "30s".
+        prefer_leader: Whether to send calls straight to the leader, so that no node has to forward them, and watches to
+            a follower.
+        world: A replacement for the client's clock and randomness, for simulations.
+        token: The access token as a `str`, or its file as a `Path`. The default is GARBAGETRUCK_TOKEN_FILE, or else
+            GARBAGETRUCK_TOKEN. Pass "" to send no token. Until the file holds a usable token, calls are sent without
+            one.
+        tls: A `Tls` with the paths of PEM files, True to trust the system's CAs, or False to turn TLS off. The default
+            comes from GARBAGETRUCK_TLS_AUTHORITY, GARBAGETRUCK_TLS_CERTIFICATE and GARBAGETRUCK_TLS_KEY.
+        fail_fast: Whether new blocks, sessions and acquires raise `Unavailable` immediately while the cluster is known
+            to be down. That is from when a call has waited the whole `timeout` in vain until the cluster responds
+            again. Turn it on in a web server. The default is GARBAGETRUCK_FAIL_FAST, or else off.
+
+    Returns:
+        The client, not yet open.
+
+    Raises:
+        ValueError: An endpoint or the token is malformed, or a TLS file is unusable.
+
+    Example:
+        async with garbagetruck.connect() as truck:
+            lease = await truck.acquire("drafts/7", ttl="1h", cleanup="file:path=7.txt")
+            await truck.release(lease)
     """
     if endpoints is None:
         endpoints = os.environ.get("GARBAGETRUCK_ENDPOINTS") or ENDPOINTS_DEFAULT
@@ -358,8 +542,11 @@ def connect(
     return Truck(Caller(connection, namespace, timeout_s))
 
 
-def _require_same_events(former: Incarnation, incarnation: Incarnation) -> None:
-    """Raises `EventsLost`: a restored cluster, or another one, uses the same indexes for other events."""
+def _require_same_event_history(former: Incarnation, incarnation: Incarnation) -> None:
+    """Raise `EventsLost` if a watch has reconnected to a restored cluster, or to a different cluster.
+
+    Such a cluster uses the same event indexes for other events, so the watch cannot resume.
+    """
     remedy = "read the state anew, then watch from there"
     if incarnation.follows(former):
         raise EventsLost(

@@ -1,7 +1,7 @@
 """The client's clock, randomness, ids and threading, which a simulation can replace.
 
-`boottime_ns` never goes back, and includes the time that the machine was suspended. A clock that stopped while the
-cluster's ran on would make an expired lease look valid.
+The clock `boottime_ns` is monotonic, and keeps running while the machine is suspended. A clock that stopped during
+suspend would make an expired lease look valid.
 """
 
 import getpass
@@ -26,56 +26,65 @@ from garbagetruck.base.hosts import holder_host
 from garbagetruck.base.platforms import CLOCK_BOOTTIME, IS_LINUX
 
 CLOCK_REALTIME_COARSE = 5
-"""Linux's number for it."""
+"""Linux's id of the coarse real-time clock, for which the module `time` has no constant."""
 COARSE_S_MAX = 0.05
+"""The largest difference between `time.time` and the coarse clock that does not indicate a patched `time.time`."""
 PROGRAM_CHARACTERS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """Everything about the surroundings that the client does not get through the network."""
+    """The client's sources of time, randomness and ids. Pass one to `connect` to replace them in a simulation."""
 
     boottime_ns: Callable[[], int]
-    """Nanoseconds since some moment in the past; suspend included."""
+    """A monotonic clock in nanoseconds, which keeps running while the machine is suspended."""
     random: random.Random
-    """For jitter and the choice of the first endpoint."""
+    """The random number generator for retry jitter, and for choosing the first endpoint."""
     new_request_id: Callable[[], str]
-    """A fresh id, at most 128 bytes, that no other request ever had."""
+    """A function that returns a globally unique request id of at most 128 bytes."""
     own_thread: bool = False
-    """Whether the asyncio client works on a thread of its own. Otherwise it stays on the loop that enters it, which
-    keeps a simulation deterministic."""
+    """Whether the asyncio client runs its calls and heartbeats on a background thread.
+
+    If False, they run on the event loop that opened the client, which keeps a simulation deterministic.
+    """
     new_secret: Callable[[int], bytes] = secrets.token_bytes
-    """So many unguessable bytes, for the names of temporary things and for tickets."""
+    """A function that returns the given number of unguessable bytes, for temporary names and for tickets."""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
-    """For the blocks that have none. They name the program, since all blocks of a host share one holder."""
+    """The default labels for the leases of `temp_file` and the related functions.
+
+    The labels identify the program, because all such leases on a host share one holder name.
+    """
 
 
 def boottime_ns() -> int:
-    """Read a clock that runs on while the machine sleeps."""
+    """Return the nanoseconds on a monotonic clock that keeps running while the machine is suspended."""
     if IS_LINUX:
         return time.clock_gettime_ns(CLOCK_BOOTTIME)
-    if platform.system() == "Darwin":  # there `time.monotonic` stops in sleep, and this clock does not
+    if platform.system() == "Darwin":  # on macOS, `time.monotonic` stops during sleep, but this clock does not
         return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
     return time.monotonic_ns()
 
 
 def monotonic_s() -> float:
-    """Read the monotonic clock in a way that freezegun does not replace."""
+    """Return the monotonic time in seconds, from a function that freezegun does not patch."""
     return time.clock_gettime(time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else time.monotonic()
 
 
 def grpc_timeout(within_s: float) -> float:
-    """A call's timeout in seconds, which also holds where the program has replaced `time.time`.
+    """Return a timeout to pass to gRPC that works even if the program has patched `time.time`.
 
-    gRPC computes `time.time() + timeout`, and compares that with the system's clock. Under a frozen time every call
-    would be overdue at once, or never.
+    gRPC computes the deadline as `time.time() + timeout`, and compares it with the system clock. Under a frozen clock,
+    every call would time out either immediately or never.
     """
     is_replaced = hasattr(time, "clock_gettime") and abs(time.time() - _real_time_s()) > COARSE_S_MAX
     return _FromRealTime(within_s) if is_replaced else within_s
 
 
 class _FromRealTime(float):
-    """Ignores what it is added to. A corrected number would be wrong where freezegun is told to leave gRPC alone."""
+    """A timeout for which `anything + timeout` returns the real time plus the timeout.
+
+    Adjusting a plain number by the clock's offset would be wrong if freezegun is configured to ignore gRPC.
+    """
 
     __slots__ = ()
 
@@ -85,39 +94,42 @@ class _FromRealTime(float):
 
 
 def _real_time_s() -> float:
-    """The coarse clock is the one time of day that neither freezegun nor time-machine replaces."""
+    """Return the Unix time. On Linux this reads the coarse clock, which freezegun and time-machine do not patch."""
     return time.clock_gettime(CLOCK_REALTIME_COARSE if IS_LINUX else time.CLOCK_REALTIME)
 
 
 @cache
 def user_at_host() -> str:
     """Return `user@host`, which stays the same from one process to the next."""
-    return f"{_user()}@{socket.gethostname()}"
+    return f"{_user_name()}@{socket.gethostname()}"
 
 
 @cache
 def own_holder() -> str:
-    """Return `user@host` as a holder, which tells this host from others that are called `localhost`."""
-    return f"{_user()}@{holder_host()}"
+    """Return the default holder name, `user@host`. Hosts that are all called `localhost` get distinct names."""
+    return f"{_user_name()}@{holder_host()}"
 
 
-def _user() -> str:
+def _user_name() -> str:
     try:
         return str(import_module("pwd").getpwuid(os.getuid()).pw_name)
-    except (ImportError, AttributeError):  # Windows
+    except (ImportError, AttributeError):  # Windows has neither `pwd` nor `os.getuid`
         return getpass.getuser()
     except KeyError:
         return str(os.getuid())
 
 
 def program_labels(script: str) -> dict[str, str]:
+    """Return the label that identifies this program by its user and script, as in `program=resizer:worker.py`."""
     name = Path(script.removesuffix("__main__.py")).name
-    return {"program": re.sub(r"[^!-~]", "_", f"{_user()}:{name}")[:PROGRAM_CHARACTERS_MAX]}
+    visible_ascii = re.sub(r"[^!-~]", "_", f"{_user_name()}:{name}")
+    return {"program": visible_ascii[:PROGRAM_CHARACTERS_MAX]}
 
 
 def real_world() -> World:
-    """Use the system's clock and randomness, and a thread of the client's own."""
-    # A counter, because `uuid4` releases the GIL for each id. A forked child inherits the prefix, not the pid.
+    """Return the default `World`, which uses the system's clock and randomness, and a background thread."""
+    # Request ids use a counter, because `uuid4` would release the GIL for each id. They include the pid, because a
+    # forked child inherits both the prefix and the counter.
     prefix = secrets.token_urlsafe(15)
     numbers = itertools.count()
     return World(

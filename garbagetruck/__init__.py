@@ -1,20 +1,45 @@
-"""GarbageTruck: leases on external resources, and their cleanup when the last lease is gone.
+"""GarbageTruck deletes temporary files, folders and objects once no program uses them, even after a crash.
 
-Duty: the public names of the Python client, re-exported from `garbagetruck.client`.
-Invariant: importing this package imports neither grpc nor the client; the names below are resolved at their first
-use (PEP 562), so that the pure parts, such as `garbagetruck.cluster.machine`, can be imported alone. Importing
-the client changes nothing for other libraries: see `base/forking.py`.
-It must not know: anything of the cluster.
+A program holds a *lease* on each file that it needs, and this client renews the lease in the background. When the last
+lease has ended and a waiting time (the *grace*) has passed, the GarbageTruck cluster deletes the file.
 
-The folders `cluster`, `storage`, `cli`, `client`, `chaos`, `testing` and `v1` beside this file are symbolic links in a
-checkout and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
+Start with these functions, which work in both `with` and `async with`:
+
+- `temp_file` and `temp_dir` create a temporary file or folder.
+- `use` and `take_over` protect a temporary file or folder that another program has created.
+
+To lease anything else, such as a database row, or to manage the cluster, get a client from `connect` (for asyncio) or
+`connect_sync`. Every error that the cluster reports is a `GarbageTruckError`.
+
+The client finds the cluster through GARBAGETRUCK_ENDPOINTS. By default it calls the trial cluster that the command
+`garbagetruck up` starts. For tests, use `garbagetruck.testing`. For the manual, run `garbagetruck docs`.
+
+Example:
+    import garbagetruck
+
+    with garbagetruck.temp_dir() as work:  # deleted after the block
+        (work.path / "notes.txt").write_text("in use")
+
+    with garbagetruck.temp_file() as report:
+        report.path.write_text("done")
+        report.keep_as(report.path.parent / "report.txt")  # permanent
 """
+
+# This module re-exports the public names of `garbagetruck.client`, and must not depend on the cluster's code. It
+# imports each name at first use (PEP 562), so that `garbagetruck.cluster.machine` and other pure packages can be
+# imported without gRPC or the client. `base/forking.py` explains how importing the client avoids affecting other
+# libraries.
+#
+# The folders `cluster`, `storage`, `cli`, `client`, `chaos`, `testing` and `v1` beside this file are symbolic links in
+# a checkout and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
 
 from importlib import import_module
 
-from garbagetruck import moved  # noqa: F401  # it keeps old import paths working
+from garbagetruck import moved  # noqa: F401  # importing this module keeps old import paths working
 
-TYPE_CHECKING = False  # importing `typing` would take a fifth of `garbagetruck --help`
+# This is not imported from `typing`, which would take a fifth of the run time of `garbagetruck --help`. Without the
+# annotation, editors that use Jedi would treat the imports below as dead code, and show no help for any of these names.
+TYPE_CHECKING: bool = False
 
 if TYPE_CHECKING:
     from garbagetruck.client import (
@@ -123,8 +148,8 @@ __version__ = "0.7.0"
 _CLIENT_NAMES = frozenset(__all__) - {"__version__"}
 
 
-def _resolve(name: str) -> object:
-    """Resolve a public client name at its first use; any other name is an `AttributeError`."""
+def _import_public_name(name: str) -> object:
+    """Import and cache a public name of the client. Raise `AttributeError` for any other name."""
     if name not in _CLIENT_NAMES:
         message = f"module {__name__!r} has no attribute {name!r}"
         raise AttributeError(message)
@@ -133,10 +158,10 @@ def _resolve(name: str) -> object:
     return value
 
 
-if not TYPE_CHECKING:  # a type checker would accept any name from a module with this hook
-    __getattr__ = _resolve
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept misspelled names
+    __getattr__ = _import_public_name
 
 
 def __dir__() -> list[str]:
-    """List the public names, resolved or not."""
+    """List all public names, including those that have not been imported yet."""
     return sorted(__all__)

@@ -1,6 +1,6 @@
-"""Keeps the import paths of earlier versions working, and explains what the light distribution lacks.
+"""Import hooks that keep the module paths of earlier versions working, and explain an incomplete installation.
 
-An old path gives the same module object as the new one.
+Importing an old path returns the same module object as importing the new path.
 """
 
 import os
@@ -124,22 +124,34 @@ MOVED = {
     "reading": "base.reading",
     "targets": "base.targets",
 }
-"""Old and new paths below `PACKAGE`. A package takes its modules along, and one of them may then have moved again."""
+"""The new path of each moved module or package, by its old path. Both are relative to `PACKAGE`.
+
+An entry for a package also covers its submodules. A submodule's new path may itself be listed as moved.
+"""
 
 
 def new_path(path: str) -> str | None:
-    """Apply the row of the module itself, or else of the nearest package above it."""
+    """Return the path to which a module has moved, or None if it has not moved.
+
+    The module's own entry in `MOVED` applies, or else the entry of its nearest parent package.
+    """
     old = path.removeprefix(PACKAGE) if path.startswith(PACKAGE) else ""
     while old and old not in MOVED:
         old = old.rpartition(".")[0]
-    return PACKAGE + MOVED[old] + path.removeprefix(PACKAGE + old) if old else None
+    if not old:
+        return None
+    return PACKAGE + MOVED[old] + path.removeprefix(PACKAGE + old)
 
 
 class MovedModules:
-    """A finder and loader. It comes first in `sys.meta_path`: the others would load a second copy of a module."""
+    """An import finder and loader that resolves an old module path to the module at its new path.
+
+    It must come first in `sys.meta_path`, because the standard finders would load a second copy of the module.
+    """
 
     def find_spec(self, path: str, *_: object) -> ModuleSpec | None:
-        if (new := new_path(path)) is None or import_module("importlib.util").find_spec(new) is None:
+        new = new_path(path)
+        if new is None or import_module("importlib.util").find_spec(new) is None:
             return None
         return ModuleSpec(path, self, loader_state=new)  # type: ignore[arg-type]  # `importlib.abc` is slow to import
 
@@ -151,24 +163,33 @@ class MovedModules:
 
 
 class MissingParts:
-    """A finder that comes last, and so is asked only for what is not installed."""
+    """An import finder that raises a helpful error for the packages that a client-only installation lacks.
+
+    It comes last in `sys.meta_path`, so Python calls it only for modules that are not installed.
+    """
 
     def find_spec(self, path: str, *_: object) -> None:
         if path in {PACKAGE + each for each in ("chaos", "cli", "cluster", "storage", "testing")}:
             raise ModuleNotFoundError(f"{path} is not part of garbagetruck-client; install garbagetruck-cluster")
 
 
+def _installed_versions(distributions: list[str], prefix: str) -> set[str]:
+    return {each.removeprefix(prefix) for each in distributions if each.startswith(prefix)}
+
+
 def refuse_mixed_versions() -> None:
-    """The two distributions overwrite each other's files. This reads one folder; `importlib.metadata` is slow."""
+    """Raise `ImportError` if garbagetruck-client and garbagetruck-cluster are installed in different versions.
+
+    The two distributions overwrite each other's files. This lists the installation folder itself, because
+    `importlib.metadata` is slow to import.
+    """
     try:
-        found = os.listdir(__file__.rpartition("garbagetruck")[0])  # noqa: PTH208  # `pathlib` is slow, too
-    except OSError:  # in an archive
+        found = os.listdir(__file__.rpartition("garbagetruck")[0])  # noqa: PTH208  # `pathlib` is slow to import
+    except OSError:  # the package is imported from an archive, such as a zip file
         return
     names = [each.removesuffix(".dist-info") for each in found if each.endswith(".dist-info")]
-    client, cluster = (
-        {each.removeprefix(prefix) for each in names if each.startswith(prefix)}
-        for prefix in ("garbagetruck_client-", "garbagetruck_cluster-")
-    )
+    client = _installed_versions(names, "garbagetruck_client-")
+    cluster = _installed_versions(names, "garbagetruck_cluster-")
     if client and cluster and client.isdisjoint(cluster):
         raise ImportError(
             f"garbagetruck-client {max(client)} and garbagetruck-cluster {max(cluster)} overwrite each other; "

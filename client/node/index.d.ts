@@ -12,10 +12,15 @@ export * from "./records";
  */
 export function connect(endpoints?: string | readonly string[], options?: ConnectOptions): Promise<Truck>;
 
-/** These use the module's own client. It is made at first use, as by `connect()`, and needs no closing. */
+// The next four functions share one client. It is created at first use, as by `connect()`, and needs no closing.
+
+/** Create a temporary folder and run `body` with it. It is deleted afterwards, even if this process is killed. */
 export const tempDir: TemporaryCalls["tempDir"];
+/** Create an empty temporary file and run `body` with it. The file is deleted afterwards, unless the body saves it. */
 export const tempFile: TemporaryCalls["tempFile"];
+/** Protect an existing file, folder or object from deletion while `body` runs. Pass its path, its URL or a ticket. */
 export const use: TemporaryCalls["use"];
+/** Protect a ticket's file while `body` runs, and end the ticket if the body completes. */
 export const takeOver: TemporaryCalls["takeOver"];
 
 /** The id that a worker has stored in its `root`, for the `host` of a cleanup. Throws if the folder has none. */
@@ -146,7 +151,10 @@ export interface WatchOptions extends EventFilter {
   signal?: AbortSignal;
 }
 
-/** Leaving its loop ends it. It keeps the process alive only while the program waits for an event. */
+/**
+ * A stream of the cluster's events, for `for await`. Leaving that loop ends the stream. It keeps the process alive only
+ * while the program waits for an event.
+ */
 export interface Watch extends AsyncIterableIterator<EventRecord> {
   /** Resolves when the watch has begun. Await it before you cause the events that you are waiting for. */
   readonly ready: Promise<void>;
@@ -160,7 +168,10 @@ export type Body<T> = (thing: Temporary) => T | PromiseLike<T>;
 export interface BlockOptions {
   /** How long the thing stays after its last use. Default: the namespace's. */
   graceMs?: number;
-  /** How long this process may be silent before it counts as dead. Default 10000. */
+  /**
+   * How long the lease lasts after this process is killed. Default 10000. If the process is only suspended or cut off,
+   * the cluster waits longer, by default for an extra hour.
+   */
   ttlMs?: number;
   labels?: Record<string, string>;
   /**
@@ -222,14 +233,18 @@ export interface TemporaryCalls {
   takeOver<T>(ticket: string | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;
 }
 
-/** A block waits for each of these calls that its body began, and rejects if one fails unnoticed. */
+/**
+ * The file, folder, S3 object or S3 prefix that is protected while a body runs. The block waits for each of these calls
+ * that its body began, and rejects if one fails unnoticed.
+ */
 export interface Temporary {
   /** Where a local thing is. It throws for a thing in a bucket, as `bucket` and `key` do for a local one. */
   readonly path: string;
+  /** The name of the S3 bucket. */
   readonly bucket: string;
-  /** That of a prefix ends with a slash. */
+  /** The S3 key, which ends with a slash if it is a prefix. */
   readonly key: string;
-  /** The block's lease, with `signal` and `fencingToken`. Null for a permanent thing. */
+  /** The block's lease, with `signal` and `fencingToken`. Null for a permanent thing, and after a fallback. */
   readonly lease: Lease | null;
   /**
    * Make it permanent, whatever the body does afterwards. It refuses a part of a leased folder. It waits through any
@@ -262,6 +277,7 @@ export interface Temporary {
   toString(): string;
 }
 
+/** A client for one namespace of a cluster. Get one from `connect`, and `close` it when you are done. */
 export interface Truck extends TemporaryCalls, AsyncDisposable {
   /** Open a session that renews itself after about a third of its TTL. */
   session(options?: SessionOptions): Promise<Session>;
@@ -302,6 +318,7 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
   listHolders(options?: ListOptions & { holder?: string }): AsyncIterableIterator<HolderRecord>;
   /** The recent events, the newest first. `actor` is a holder or an operator. */
   listEvents(options?: ListOptions & EventFilter & { actor?: string }): AsyncIterableIterator<EventRecord>;
+  /** All namespaces, ordered by name. */
   listNamespaces(options?: ListOptions): AsyncIterableIterator<NamespaceRecord>;
   /** Follow the events, across failures of nodes. It misses and repeats none, or throws `EventsLost`. */
   watch(options?: WatchOptions): Watch;
@@ -310,6 +327,7 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
    * grace follows. The same id and reason again can make it last longer, and never shorten it.
    */
   hold(resource: string, how: CallOptions & { reason: string; holdId?: string; durationMs?: number }): Promise<string>;
+  /** Remove the hold whose id `hold` returned. Rejects with HOLD_NOT_FOUND or RESOURCE_NOT_FOUND. */
   unhold(resource: string, holdId: string, options?: CallOptions): Promise<void>;
   /** End the grace of an orphan. Holds, pauses, brakes and circuit breakers still count. */
   cleanupNow(resource: string, options: CallOptions & { reason: string; actor?: string }): Promise<void>;
@@ -422,6 +440,7 @@ export interface Held {
   readonly signal: AbortSignal;
 }
 
+/** A holder's statement that it is using a resource. The cluster does not delete the resource while the lease lasts. */
 export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }> {
   readonly resource: string;
   /** Higher than that of every earlier lease. Stamp what you create with it. It rises when `id` changes. */
@@ -435,9 +454,11 @@ export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }>
   readonly kept: boolean;
   /** A target contains something that was kept, so the resource will not be cleaned. */
   readonly containsKept: boolean;
-  /** For a lease without a session. Returns `remainingMs`. */
+  /** Renew a lease that has no session. Returns `remainingMs`. */
   renew(options?: RenewOptions): Promise<number>;
   /**
+   * End the lease. The resource is cleaned after its last lease and its grace, unless you pass `keepResource`.
+   *
    * In a session, the heartbeat repeats a release that failed. With `keepResource`, the lease stays instead.
    * With `resume`, a keep waits for the end of an outage. After your `timeoutMs` it rejects, and is still sent until
    * the session is closed.
@@ -448,7 +469,7 @@ export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }>
 /** `restored`: it goes on in a restored cluster. `resumed`: it had expired, and has taken back what was left. */
 export type SessionEvents = { lost: [GarbageTruckError]; restored: []; resumed: [] };
 
-/** It keeps the process alive while it is open. */
+/** A group of leases that one background heartbeat renews. It keeps the process alive while it is open. */
 export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEvents> {
   /** Those that are neither released nor lost. */
   readonly leases: Lease[];
@@ -470,6 +491,7 @@ export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEven
   close(): Promise<void>;
 }
 
+/** The error with which a call to the cluster rejects. Check its `kind` and `reason`. */
 export class GarbageTruckError extends Error {
   protected constructor();
   /** "refused" and "unavailable" changed nothing. After "outcome-unknown" the call may have been applied. */

@@ -1,4 +1,4 @@
-"""The four functions that give a block, with what a program has to know of them."""
+"""The public functions `temp_dir`, `temp_file`, `use` and `take_over`, as methods that every client inherits."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -13,7 +13,10 @@ TTL_S_DEFAULT = 10.0
 
 
 class TemporaryCalls(ShortTracebacks, ABC):
-    """The calls that the module `garbagetruck` and every truck offer. Each result serves `with` and `async with`."""
+    """The base class that gives a client the methods `temp_dir`, `temp_file`, `use` and `take_over`.
+
+    `shared.py` repeats their signatures and docstrings for editors. A test checks that the copies are equal.
+    """
 
     def temp_dir(
         self,
@@ -27,18 +30,37 @@ class TemporaryCalls(ShortTracebacks, ABC):
         labels: Mapping[str, str] = NOTHING,
         fallback: bool = False,
     ) -> Temporary:
-        """A new folder, which is deleted after the block, also if this process is killed. In a bucket, a new prefix.
+        """Create a temporary folder, which the cluster deletes after the block, even if this process is killed.
 
-        `dir`: a folder in a root of the nodes or of a worker, or `s3://bucket/prefix/`. By default GARBAGETRUCK_DIR, or
-        else the default root. `mode`: by default only this user has access. `grace`: how long it stays after its last
-        use. `ttl`: how long this process may be silent before it counts as dead.
+        Use the result in `with` or `async with`. In a bucket, you get a new key prefix instead of a folder.
 
-        `fallback`: if the cluster does not answer within a second, use the system's temporary folder instead.
-        Such a block is private scratch. It refuses `keep`, `hand_over` and a bucket, and its `keep_as` only takes a
-        file into a root.
+        Args:
+            dir: Where to create the folder: a folder in a root (a place that the cluster cleans), or
+                `s3://bucket/prefix/`. The default is GARBAGETRUCK_DIR, or else the cluster's default root.
+            prefix: The text before the random part of the name.
+            suffix: The text after the random part of the name.
+            mode: The folder's permissions, such as 0o750, regardless of the umask. By default only you have access.
+            grace: How long the folder stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+            fallback: Whether to use the system's temporary folder if the cluster does not respond within a second. Such
+                a block refuses `keep`, `hand_over` and buckets. Its `keep_as` accepts only a file, and a path in a
+                root.
 
-        Entering raises `InvalidArgument` or `TargetOverlaps` for a `dir` in which it could not be cleaned, before
-        anything is written. Leaving raises `LeaseLost` if it may have been deleted meanwhile.
+        Returns:
+            A context manager that creates the folder on entering, and has its `path`.
+
+        Raises:
+            InvalidArgument: An argument is not valid, or the cluster could not delete a folder in `dir`.
+            TargetOverlaps: On entering, if `dir` is inside another temporary folder.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the folder may have been deleted during the block.
+
+        Example:
+            with garbagetruck.temp_dir() as work:
+                (work.path / "notes.txt").write_text("in use")
         """
         return New(
             self._borrow,
@@ -63,7 +85,39 @@ class TemporaryCalls(ShortTracebacks, ABC):
         labels: Mapping[str, str] = NOTHING,
         fallback: bool = False,
     ) -> Temporary:
-        """As `temp_dir`, for a new, empty file. In a bucket it is a new key, and you write the object."""
+        """Create an empty temporary file, which the cluster deletes after the block, even if this process is killed.
+
+        Use the result in `with` or `async with`. To save the file, call `keep`, `keep_as` or `hand_over` in the block.
+        In a bucket, you get a new key instead of a file, and write the object yourself.
+
+        Args:
+            dir: Where to create the file: a folder in a root (a place that the cluster cleans), or
+                `s3://bucket/prefix/`. The default is GARBAGETRUCK_DIR, or else the cluster's default root.
+            prefix: The text before the random part of the name.
+            suffix: The text after the random part of the name, such as ".jpg".
+            mode: The file's permissions, such as 0o640, regardless of the umask. By default only you have access.
+            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+            fallback: Whether to use the system's temporary folder if the cluster does not respond within a second. Such
+                a block refuses `keep`, `hand_over` and buckets. Its `keep_as` accepts only a path in a root.
+
+        Returns:
+            A context manager that creates the file on entering, and has its `path`. It is not an open file.
+
+        Raises:
+            InvalidArgument: An argument is not valid, or the cluster could not delete a file in `dir`.
+            TargetOverlaps: On entering, if `dir` is inside a temporary folder.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the file may have been deleted during the block.
+
+        Example:
+            with garbagetruck.temp_file(suffix=".txt") as report:
+                report.path.write_text("done")
+                report.keep_as(report.path.parent / "report.txt")
+        """
         terms = Terms(grace, ttl, labels)
         return New(
             self._borrow, terms, dir, prefix=prefix, suffix=suffix, mode=mode, is_folder=False, fallback=fallback
@@ -77,10 +131,36 @@ class TemporaryCalls(ShortTracebacks, ABC):
         ttl: Duration = TTL_S_DEFAULT,
         labels: Mapping[str, str] = NOTHING,
     ) -> Temporary:
-        """Protect an existing path or `s3://` URL during the block, whoever made it or the folder above it.
+        """Protect an existing file, folder or object from deletion during the block, whichever program created it.
 
-        A kept or untracked thing needs no lease, and gets none. Entering raises `Gone` if the thing is gone or being
-        cleaned, and `TargetInUse` if another namespace owns it. Given a ticket, it leaves that open.
+        Use the result in `with` or `async with`. A path inside a temporary folder protects that whole folder. A
+        permanent file needs no lease, and gets none. A ticket stays valid after the block, unless you call
+        `end_ticket`.
+
+        Args:
+            path: A path, an `s3://` URL, a ticket from `hand_over`, or the `Temporary` of another block.
+            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+
+        Returns:
+            A context manager that protects the file on entering, and has its `path`.
+
+        Raises:
+            Gone: On entering, if the file has been deleted or is being deleted, or the ticket has been forgotten.
+            InvalidArgument: On entering, if the path or ticket is not valid, or this program cannot see the file's
+                root.
+            TargetInUse: On entering, if the file is leased in another namespace.
+            TargetOverlaps: On entering, if the path is a permanent folder that contains temporary files.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the file may have been deleted during the block.
+
+        Example:
+            with garbagetruck.use(ticket) as upload:
+                print(upload.path.read_bytes())
+                upload.end_ticket()
         """
         return Existing(self._borrow, Terms(grace, ttl, labels), path, takes_over=False)
 
@@ -92,12 +172,35 @@ class TemporaryCalls(ShortTracebacks, ABC):
         ttl: Duration = TTL_S_DEFAULT,
         labels: Mapping[str, str] = NOTHING,
     ) -> Temporary:
-        """As `use`, for the thing of a ticket. A block that completes ends the ticket; one that raises does not.
+        """Protect a ticket's file during the block, and end the ticket if the block completes.
 
-        Entering raises `Gone` if the thing went, as it may have if the ticket is delivered twice.
+        Use the result in `with` or `async with`. The ticket stays valid if the block raises, or if one of its calls,
+        such as `keep_as`, has failed. Any other exit ends the ticket, including `return` and `break`. To decide for
+        yourself when the ticket ends, call `use` and `end_ticket` instead.
+
+        Args:
+            ticket: The string that `hand_over` returned.
+            grace: How long the file stays after its last use, in seconds or as a string such as "1h". The namespace
+                sets the default and the minimum.
+            ttl: How long the lease lasts after this process is killed. If the process is only suspended or cut off, the
+                cluster waits longer, by default for an extra hour. The lease is renewed while the block runs.
+            labels: Key-value labels for the lease. The default is a label that names this program.
+
+        Returns:
+            A context manager that protects the file on entering, and has its `path`.
+
+        Raises:
+            Gone: On entering, if the file has been deleted, as can happen when a queue delivers the ticket twice.
+            InvalidArgument: `ticket` is not a ticket of this cluster and namespace.
+            Unavailable: On entering, if the cluster cannot be reached.
+            LeaseLost: On leaving, if the file may have been deleted during the block.
+
+        Example:
+            with garbagetruck.take_over(ticket) as upload:
+                upload.keep_as(upload.path.parent / "picture.jpg")
         """
         return Existing(self._borrow, Terms(grace, ttl, labels), ticket, takes_over=True)
 
     @abstractmethod
     def _borrow(self, block: Temporary) -> Leasing:
-        """The client for a block that begins."""
+        """Return the `Leasing` through which a block that is being entered talks to the cluster."""
