@@ -1,10 +1,16 @@
-"""`temp_dir`, `temp_file`, `use` and `take_over`: leases for programs that know only paths and URLs.
+"""The implementation of `temp_dir`, `temp_file`, `use` and `take_over`, which turn paths and URLs into leases.
 
-`functions` has those four. The nodes decide what to lease (`leasing`), `places` looks at this machine's folders, and
-`blocks` puts both together. `calls` says what a block's calls mean for its end. `keep_as` has the steps of that method,
-and `results` its work on the disk. `scratch` has the things of blocks with `fallback`.
+In this package, a *block* is one `with` statement of these functions, and a *thing* is the file, folder, S3 object or
+S3 prefix that it protects. A *root* is a folder or bucket in which the cluster deletes things. A *place* is a thing's
+location, given as a root and a path within that root.
 
-tests/end_to_end/table/model.py is the specification of both clients.
+- `functions` defines the four public functions, and `blocks` the context managers that they return.
+- `leasing` makes the requests to the cluster, and `places` examines and creates local files and folders.
+- `calls` records the methods that the program calls on a block.
+- `keep_as` has the steps of that method, and `results` has its file operations.
+- `scratch` manages the things of blocks with `fallback=True`, and `buffers` flushes open files for `hand_over`.
+
+tests/end_to_end/table/model.py is the specification of both the Python and the Node.js client.
 """
 
 from garbagetruck.client.temporary.functions import TTL_S_DEFAULT, TemporaryCalls

@@ -1,11 +1,15 @@
-"""The blocks around temporary things.
+"""The context managers that `temp_dir`, `temp_file`, `use` and `take_over` return.
 
-- A new thing is leased before it is made, and is made only where it can be cleaned.
-- A local thing is also locked, so that no fault of the client or the cluster deletes it under its block (I18).
-- A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
-- A ticket ends only with a block whose work completed, or at the program's word, and before that block's lease.
+A *block* is one such `with` statement, and its *thing* is the file, folder, S3 object or S3 prefix that it protects.
 
-Each step is written once, as a coroutine. Under `with`, it blocks in place of waiting, and so never suspends.
+- A new thing is leased before it is created, and is created only where the cluster can delete it.
+- A local thing is also locked, so that no fault of the client or the cluster deletes it during its block (I18).
+- `keep` releases the block's own lease. A second lease would register the cleanup again after a restore (I14).
+- A ticket ends only when a `take_over` block completes, or when the program calls `end_ticket`. The ticket always ends
+  before the block's lease does.
+
+Each operation is written once, as a coroutine. Under a plain `with`, the coroutine makes blocking calls instead of
+awaiting, so it never suspends and needs no event loop.
 """
 
 import asyncio
@@ -52,7 +56,7 @@ from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
 from garbagetruck.client.temporary import buffers, places, results, scratch
-from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_loop
+from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_running_loop
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
 from garbagetruck.client.temporary.places import Location
@@ -61,13 +65,16 @@ from garbagetruck.v1.temporary_pb2 import Place
 
 T = TypeVar("T")
 
-LOOK_UPS_MAX = 3
-"""How often `use` looks for the owner, if that changes between the look and the acquire."""
+OWNER_LOOKUPS_MAX = 3
+"""How many times `use` looks up a path's resource, if the resource changes between the lookup and the acquire."""
 DESCRIPTORS_AT_ONCE = 50
-"""The search for open files pauses after so many. On a thread it would wait for the GIL after each one."""
+"""How many file descriptors the search for open files checks before it yields to the event loop.
+
+The search does not run on a thread, because it would then wait for the GIL after each descriptor.
+"""
 MODE_MAX = 0o7777
 TAKE_BACK_S = 1.0
-"""How long the end of a block waits to take back a ticket that nobody got. Heartbeats go on trying."""
+"""How long leaving a block waits to end the ticket of a failed `hand_over`. Later heartbeats keep trying."""
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
 USED_BEFORE = (
@@ -90,7 +97,7 @@ FORKED_IN_BLOCK = (
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """What a program asks of a block's lease."""
+    """The options that the program has passed for a block's lease."""
 
     grace: Duration | None
     ttl: Duration
@@ -99,62 +106,192 @@ class Terms:
 
 @dataclass(slots=True)
 class Held:
-    """A place that a block protects. A permanent one has neither a lease nor a lock."""
+    """A location that a block protects, with its lease and its file lock. A permanent file has neither."""
 
     place: Place
     is_part: bool = False
+    """True if the location lies inside a leased folder or prefix, instead of having its own resource."""
     is_kept_part: bool = False
+    """True if the location lies inside a folder or prefix, and is already permanent."""
     block: Block | None = None
     lock: Lock | None = None
     scratch: Scratch | None = None
-    """The private scratch that the place is, or lies in."""
+    """The file or folder from a `fallback=True` block that this location is or lies in, if any."""
 
 
 class AsyncTemporary(Protocol):
-    """How `async with` sees a `Temporary`: its methods are awaited."""
+    """The type of the value that `async with` gives you for `temp_file`, `temp_dir`, `use` and `take_over`.
+
+    At run time the value is a `Temporary`. This protocol tells type checkers and editors that its methods must be
+    awaited.
+    """
 
     @property
-    def path(self) -> Path: ...
+    def path(self) -> Path:
+        """The absolute path of the file or folder.
+
+        Raises:
+            TypeError: The object is in a bucket. Use `bucket` and `key` instead.
+            RuntimeError: The block has not been entered yet.
+        """
+
     @property
-    def bucket(self) -> str: ...
+    def bucket(self) -> str:
+        """The name of the S3 bucket. For a local file or folder, this raises `TypeError`."""
+
     @property
-    def key(self) -> str: ...
+    def key(self) -> str:
+        """The S3 key, which ends with a slash if it is a prefix.
+
+        For a local file or folder, this raises `TypeError`.
+        """
+
     @property
-    def lease(self) -> Lease | None: ...
+    def lease(self) -> Lease | None:
+        """The block's lease, which has `lost` and `fencing_token`.
+
+        It is None if the file was already permanent, or if `fallback=True` has put it into the system's temporary
+        folder.
+        """
+
     def __fspath__(self) -> str: ...
     def __truediv__(self, name: str | os.PathLike[str]) -> Path: ...
-    async def keep(self, *, timeout: float | None = None) -> None: ...
-    async def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None: ...
-    async def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str: ...
-    async def end_ticket(self) -> None: ...
+    async def keep(self, *, timeout: float | None = None) -> None:
+        """Make the file or folder permanent under its current name, whatever the block does afterwards.
+
+        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning.
+
+        Args:
+            timeout: The time limit in seconds. By default the call waits through any outage of the cluster.
+
+        Raises:
+            InvalidArgument: The file is inside a temporary folder, or the block has `fallback=True`. Use `keep_as`
+                instead.
+            LeaseLost: The file may already have been deleted.
+            Gone: The file had no lease, and was removed before the keep was recorded.
+            Refused: The keep cannot be recorded, and another lease may delete the file.
+            OutcomeUnknown: `timeout` has passed. The keep may still take effect. `Unavailable` is possible, too.
+            RuntimeError: The block is not open.
+
+        Example:
+            async with garbagetruck.temp_file(suffix=".txt") as report:
+                report.path.write_text("done")
+                await report.keep()
+        """
+
+    async def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None:
+        """Make the file or folder permanent under a new name, and atomically replace any file that has that name.
+
+        After a crash, `path` has either the old or the new content. If this block created the file on the same mount,
+        and nobody else uses it, the file is renamed, and its temporary path no longer exists. Otherwise the file is
+        copied. A folder is never copied. Close the file before this call.
+
+        Args:
+            path: The destination, which must be in a root or on the same mount. Missing folders are created.
+            mode: The result's permissions, such as 0o640. The default is those of the replaced file, or else set by the
+                umask.
+            timeout: The time limit in seconds for each request to the cluster. By default the call waits through any
+                outage.
+
+        Raises:
+            TargetInUse: A lease's cleanup would delete `path`. `TargetOverlaps` and `ResourceBeingCleaned` also mean
+                this.
+            InvalidArgument: The source or `path` is in a bucket, `path` is on another mount and outside all roots, a
+                file is still open for writing, or a folder would have to be copied.
+            FileExistsError: The source is a folder, and `path` already exists.
+            LeaseLost: The source may already have been deleted.
+            Unavailable: `timeout` has passed. `OutcomeUnknown` is possible, too.
+            RuntimeError: The block is not open.
+
+        Example:
+            async with garbagetruck.temp_file() as avatar:
+                avatar.path.write_bytes(b"picture")
+                await avatar.keep_as(avatar.path.parent / "avatars/7.jpg")
+        """
+
+    async def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str:
+        """Create a ticket: a string that protects the file or folder after this block, for another program to use.
+
+        The receiver passes the ticket to `use` or `take_over`. Treat the ticket like a password. Close the file before
+        this call, and make one call for each receiver. If the call raises or is cancelled, the client ends any ticket
+        that it has created, so you can simply call it again.
+
+        Args:
+            ttl: How long the ticket lasts unless the receiver ends it, in seconds or as a string such as "7d". The
+                maximum is 30 days.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The new ticket.
+
+        Raises:
+            InvalidArgument: `ttl` is not valid, or the block has `fallback=True`.
+            LeaseLost: The file may already have been deleted.
+            Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.
+            RuntimeError: The block is not open.
+
+        Example:
+            async with garbagetruck.temp_file(suffix=".jpg") as upload:
+                upload.path.write_bytes(b"picture")
+                ticket = await upload.hand_over("7d")
+        """
+
+    async def end_ticket(self) -> None:
+        """End the ticket that was passed to `use` or `take_over`, so that the file can be deleted after this block.
+
+        Call it last, once the result of your work is saved. The block itself protects the file until it ends. If the
+        cluster does not respond, the client ends the ticket later, or the ticket expires.
+
+        Raises:
+            InvalidArgument: The block was not entered with a ticket.
+            LeaseLost: The file may already have been deleted.
+            RuntimeError: The block is not open, or another of its calls is unfinished or has failed in another task.
+
+        Example:
+            async with garbagetruck.use(ticket) as upload:
+                await upload.keep_as(upload.path.parent / "picture.jpg")
+                await upload.end_ticket()
+        """
 
 
 class Temporary(ShortTracebacks, ABC):
-    """A file, folder, object or prefix that is protected during one `with` or `async with` block.
+    """A file, folder, S3 object or S3 prefix that is protected from deletion during one `with` block.
 
-    `str` gives its path or URL. A local one can be passed wherever a path is expected.
+    `temp_file`, `temp_dir`, `use` and `take_over` return this context manager. You can enter it only once. Under `async
+    with`, await its methods. `str()` returns the path or URL. For a local file or folder, you can pass the object
+    wherever a path is expected, as in `open(file)` or `folder / "name"`.
     """
 
     _leasing: Leasing
     _session: Session
-    _takes_over = _is_kept_as = False
+    _takes_over = False
+    _is_kept_as = False
+    """True if `keep_as` has renamed the thing into a root, or if the thing is the copy that `keep_as` makes."""
     _brief_wait: BriefWait | None = None
-    """Set while private scratch is being leased."""
+    """The short time limit on requests that applies while a thing with `fallback=True` is being leased, else None."""
 
     def __init__(self, borrow: Callable[["Temporary"], Leasing], terms: Terms) -> None:
         self._borrow = borrow
         self._terms = terms
         self._ticket = ""
         self._held: list[Held] = []
-        """The thing is last. Before it are the folders with a link that leads to it."""
+        """The protected locations. The block's own thing is last, after any temporary folders that its path leads
+        through.
+        """
         self._scratches: list[Scratch] = []
-        """Those that count this block as a user."""
+        """The files and folders from `fallback=True` blocks that count this block as one of their users."""
         self._calls = Calls()
-        self._is_async = self._is_open = False
+        self._is_async = False
+        self._is_open = False
 
     @property
     def path(self) -> Path:
-        """Where a local thing is."""
+        """The absolute path of the file or folder.
+
+        Raises:
+            TypeError: The object is in a bucket. Use `bucket` and `key` instead.
+            RuntimeError: The block has not been entered yet.
+        """
         place = self._entered_place()
         if places.is_in_bucket(place):
             raise TypeError(f"{self} is in a bucket, and has no path; use its `bucket` and `key`")
@@ -162,19 +299,29 @@ class Temporary(ShortTracebacks, ABC):
 
     @property
     def bucket(self) -> str:
+        """The name of the S3 bucket. For a local file or folder, this raises `TypeError`."""
         return self._bucket_place().root.removeprefix(BUCKET_SCHEME)
 
     @property
     def key(self) -> str:
-        """The key of an object. That of a prefix ends with a slash."""
+        """The S3 key, which ends with a slash if it is a prefix.
+
+        For a local file or folder, this raises `TypeError`.
+        """
         return self._bucket_place().path
 
     @property
     def lease(self) -> Lease | None:
-        """The block's lease, with `lost` and `fencing_token`. None for a permanent thing, and after a fallback."""
-        return blocks[-1].lease if (blocks := self._blocks()) else None
+        """The block's lease, which has `lost` and `fencing_token`.
 
-    def _blocks(self) -> list[Block]:
+        It is None if the file was already permanent, or if `fallback=True` has put it into the system's temporary
+        folder.
+        """
+        blocks = self._lease_blocks()
+        return blocks[-1].lease if blocks else None
+
+    def _lease_blocks(self) -> list[Block]:
+        """Return the session-level context manager of each lease that this block holds."""
         return [each.block for each in self._held if each.block]
 
     def __fspath__(self) -> str:
@@ -203,8 +350,11 @@ class Temporary(ShortTracebacks, ABC):
         return f"<Temporary {self if self._held else 'that is not entered yet'}>"
 
     def _entered_place(self) -> Place:
+        """Return the location of the block's thing. Raise `RuntimeError` if the block has not been entered."""
         if not self._held:
-            raise RuntimeError("it has no name before its block begins; write `with garbagetruck.temp_dir() as work:`")
+            raise RuntimeError(
+                "a Temporary has no path before its block begins; write `with garbagetruck.temp_dir() as work:`"
+            )
         return self._held[-1].place
 
     @property
@@ -221,49 +371,80 @@ class Temporary(ShortTracebacks, ABC):
 
     @property
     def _may_rename(self) -> bool:
+        """True if `keep_as` may rename instead of copy: this block created the thing, and has not shared or kept it."""
         if not isinstance(self, New):
             return False
-        if own := self._held[-1].scratch:
-            return not own.is_shared
+        if own_scratch := self._held[-1].scratch:
+            return not own_scratch.is_shared
         return not any(each.method in {"keep", "hand_over"} for each in self._calls)
 
     def _bucket_place(self) -> Place:
-        if not places.is_in_bucket(place := self._entered_place()):
+        place = self._entered_place()
+        if not places.is_in_bucket(place):
             raise TypeError(f"{self} is in no bucket; use its `path`")
         return place
 
     # -- Keeping -------------------------------------------------------------------------------------------------------
 
     def keep(self, *, timeout: float | None = None) -> None:
-        """Make it permanent, whatever the block does afterwards. This waits through any outage, or for `timeout`.
+        """Make the file or folder permanent under its current name, whatever the block does afterwards.
 
-        Raises `InvalidArgument` for a part of a leased folder, and `LeaseLost` if it may have been deleted. Where no
-        keep can be recorded, it raises if a lease may own the thing, and else warns.
+        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning.
+
+        Args:
+            timeout: The time limit in seconds. By default the call waits through any outage of the cluster.
+
+        Raises:
+            InvalidArgument: The file is inside a temporary folder, or the block has `fallback=True`. Use `keep_as`
+                instead.
+            LeaseLost: The file may already have been deleted.
+            Gone: The file had no lease, and was removed before the keep was recorded.
+            Refused: The keep cannot be recorded, and another lease may delete the file.
+            OutcomeUnknown: `timeout` has passed. The keep may still take effect. `Unavailable` is possible, too.
+            RuntimeError: The block is not open.
+
+        Example:
+            with garbagetruck.temp_file(suffix=".txt") as report:
+                report.path.write_text("done")
+                report.keep()
         """
-        self._require_thing("keep")
+        self._require_open_and_not_renamed("keep")
         with self._calls.add("keep") as call:
             if self._held[-1].scratch:
-                raise scratch.refusal("keep", "it cannot be kept where it is", "call keep_as for a file")
+                raise scratch.not_allowed_error("keep", "it cannot be kept where it is", "call keep_as for a file")
             if self._held[-1].is_part and not self._is_kept:
                 remedy = "copy it to a key outside it" if places.is_in_bucket(self._entered_place()) else "use keep_as"
                 raise invalid("keep", f"{self} is a part of a leased folder; keep that, or {remedy}")
-        return cast("None", self._call(call, partial(self._keep_and_look, timeout)))
+        return cast("None", self._run_or_return_coroutine(call, partial(self._keep_and_check, timeout)))
 
-    async def _keep_and_look(self, timeout: float | None) -> None:
+    async def _keep_and_check(self, timeout: float | None) -> None:
+        """Keep the thing.
+
+        Then raise `Gone` if it had no lease and has vanished, and warn about links that will break.
+        """
         await self._run(self._keep(timeout))
         place = self._entered_place()
-        if self._block is None and places.is_missing(place):  # nothing protected it until now
+        if self._block is None and places.is_missing(place):  # no lease protected the file before the keep
             raise Gone(f"{self} was removed before it was kept")
-        with suppress(OSError, RuntimeError):  # it is kept, so no failure of this look counts
+        with suppress(OSError, RuntimeError):  # the keep has succeeded, so a failed check must not raise
             may_have_links = not places.is_in_bucket(place) and (self.path.is_dir() or self.path.is_symlink())
-            if may_have_links and (problem := await self._link_problem(timeout, stays=True)):
-                logger.warning("%s", problem)
+            if may_have_links:
+                problem = await self._describe_link_to_temporary(timeout, stays=True)
+                if problem:
+                    logger.warning("%s", problem)
 
-    async def _link_problem(self, timeout: float | None, *, stays: bool) -> str:
-        look = partial(results.drawn_behind_links, self.path, stays)
-        for name, link in (await self._on_disk(look, pool=ThreadPoolExecutor(1))).items():  # the loop's may be full
+    async def _describe_link_to_temporary(self, timeout: float | None, *, stays: bool) -> str:
+        """Describe a symbolic link in the thing that depends on a temporary file or folder, or return "".
+
+        `stays` is True if the thing keeps its name, and False if it is about to be renamed.
+        """
+        find_links = partial(results.find_links_to_temporary, self.path, stays)
+        # The search gets its own thread, because the event loop's default thread pool may be full.
+        links = await self._run_blocking_io(find_links, pool=ThreadPoolExecutor(1))
+        for name, link in links.items():
             with suppress(GarbageTruckError):
-                if (await self._run(self._leasing.find_owner(places.place_of(str(name)), "", "", timeout))).is_kept:
+                owner = await self._run(self._leasing.find_owner(places.place_of(str(name)), "", "", timeout))
+                if owner.is_kept:
                     continue
             return f"{link} is a link to or through the temporary {name}; {AVOID_LINK}"
         return ""
@@ -287,49 +468,73 @@ class Temporary(ShortTracebacks, ABC):
             raise lease.loss() from None
 
     def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None:
-        """Make it permanent under this name, and replace the file there atomically and durably.
+        """Make the file or folder permanent under a new name, and atomically replace any file that has that name.
 
-        It is renamed if this block has made it on that mount, and alone holds it. Otherwise a file is copied, and a
-        folder is refused. Without `mode` the result has the replaced file's mode, or the umask's. This waits through
-        any outage, or for `timeout`.
+        After a crash, `path` has either the old or the new content. If this block created the file on the same mount,
+        and nobody else uses it, the file is renamed, and its temporary path no longer exists. Otherwise the file is
+        copied. A folder is never copied. Close the file before this call.
 
-        Raises `TargetInUse`, `TargetOverlaps` or `ResourceBeingCleaned` if a cleanup would delete `path`,
-        `InvalidArgument` for a bucket, or another mount outside a root, `FileExistsError` if the name of a folder is
-        taken, and `LeaseLost` if the thing may have been deleted.
+        Args:
+            path: The destination, which must be in a root or on the same mount. Missing folders are created.
+            mode: The result's permissions, such as 0o640. The default is those of the replaced file, or else set by the
+                umask.
+            timeout: The time limit in seconds for each request to the cluster. By default the call waits through any
+                outage.
+
+        Raises:
+            TargetInUse: A lease's cleanup would delete `path`. `TargetOverlaps` and `ResourceBeingCleaned` also mean
+                this.
+            InvalidArgument: The source or `path` is in a bucket, `path` is on another mount and outside all roots, a
+                file is still open for writing, or a folder would have to be copied.
+            FileExistsError: The source is a folder, and `path` already exists.
+            LeaseLost: The source may already have been deleted.
+            Unavailable: `timeout` has passed. `OutcomeUnknown` is possible, too.
+            RuntimeError: The block is not open.
+
+        Example:
+            with garbagetruck.temp_file() as avatar:
+                avatar.path.write_bytes(b"picture")
+                avatar.keep_as(avatar.path.parent / "avatars/7.jpg")
         """
         self._require_open("keep_as")
         with self._calls.add("keep_as", str(path)) as call:
-            typed = self._destination(path, mode)
-        return cast("None", self._call(call, partial(self._keep_as, call, typed, mode, timeout)))
+            typed = self._validate_destination(path, mode)
+        return cast("None", self._run_or_return_coroutine(call, partial(self._keep_as, call, typed, mode, timeout)))
 
-    def _destination(self, path: Location, mode: int | None) -> Path:
+    def _validate_destination(self, path: Location, mode: int | None) -> Path:
+        """Check the arguments of `keep_as`, and return the destination as an absolute path with its links
+        unresolved.
+        """
         _check_mode(mode)
-        typed = places.as_typed(path, "path")
+        typed = places.parse_location(path, "path")
         if places.is_in_bucket(self._entered_place()) or typed.startswith(BUCKET_SCHEME):
             remedy = "copy it to its key with your own client, or keep() it where it is"
             raise invalid("path", f"keep_as works only between paths, because a bucket cannot rename; {remedy}")
-        if os.fsdecode(path).endswith(("/", os.sep)) and not (self.path.is_dir() or self._calls.renamed_to):
+        ends_with_slash = os.fsdecode(path).endswith(("/", os.sep))
+        if ends_with_slash and not (self.path.is_dir() or self._calls.renamed_to):
             raise invalid("path", f"{typed}/ names a folder; give the name of the file, too")
         return Path(typed)
 
     async def _keep_as(self, call: Call, typed: Path, mode: int | None, timeout: float | None) -> None:
-        destination = places.place_of_name(typed)
+        destination = places.place_of_destination(typed)
         scratch.check_destination(destination)
         if self._held[-1].scratch:
             scratch.check_keep_as(self.path, destination)
-        destination = await self._in_known_root(destination)
+        destination = await self._in_outermost_known_root(destination)
         if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
-            return
-        self._require_thing("keep_as")
+            return  # an earlier call has already renamed the thing to this destination
+        self._require_open_and_not_renamed("keep_as")
         self._require_lease("keep_as")
-        if places.is_missing(self._entered_place()):  # a cleanup may have deleted it
+        if places.is_missing(self._entered_place()):  # a cleanup may have deleted the source
             await self._run(self._confirm_lease(timeout))
-        named = places.spelled_like(destination, typed)
-        if self._entered_place().root and not destination.root:  # then it is on the same mount, which hides no root
+        named = places.with_root_as_typed(destination, typed)
+        if self._entered_place().root and not destination.root:
+            # The destination has to be on the source's mount. That mount shows a root, so it cannot hide one.
             named.mount_point = ""
 
         def note_rename() -> None:
-            call.renamed_to, self._is_kept_as = places.path_of(destination), bool(destination.root)
+            call.renamed_to = places.path_of(destination)
+            self._is_kept_as = bool(destination.root)
 
         await KeepAs(
             source=self._entered_place(),
@@ -338,16 +543,17 @@ class Temporary(ShortTracebacks, ABC):
             record_keep=lambda: self._run(
                 self._leasing.keep(named, "", timeout, is_destination=True, labels=self._labels)
             ),
-            is_alone=partial(self._is_alone, timeout),
-            open_files=self._open_files,
-            link_problem=partial(self._link_problem, timeout, stays=False),
+            is_alone=partial(self._is_sole_user, timeout),
+            open_files=self._find_files_open_for_writing,
+            link_problem=partial(self._describe_link_to_temporary, timeout, stays=False),
             require_lease=partial(self._require_lease, "keep_as"),
-            temp_file=partial(self._temp_file, timeout=timeout),
-            on_disk=self._on_disk,
+            temp_file=partial(self._temp_file_for_copy, timeout=timeout),
+            on_disk=self._run_blocking_io,
             note_rename=note_rename,
         ).run()
 
-    async def _is_alone(self, timeout: float | None) -> bool:
+    async def _is_sole_user(self, timeout: float | None) -> bool:
+        """Return True if this block created the thing, and the cluster confirms that nobody else has a claim on it."""
         self._require_lease("keep_as")
         if self._block is None or not self._may_rename:
             return False
@@ -355,76 +561,104 @@ class Temporary(ShortTracebacks, ABC):
             self._leasing.is_alone(self._entered_place(), self._session, self._block.lease, timeout)
         )
         self._require_lease("keep_as")
-        return is_alone and self._may_rename  # another task may have handed it over meanwhile
+        return is_alone and self._may_rename  # another task may have called `hand_over` during the request
 
     @asynccontextmanager
-    async def _temp_file(self, folder: str | None, timeout: float | None) -> AsyncIterator[Path]:
+    async def _temp_file_for_copy(self, folder: str | None, timeout: float | None) -> AsyncIterator[Path]:
+        """Yield the path of a new, leased file in `folder`, into which `keep_as` can copy. Remove it afterwards.
+
+        Without a `timeout`, taking the lease is retried through any outage.
+        """
         terms = Terms(None, self._terms.ttl, self._terms.labels)
         while True:
             file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
-            file._is_kept_as, file._ticket = True, self._ticket  # noqa: SLF001 - which admits it past alarms and quotas
+            file._is_kept_as = True  # noqa: SLF001
+            file._ticket = self._ticket  # noqa: SLF001 - the ticket exempts the lease from alarms and quotas
             try:
-                await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
+                await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - the copy uses this block's mode
                 break
             except GarbageTruckError as error:
-                if not self._leasing.waits_after(error, timeout):
+                if not self._leasing.should_retry(error, timeout):
                     raise
             await self._run(asyncio.sleep(KEEP_RETRY_S_MAX))
         try:
             yield file.path
         finally:
-            with suppress(OSError):  # a copy that has failed may have filled the disk
+            with suppress(OSError):  # a failed copy is removed right away, because it may have filled the disk
                 file.path.unlink()
-            with suppress(GarbageTruckError):  # a file that got its name does not depend on that lease any more
+            with suppress(GarbageTruckError):  # once the copy is renamed, losing its lease does no harm
                 await file._exit(None)  # noqa: SLF001
 
     # -- Tickets -------------------------------------------------------------------------------------------------------
 
     def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str:
-        """Return a new ticket, which protects it for `ttl`, up to 30 days, or until the ticket is ended.
+        """Create a ticket: a string that protects the file or folder after this block, for another program to use.
 
-        Pass the ticket on as you would a password. Raises `LeaseLost` if the thing may have been deleted. If it raises
-        or is cancelled, the ticket that it may have made is ended, so just call it again.
+        The receiver passes the ticket to `use` or `take_over`. Treat the ticket like a password. Close the file before
+        this call, and make one call for each receiver. If the call raises or is cancelled, the client ends any ticket
+        that it has created, so you can simply call it again.
+
+        Args:
+            ttl: How long the ticket lasts unless the receiver ends it, in seconds or as a string such as "7d". The
+                maximum is 30 days.
+            timeout: The time limit in seconds. The default is the client's.
+
+        Returns:
+            The new ticket.
+
+        Raises:
+            InvalidArgument: `ttl` is not valid, or the block has `fallback=True`.
+            LeaseLost: The file may already have been deleted.
+            Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.
+            RuntimeError: The block is not open.
+
+        Example:
+            with garbagetruck.temp_file(suffix=".jpg") as upload:
+                upload.path.write_bytes(b"picture")
+                ticket = upload.hand_over("7d")
         """
-        self._require_thing("hand_over")
+        self._require_open_and_not_renamed("hand_over")
         with self._calls.add("hand_over") as call:
             if self._held[-1].scratch:
-                raise scratch.refusal("hand_over", "it cannot be passed on", "copy it into another temp_file")
+                raise scratch.not_allowed_error("hand_over", "it cannot be passed on", "copy it into another temp_file")
             ttl_ms = milliseconds(ttl, "ttl")
-        return cast("str", self._call(call, partial(self._hand_over, ttl_ms, timeout)))
+        return cast("str", self._run_or_return_coroutine(call, partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
         lease = None if self._block is None or self._is_kept else self._block.lease
-        asked = self._leasing.ticket_request(
-            self._entered_place(), self._ticket, lease.generation if lease else 0, ttl_ms
-        )
+        generation = lease.generation if lease else 0
+        asked = self._leasing.ticket_request(self._entered_place(), self._ticket, generation, ttl_ms)
         try:
             ticket = await self._run(self._make_ticket(lease, asked, timeout))
-            if not places.is_in_bucket(self._entered_place()) and (writing := await self._open_files()):
+            is_local = not places.is_in_bucket(self._entered_place())
+            writing = await self._find_files_open_for_writing() if is_local else {}
+            if writing:
                 self._leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
-                buffers.flush(writing)  # not on a thread, because a text file is not thread-safe
+                buffers.flush(writing)  # this stays on the caller's thread, because text files are not thread-safe
         except (Refused, Unavailable, LeaseLost):
             raise
         except BaseException:
-            if self._block is not None:  # the ticket of a permanent thing may just expire
+            if self._block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
                 self._session.owe(partial(self._leasing.take_back, asked))
             raise
         return ticket
 
-    async def _open_files(self) -> dict[int, str]:
+    async def _find_files_open_for_writing(self) -> dict[int, str]:
+        """Return the files at or below the thing's path that this process has open for writing, by descriptor."""
         found = []
-        for count, each in enumerate(results.descriptors_writing(self.path), 1):
+        for count, each in enumerate(results.scan_open_descriptors(self.path), 1):
             found.append(each)
             if count % DESCRIPTORS_AT_ONCE == 0 and self._is_awaited():
                 await asyncio.sleep(0)
         return dict(filter(None, found))
 
     async def _make_ticket(self, lease: Lease | None, asked: dict[str, Any], timeout: float | None) -> str:
+        """Request a ticket. If the cluster does not know the resource, send a heartbeat, and try once more."""
         if lease is not None:
             if not lease.lost.is_set():
                 with suppress(Gone, ResourceNotFound, ResourceBeingCleaned):
                     return await self._leasing.hand_over(asked, timeout)
-                # A restore may have lost the lease.
+                # A restore from backup may have lost the lease. A heartbeat then acquires it again.
                 await self._session.beat_now(self._leasing.caller.within_s(timeout))
             if lease.lost.is_set():
                 raise lease.loss()
@@ -432,42 +666,56 @@ class Temporary(ShortTracebacks, ABC):
         return await self._leasing.hand_over(asked, timeout)
 
     def end_ticket(self) -> None:
-        """End the ticket by which this block was entered. The block protects the thing until it ends.
+        """End the ticket that was passed to `use` or `take_over`, so that the file can be deleted after this block.
 
-        Call it once the work is recorded. If the cluster does not answer, the ticket is ended later, or expires.
-        Raises `LeaseLost` if the thing may have been deleted.
+        Call it last, once the result of your work is saved. The block itself protects the file until it ends. If the
+        cluster does not respond, the client ends the ticket later, or the ticket expires.
+
+        Raises:
+            InvalidArgument: The block was not entered with a ticket.
+            LeaseLost: The file may already have been deleted.
+            RuntimeError: The block is not open, or another of its calls is unfinished or has failed in another task.
+
+        Example:
+            with garbagetruck.use(ticket) as upload:
+                upload.keep_as(upload.path.parent / "picture.jpg")
+                upload.end_ticket()
         """
         self._require_open("end_ticket")
         if not self._ticket:
             raise invalid("end_ticket", f"{self} was not entered by a ticket; write `with garbagetruck.use(ticket)`")
-        return cast("None", self._call(self._calls.add("end_ticket"), self._end_ticket_now))
+        return cast("None", self._run_or_return_coroutine(self._calls.add("end_ticket"), self._end_ticket_after_checks))
 
-    async def _end_ticket_now(self) -> None:
+    async def _end_ticket_after_checks(self) -> None:
+        """Carry out `end_ticket`: finish a pending `keep`, raise if another call is unfinished, and end the ticket."""
         if self._is_awaited():
-            await asyncio.sleep(0)  # the other tasks of one `gather` begin
+            await asyncio.sleep(0)  # this lets other calls in the same `asyncio.gather` start first
             await self._calls.wait_for("keep")
-        if not self._is_open:  # the end of the block has decided
+        if not self._is_open:  # the block was left meanwhile, and its exit has dealt with the ticket
             return
         self._require_lease("end_ticket")
-        if problem := self._not_awaited():
+        if problem := self._describe_missing_await():
             raise RuntimeError(problem)
-        if method := self._calls.unsettled():
+        if method := self._calls.find_unfinished():
             raise RuntimeError(
                 f"the ticket stays open, because {method}() is under way or has failed; wait for it first"
             )
         if self._calls.find(Stage.CALLED, "keep"):
-            await self._keep_and_look(None)
+            await self._keep_and_check(None)
         await self._run(self._end_ticket())
 
     async def _end_ticket(self) -> None:
-        """The block has done its work, so no failure but the loss of its lease is its own."""
+        """End the ticket, or arrange to end it later if the cluster does not respond.
+
+        The block's work is done by now, so the only error from the cluster that this raises is `LeaseLost`.
+        """
         outage = self._leasing.caller.connection.outage
         if outage.is_down:
             if self._block is not None and self._block.lease.lost.is_set():
                 raise self._block.lease.loss()
             self._end_ticket_later()
             return
-        if not await self._confirm_lease(None):  # the ticket may be all that protects the thing
+        if not await self._confirm_lease(None):  # while the lease is in doubt, only the ticket may protect the file
             self._end_ticket_later()
             return
         try:
@@ -480,12 +728,13 @@ class Temporary(ShortTracebacks, ABC):
 
     def _end_ticket_later(self) -> None:
         connection = self._leasing.caller.connection
-        if self._block is not None:  # the ticket of a permanent thing may just expire
+        if self._block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
             logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
-        if connection.outage.fail_fast and not connection.observer.outage:  # a test's clock drives only heartbeats
+        # A test cluster's simulated outage uses the heartbeat, because the test's clock drives nothing else.
+        if connection.outage.fail_fast and not connection.observer.outage:
             connection.postponed.add(self._end_postponed_ticket, ticket=self._ticket)
         else:
-            self._leave_ticket_to_heartbeat()
+            self._end_ticket_with_next_heartbeat()
 
     async def _end_postponed_ticket(self) -> None:
         needs_lease = self._block is not None and (self._is_open or self._session.is_keeping)
@@ -494,13 +743,13 @@ class Temporary(ShortTracebacks, ABC):
         try:
             await self._leasing.end_ticket(self._ticket)
         except Refused:
-            self._leave_ticket_to_heartbeat()
+            self._end_ticket_with_next_heartbeat()
 
-    def _leave_ticket_to_heartbeat(self) -> None:
+    def _end_ticket_with_next_heartbeat(self) -> None:
         if self._block is not None:
             self._session.owe(partial(self._leasing.end_ticket, self._ticket))
 
-    # -- What the methods share ----------------------------------------------------------------------------------------
+    # -- Helpers of the public methods ---------------------------------------------------------------------------------
 
     def _require_open(self, method: str) -> None:
         if not self._is_open:
@@ -508,13 +757,14 @@ class Temporary(ShortTracebacks, ABC):
         if is_forked():
             raise RuntimeError(FORKED_IN_BLOCK)
 
-    def _require_thing(self, method: str) -> None:
+    def _require_open_and_not_renamed(self, method: str) -> None:
         self._require_open(method)
-        if renamed_to := self._calls.renamed_to:  # what is written there now may be only a part
+        if renamed_to := self._calls.renamed_to:  # a new file at the old path may be incomplete
             remedy = f"make a new one, or write `with garbagetruck.use({str(renamed_to)!r})`"
             raise invalid(method, f"keep_as has renamed {self}, and it never expires; {remedy}")
 
     def _require_lease(self, method: str) -> None:
+        """Raise `RuntimeError` if the block is not open, and `LeaseLost` if a lease that it relies on is lost."""
         self._require_open(method)
         if self._block is not None and self._block.lease.lost.is_set():
             raise self._block.lease.loss()
@@ -522,7 +772,10 @@ class Temporary(ShortTracebacks, ABC):
             each.require_lease()
 
     async def _confirm_lease(self, timeout: float | None) -> bool:
-        """Ask the cluster about a lease in doubt, and return whether that doubt is over. Raises if it is lost."""
+        """Send a heartbeat if the lease is in doubt, and return False if it is still in doubt afterwards.
+
+        Raises `LeaseLost` if the lease is lost.
+        """
         lease = self._block and self._block.lease
         if lease and lease.in_doubt:
             with suppress(GarbageTruckError):
@@ -531,15 +784,20 @@ class Temporary(ShortTracebacks, ABC):
             raise lease.loss()
         return not (lease and lease.in_doubt)
 
-    def _not_awaited(self) -> str:
+    def _describe_missing_await(self) -> str:
+        """Return an error message if `hand_over` or `keep_as` was called without `await`, and else ""."""
         method = self._calls.find(Stage.CALLED, "hand_over", "keep_as")
-        return method and f"{method}() was not awaited, so nothing protects {self}; write `await` before it"
+        if not method:
+            return ""
+        return f"{method}() was not awaited, so nothing protects {self}; write `await` before it"
 
     def _is_awaited(self) -> bool:
-        """Under `async with` the methods are awaited, except on a thread without a loop."""
-        return self._is_async and has_loop()
+        """Return True if methods should return coroutines: under `async with`, on a thread that has an event loop."""
+        return self._is_async and has_running_loop()
 
-    def _call(self, call: Call, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
+    def _run_or_return_coroutine(self, call: Call, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
+        """Run `steps` and track its progress in `call`. If the caller will await, return the coroutine instead."""
+
         async def run() -> T:
             with call:
                 call.stage = Stage.RUNNING
@@ -547,20 +805,22 @@ class Temporary(ShortTracebacks, ABC):
                 call.stage = Stage.DONE
                 return result
 
-        return run() if self._is_awaited() else _finish(run())
+        return run() if self._is_awaited() else _run_without_loop(run())
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do something on the client's thread."""
+        """Run a coroutine on the client's background thread. Await its result, or block for it under a plain `with`."""
         connection = self._leasing.caller.connection
         if self._brief_wait:
             work = self._brief_wait.run(work)
         return await connection.run(work) if self._is_awaited() else connection.run_blocking(work)
 
-    async def _in_known_root(self, place: Place) -> Place:
-        return await places.in_known_root(place, lambda each: self._run(self._leasing.find_owner(each, "")))
+    async def _in_outermost_known_root(self, place: Place) -> Place:
+        return await places.in_outermost_known_root(place, lambda each: self._run(self._leasing.find_owner(each, "")))
 
-    async def _on_disk(self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None) -> T:
-        """Do something that may take long, without stopping the program's loop."""
+    async def _run_blocking_io(
+        self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None
+    ) -> T:
+        """Call a slow file system function. Under `async with`, use a thread, so that the event loop keeps running."""
         if not self._is_awaited():
             return work(*arguments)
         return await asyncio.get_running_loop().run_in_executor(pool, work, *arguments)
@@ -570,13 +830,13 @@ class Temporary(ShortTracebacks, ABC):
     def __enter__(self) -> Self:
         if not may_wait():
             raise RuntimeError(f"{CANNOT_WAIT}, and so cannot begin a block")
-        _finish(self._enter(is_async=False))
+        _run_without_loop(self._enter(is_async=False))
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        _finish(self._exit(error))
+        _run_without_loop(self._exit(error))
 
     async def __aenter__(self) -> AsyncTemporary:
         await self._enter(is_async=True)
@@ -587,7 +847,7 @@ class Temporary(ShortTracebacks, ABC):
     ) -> None:
         try:
             if self._calls and isinstance(error, Exception | None):
-                await self._calls.wait_for("hand_over")  # its ticket has to exist before the lease ends
+                await self._calls.wait_for("hand_over")  # the ticket has to exist before the lease ends
         finally:
             await self._exit(error)
 
@@ -609,13 +869,14 @@ class Temporary(ShortTracebacks, ABC):
             raise
 
     def _abandon(self, unused: list[Held], error: BaseException) -> None:
+        """Unlock these locations, and give up their leases without waiting, because entering the block has failed."""
         _unlock(unused, error)
         for each in unused:
             if each.block:
                 each.block.abandon()
 
-    async def _lease_briefly(self, lease: Callable[[], Awaitable[None]], *, falls_back: bool) -> bool:
-        """Give the cluster a second to lease private scratch, and return whether it did."""
+    async def _try_lease_quickly(self, lease: Callable[[], Awaitable[None]], *, falls_back: bool) -> bool:
+        """Call `lease` with a time limit of about a second, and return False if the cluster did not respond in time."""
         held_before = len(self._held)
         self._brief_wait = self._leasing.caller.connection.brief_wait(falls_back=falls_back)
         try:
@@ -631,21 +892,26 @@ class Temporary(ShortTracebacks, ABC):
         return True
 
     def _lies_in_open_block(self, location: str) -> bool:
-        """Whether another block of this client relies on a lease of this thing, or of a folder above it."""
-        leased = (each for each in self._leasing.blocks.copy() if each._is_open and each._block and not each._is_kept)  # noqa: SLF001
-        return any(f"{location}/".startswith(f"{str(each).removesuffix('/')}/") for each in leased)
+        """Return True if another open block of this client holds a lease on `location`, or on a folder above it."""
+        for other in self._leasing.blocks.copy():
+            is_leased = other._is_open and other._block and not other._is_kept  # noqa: SLF001
+            if is_leased and f"{location}/".startswith(f"{str(other).removesuffix('/')}/"):
+                return True
+        return False
 
     @abstractmethod
     async def _begin(self) -> None:
-        """Protect the thing, and note that in `_held`."""
+        """Take the leases and locks that protect the thing, and record them in `_held`."""
 
     async def _acquire(self, held: Held, resource: str, **fields: Any) -> None:
-        def note(session: Session, block: Block) -> None:
+        """Lease `resource` and lock its local file, and store the lease and the lock in `held`."""
+
+        def record_lease(session: Session, block: Block) -> None:
             self._session = session
             held.block = block
 
         asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=self._labels, **fields)
-        await self._run(self._leasing.acquire(asked, seconds(self._terms.ttl, "ttl"), note))
+        await self._run(self._leasing.acquire(asked, seconds(self._terms.ttl, "ttl"), record_lease))
         held.lock = places.lock(held.place, is_part=held.is_part)
 
     async def _exit(self, error: BaseException | None) -> None:
@@ -663,12 +929,13 @@ class Temporary(ShortTracebacks, ABC):
             await scratch.end_all(unused, on_thread=self._is_awaited())
 
     def _leave_scratches(self) -> list[Scratch]:
-        """Stop counting as their user, and return those that this block has to end."""
+        """Unregister this block from its scratch files and folders. Return those for which it was the last user."""
         left = self._scratches
         self._scratches = []
         return [each for each in left if each.leave()]
 
     async def _end_leases(self, error: BaseException | None) -> None:
+        """Unlock the block's files, finish its pending calls, and release its leases."""
         was_open = self._is_open
         self._is_open = False
         _unlock(self._held, error)
@@ -676,53 +943,64 @@ class Temporary(ShortTracebacks, ABC):
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
             if was_open:
-                await _leave_all(self._blocks(), error)  # it sends nothing, and reports the loss
+                await _release_all(self._lease_blocks(), error)  # the client is closed, so this only reports the loss
             return
         thing = self._held[-1]
-        may_look = not thing.is_part and may_wait()  # a disk that hangs must not stop the heartbeats
-        if may_look and thing.block and places.is_name_gone(thing.place):
+        # The disk is never accessed on the client's thread, where a hanging disk would stop the heartbeats.
+        may_check_disk = not thing.is_part and may_wait()
+        if may_check_disk and thing.block and places.is_name_gone(thing.place):
             thing.block.note_moved_away(kept_as=self._is_kept_as)
-        # The calls are judged now, because one in another task goes on while the block is left.
-        leave = partial(self._leave, self._ending(error) if self._calls or self._takes_over else None)
+        # The final steps are chosen here, because a call in another task can change its stage during the exit.
+        ending = self._plan_final_steps(error) if self._calls or self._takes_over else None
+        leave = partial(self._leave, ending)
         if not self._is_async:
             connection.leave_blocking(leave, error)
         elif not await connection.sends_exit(leave, error):
             await connection.run(leave(error))
 
-    def _ending(self, error: BaseException | None) -> Callable[[], Awaitable[None]]:
-        """What the calls leave to do before the leases end."""
+    def _plan_final_steps(self, error: BaseException | None) -> Callable[[], Awaitable[None]]:
+        """Return a coroutine function that does what remains to be done before the block's leases are released.
+
+        It completes a pending `keep`, raises for a missing `await`, ends the ticket if that is due, and tries to end
+        the ticket of a failed `hand_over`.
+        """
         find = self._calls.find
-        problem = self._not_awaited()
+        problem = self._describe_missing_await()
         if not problem and find(Stage.RUNNING, "keep_as"):
             problem = f"keep_as() has not finished, so nothing protects {self}; await it in the block"
-        is_due = error is None and self._takes_over and not find(Stage.DONE, "end_ticket")
-        if is_due and find(Stage.FAILED):
+        completed_take_over = error is None and self._takes_over and not find(Stage.DONE, "end_ticket")
+        if completed_take_over and find(Stage.FAILED):
             logger.warning("the ticket of %s %s", self, STAYS_OPEN)
-        is_due = (is_due and not find(Stage.FAILED)) or bool(error is None and find(Stage.OPEN, "end_ticket"))
+        ends_by_take_over = completed_take_over and not find(Stage.FAILED)
+        should_end_ticket = ends_by_take_over or bool(error is None and find(Stage.OPEN, "end_ticket"))
         keeps = find(Stage.OPEN, "keep")
-        ends_ticket = is_due and not self._calls.unsettled()
+        ends_ticket = should_end_ticket and not self._calls.find_unfinished()
 
-        async def end() -> None:
+        async def run_final_steps() -> None:
             if keeps:
                 await self._keep(None)
             if problem and error is None:
                 raise RuntimeError(problem)
             if ends_ticket:
-                with suppress(LeaseLost):  # the end of the lease reports that
+                with suppress(LeaseLost):  # releasing the lease reports the loss afterwards
                     await self._end_ticket()
             if self._block and find(Stage.FAILED | Stage.REPEATED, "hand_over"):
-                with suppress(GarbageTruckError):  # the program may end before a heartbeat takes that ticket back
+                # An extra heartbeat ends the failed call's ticket, because the program may exit before the next one.
+                with suppress(GarbageTruckError):
                     await self._leasing.caller.connection.postponed.send(partial(self._session.beat_now, TAKE_BACK_S))
 
-        return end
+        return run_final_steps
 
     async def _leave(self, ending: Callable[[], Awaitable[None]] | None, error: BaseException | None) -> None:
+        """Run the final steps, and then release all leases. A lost lease is no error if `keep_as` has renamed the
+        thing.
+        """
         try:
             if ending:
                 await ending()
         finally:
             try:
-                await _leave_all(self._blocks(), error)
+                await _release_all(self._lease_blocks(), error)
             except LeaseLost:
                 if not self._calls.renamed_to:
                     raise
@@ -731,22 +1009,23 @@ class Temporary(ShortTracebacks, ABC):
 
 
 def _unlock(held: list[Held], error: BaseException | None) -> None:
-    """Call it before the release, so that the cleanup does not meet the lock."""
+    """Release the file locks. Call this before releasing the leases, so that the cleanup does not find a lock."""
     for each in held:
         if each.lock:
             each.lock.release(is_exit=isinstance(error, SystemExit))
 
 
-async def _leave_all(blocks: list[Block], error: BaseException | None) -> None:
+async def _release_all(blocks: list[Block], error: BaseException | None) -> None:
+    """Release the leases in reverse order, and continue even if a release raises."""
     if blocks:
         try:
             await blocks[-1].__aexit__(None, error, None)
         finally:
-            await _leave_all(blocks[:-1], error)
+            await _release_all(blocks[:-1], error)
 
 
 class New(Temporary):
-    """The block of `temp_dir` and `temp_file`."""
+    """The context manager of `temp_dir` and `temp_file`, which leases a new random name and then creates it."""
 
     def __init__(
         self,
@@ -764,8 +1043,10 @@ class New(Temporary):
         _check_mode(mode)
         _check_flag("fallback", fallback)
         self._fallback = fallback
-        self._folder = (os.environ.get("GARBAGETRUCK_DIR") or None) if folder is None else folder
-        self._affixes = (_affix("prefix", prefix), _affix("suffix", suffix))
+        if folder is None:
+            folder = os.environ.get("GARBAGETRUCK_DIR") or None
+        self._folder = folder
+        self._affixes = (_check_affix("prefix", prefix), _check_affix("suffix", suffix))
         self._mode = mode
         self._is_folder = is_folder
 
@@ -775,18 +1056,19 @@ class New(Temporary):
         if self._fallback:
             await self._begin_scratch(location)
             return
-        if not self._is_kept_as:  # the copy of a `keep_as` saves finished work, so it waits
+        if not self._is_kept_as:  # the copy for `keep_as` saves finished work, so it never fails fast
             self._leasing.caller.connection.outage.admit()
-        await self._make_in_root(location)
+        await self._create_in_root(location)
 
     async def _begin_scratch(self, location: str) -> None:
+        """Create the thing in a root if the cluster responds quickly, and else in the system's temporary folder."""
         scratch.check_folder(location)
-        if await self._lease_briefly(partial(self._make_in_root, location), falls_back=True):
+        if await self._try_lease_quickly(partial(self._create_in_root, location), falls_back=True):
             held = self._held[-1]
             assert held.block is not None
             made = Scratch.leased(self.path, self._leasing.caller.connection, held.block, held.lock)
         else:
-            made = Scratch.local(self._draw_name(), self._mode, is_folder=self._is_folder)
+            made = Scratch.local(self._random_name(), self._mode, is_folder=self._is_folder)
         self._scratches.append(made)
         if not made.is_leased:
             self._held.append(Held(build_message("", Place, path=made.path)))
@@ -795,64 +1077,73 @@ class New(Temporary):
     @override
     def _leave_scratches(self) -> list[Scratch]:
         unused = super()._leave_scratches()
-        if not self._blocks():
+        if not self._lease_blocks():
             return unused
-        if not unused:  # a `use` in another task or thread goes on, and ends the lease after that
+        if not unused:  # a `use` block in another task or thread is still open, and will release the lease
             self._held[-1] = replace(self._held[-1], block=None, lock=None)
         return []
 
-    def _draw_name(self) -> str:
-        drawn = base64.b32encode(self._leasing.caller.world.new_secret(10)).decode().lower()[:13]
-        return f"gt0{drawn}".join(self._affixes)
+    def _random_name(self) -> str:
+        random_part = base64.b32encode(self._leasing.caller.world.new_secret(10)).decode().lower()[:13]
+        return f"gt0{random_part}".join(self._affixes)
 
-    async def _make_in_root(self, location: str) -> None:
+    async def _create_in_root(self, location: str) -> None:
+        """Ask the cluster how things in the folder `location` are cleaned, and create the thing there.
+
+        The response is cached. An empty `location` means the cluster's default root.
+        """
         key = (location, self._is_folder, hasattr(os, "geteuid") and os.geteuid())
-        if (known := self._leasing.folders.get(key)) is not None and not places.sight_problem(known.found.place):
-            with suppress(InvalidArgument, PermissionDenied, TargetOverlaps):  # a new answer may differ, or say why
-                await self._make(known)
+        known = self._leasing.folders.get(key)
+        if known is not None and not places.describe_root_mismatch(known.found.place):
+            # The cached response may be outdated. A new request then either succeeds, or gives a better error.
+            with suppress(InvalidArgument, PermissionDenied, TargetOverlaps):
+                await self._lease_and_create(known)
                 return
         self._leasing.folders.pop(key, None)
-        asked = await self._in_known_root(places.place_of(location)) if location else None
-        closed = partial(
-            places.access_problem, for_folders=self._is_folder, access=self._leasing.caller.connection.access
+        asked = await self._in_outermost_known_root(places.place_of(location)) if location else None
+        describe_inaccessible = partial(
+            places.describe_inaccessible_folder,
+            for_folders=self._is_folder,
+            access=self._leasing.caller.connection.access,
         )
         try:
             found = await self._run(self._leasing.find_folder(asked, for_folders=self._is_folder))
         except InvalidArgument as error:
-            if problem := closed(location, str(error)):
+            if problem := describe_inaccessible(location, str(error)):
                 raise invalid("dir", problem) from error
             raise
-        if problem := places.sight_problem(found.place, asked):
-            raise invalid(
-                "dir", closed(found.place.root, found.choices) or f"{problem}; your roots are: {found.choices}"
-            )
-        if problem := places.cluster_problem(found.place, found.header.cluster_id):
+        if problem := places.describe_root_mismatch(found.place, asked):
+            inaccessible = describe_inaccessible(found.place.root, found.choices)
+            raise invalid("dir", inaccessible or f"{problem}; your roots are: {found.choices}")
+        if problem := places.describe_cluster_mismatch(found.place, found.header.cluster_id):
             raise invalid("dir", problem)
-        await self._make(folder := Folder(found, places.owner_of_new_files(found)))
-        self._leasing.remember(key, folder)
+        folder = Folder(found, places.owner_of_new_files(found))
+        await self._lease_and_create(folder)
+        self._leasing.cache_folder(key, folder)
 
-    async def _make(self, folder: Folder) -> None:
+    async def _lease_and_create(self, folder: Folder) -> None:
         found = folder.found
         access = self._leasing.caller.connection.access
         if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner, access=access):
             raise invalid("dir", problem)
         if self._fallback:
             scratch.check_folder(found.place.root)
-        name = self._draw_name() + ("/" if found.name_parameter == "prefix" else "")
+        name = self._random_name() + ("/" if found.name_parameter == "prefix" else "")
         parameters = dict(found.cleanup.parameters)
         place = Place()
         place.CopyFrom(found.place)
         place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
         cleanup = Cleanup(found.cleanup.handler, **parameters)
-        self._held[:] = [held := Held(place)]
+        held = Held(place)
+        self._held[:] = [held]
         fields = {"cleanup": cleanup, "root": places.seen_root(place), "ticket": self._ticket}
         await self._acquire(held, found.resource_prefix + name, drawn=True, **fields)
         if not places.is_in_bucket(place):
-            places.create(places.path_of(places.refreshed(place)), self._mode, is_folder=self._is_folder)
+            places.create(places.path_of(places.refresh_nfs_cache(place)), self._mode, is_folder=self._is_folder)
 
 
 class Existing(Temporary):
-    """The block of `use` and `take_over`. `named` is a location or a ticket."""
+    """The context manager of `use` and `take_over`. `named` is a path, a URL, a ticket or another `Temporary`."""
 
     def __init__(
         self, borrow: Callable[[Temporary], Leasing], terms: Terms, named: object, *, takes_over: bool
@@ -860,8 +1151,9 @@ class Existing(Temporary):
         super().__init__(borrow, terms)
         self._location = str(named) if isinstance(named, Temporary) else named
         self._takes_over = takes_over
-        text = named.decode(errors="replace") if isinstance(named, bytes) else named  # as queues deliver it
-        text = str(text) if isinstance(text, Path) and not takes_over else text
+        text = named.decode(errors="replace") if isinstance(named, bytes) else named  # queues often deliver bytes
+        if isinstance(text, Path) and not takes_over:
+            text = str(text)
         if isinstance(text, str) and (takes_over or is_ticket(text)):
             self._ticket = text.strip()
         if takes_over and not self._ticket:
@@ -873,12 +1165,15 @@ class Existing(Temporary):
             self._leasing.caller.connection.outage.admit()
             await self._lease_owner(None)
             return
-        for passed in places.places_on_the_way(places.as_typed(self._location, "path")):
+        for passed in places.places_on_the_way(places.parse_location(self._location, "path")):
             await self._protect(places.location_of(passed), passed)
         location = places.resolved(self._location, "path")
         await self._protect(location, places.place_of(location))
 
     async def _protect(self, location: str, asked: Place) -> None:
+        """Protect one location, by joining the `fallback=True` block that contains it, or else by leasing its
+        resource.
+        """
         connection = self._leasing.caller.connection
         around = scratch.find(location, asked)
         if around is not None and around.join(connection):
@@ -889,36 +1184,48 @@ class Existing(Temporary):
         self._held[-1].scratch = around
 
     async def _use_scratch(self, joined: Scratch, asked: Place, *, is_part: bool) -> None:
-        """Take a lease only if that is quick. The scratch outlasts this block anyway."""
+        """Protect a location in a `fallback=True` block's file or folder, with a lease only if one is granted quickly.
+
+        The lease is optional, because this process does not release that file or folder until this block has ended.
+        """
         self._scratches.append(joined)
-        is_leased = joined.is_leased and await self._lease_briefly(partial(self._lease_owner, asked), falls_back=False)
+        is_leased = joined.is_leased and await self._try_lease_quickly(
+            partial(self._lease_owner, asked), falls_back=False
+        )
         if not is_leased:
             joined.require_lease()
             self._held.append(Held(asked, is_part))
 
     async def _lease_owner(self, asked: Place | None) -> None:
-        """Lease the owner of a place, or of the ticket's thing, if it has one."""
-        passed = len(self._held)
-        asked = asked and await self._in_known_root(asked)
-        for looks_left in reversed(range(LOOK_UPS_MAX)):
-            was_missing = asked is not None and places.is_missing(asked)  # what appears later may have an owner
+        """Find the resource whose cleanup would delete the location `asked`, and lease it. None means the ticket's
+        file.
+
+        If there is no such resource, the file is permanent and gets no lease. Raises `Gone` if it does not exist.
+        """
+        held_before = len(self._held)
+        asked = asked and await self._in_outermost_known_root(asked)
+        for retries_left in reversed(range(OWNER_LOOKUPS_MAX)):
+            # This check comes before the request, because a file that appears later may have a lease by then.
+            was_missing = asked is not None and places.is_missing(asked)
             found = await self._run(self._leasing.find_owner(asked, self._ticket))
-            self._held[passed:] = [held := Held(found.place, found.is_part, found.is_kept and found.is_part)]
+            held = Held(found.place, found.is_part, found.is_kept and found.is_part)
+            self._held[held_before:] = [held]
             location = places.location_of(found.place)
-            if problem := places.sight_problem(found.place, asked):
+            if problem := places.describe_root_mismatch(found.place, asked):
                 raise invalid("ticket" if self._ticket else "path", problem)
             if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
                 raise Gone(f"{location} {'was removed' if self._ticket else NOT_THERE}")
-            if not (found.resource or found.is_kept) and (
-                problem := places.cluster_problem(found.place, found.header.cluster_id)
-            ):
+            is_untracked = not (found.resource or found.is_kept)
+            if is_untracked and (problem := places.describe_cluster_mismatch(found.place, found.header.cluster_id)):
                 raise invalid("path", problem)
-            if not (found.resource or found.is_kept or found.doubt) and self._lies_in_open_block(location):
+            if is_untracked and not found.doubt and self._lies_in_open_block(location):
                 raise LeaseLost(f"the lease on {location} is lost, so a cleanup may have deleted a part of it")
-            with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):
+            retried_errors = (ResourceNotFound, ResourceBeingCleaned) if retries_left else ()
+            with suppress(*retried_errors):
                 if found.resource:
                     fields = {"generation": found.generation, "ticket": self._ticket}
-                    is_own = found.is_part and self._lies_in_open_block(location)  # that shares the folder with nobody
+                    # Using a file in the program's own open folder does not count as sharing that folder.
+                    is_own = found.is_part and self._lies_in_open_block(location)
                     await self._acquire(held, found.resource, existing=True, drawn=is_own, **fields)
                 if found.ticket_was_used:
                     logger.warning("the ticket of %s %s", location, USED_BEFORE)
@@ -928,19 +1235,28 @@ class Existing(Temporary):
 
 
 def held_by(block: Temporary) -> Held:
-    """Return what an entered block protects. It is for the command line, and so is no method."""
+    """Return the location, lease and lock of an entered block.
+
+    Only the command line needs this. It is a function, so that it does not become a public method of `Temporary`.
+    """
     return block._held[-1]  # noqa: SLF001
 
 
 def is_ticket(text: str) -> bool:
-    """Whether `use` takes this for a ticket. One that is cut short or quoted counts, and the node refuses it."""
+    """Return True if `use` should treat `text` as a ticket instead of a path.
+
+    A truncated or quoted ticket also counts, so that the node can reject it with a clear error.
+    """
     is_name = TICKET_PREFIX in text and "/" not in text and os.sep not in text
     is_in_message = text.startswith(("{", "[", "(")) and TICKET.search(text)
-    return bool(((is_name or is_in_message) and not os.path.lexists(text)) or TICKET.fullmatch(text.strip()))
+    if (is_name or is_in_message) and not os.path.lexists(text):
+        return True
+    return bool(TICKET.fullmatch(text.strip()))
 
 
-def _affix(field: str, text: object) -> str:
-    if text is None:  # as in `tempfile`
+def _check_affix(field: str, text: object) -> str:
+    """Return the `prefix` or `suffix` argument as a string. Raise `InvalidArgument` if it cannot be part of a name."""
+    if text is None:  # `tempfile` accepts None, too
         return ""
     if not isinstance(text, str) or "/" in text or os.sep in text or CONTROL.search(text):
         raise invalid(field, f"is {text!r}; give a plain text without slashes, and name folders in `dir`")
@@ -953,6 +1269,7 @@ def _check_flag(field: str, flag: object) -> None:
 
 
 def _check_mode(mode: object) -> None:
+    """Raise `InvalidArgument` if `mode` is not a valid file mode, or looks like an octal number without its `0o`."""
     if mode is None:
         return
     if not (isinstance(mode, int) and 0 <= mode <= MODE_MAX):
@@ -961,8 +1278,8 @@ def _check_mode(mode: object) -> None:
         raise invalid("mode", f"is {mode}, which means {mode:#o}; write 0o{mode}")
 
 
-def _finish(steps: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never suspends."""
+def _run_without_loop(steps: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never suspends, without an event loop, and return its result."""
     try:
         steps.send(None)
     except StopIteration as end:

@@ -1,7 +1,8 @@
-"""Flushes what the program's file objects have buffered for some descriptors.
+"""Flushes the write buffers of the Python file objects that belong to given file descriptors.
 
-Python has no list of its open files, so this searches all objects of the process. Those belong to the program and its
-libraries, so the search runs none of their code. Even `fileno()` may raise, or move a spooled file to the disk.
+Python has no list of its open files, so this module searches all objects in the process. Those objects belong to the
+program and its libraries, so the search calls none of their methods. Even `fileno()` can raise, or make a spooled
+temporary file move to disk.
 """
 
 import gc
@@ -16,29 +17,32 @@ from typing import Any
 from garbagetruck.base.nfs import is_nfs
 
 BUFFER_TYPE_IDS = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)))
-"""The ids of the types that buffer writes. Comparing the types themselves would call a foreign metaclass."""
+"""The ids of the types that buffer writes. Comparing ids avoids calling `__hash__` on another library's metaclass."""
 INNER_ATTRIBUTES = {io.TextIOWrapper: "buffer", io.BufferedWriter: "raw", io.BufferedRandom: "raw"}
-"""Where each layer of `open` stores the layer below it."""
+"""For each wrapper type that `open` uses, the attribute that holds the wrapped stream."""
 LAYERS_MAX = 8
 
 
 def flush(descriptors: Collection[int]) -> None:
     """Write the buffers of these descriptors to their files. Raises `OSError` if such a file cannot be written."""
-    files = set(filter(os.path.isfile, descriptors))  # a pipe could block, and a descriptor may be closed by now
+    files = set(
+        filter(os.path.isfile, descriptors)
+    )  # flushing a pipe could block, and a descriptor may be closed by now
     for buffer in _all_buffers():
-        with suppress(ValueError, AttributeError):  # it is closed, detached or half built
-            if _descriptor_below(buffer) in files:
+        with suppress(ValueError, AttributeError):  # the buffer is closed, detached or not fully initialized
+            if _underlying_descriptor(buffer) in files:
                 buffer.flush()
     for each in filter(os.path.isfile, files):
-        if is_nfs(os.fstat(each).st_dev):  # another machine sees only what the server has
+        if is_nfs(os.fstat(each).st_dev):  # other machines see only the data that has reached the NFS server
             os.fsync(each)
 
 
 def _all_buffers() -> list[Any]:
-    """Return the text and write buffers of the process.
+    """Return all text and buffered file objects in the process.
 
-    While we refer to all objects, a thread that is building a tuple would get a `SystemError`. So the three steps are
-    lazy, and run within one call of `list`, in C, which no other thread can interrupt.
+    While a list refers to every object, another thread that is building a tuple would get a `SystemError`. So filling,
+    filtering and clearing that list are lazy steps that all run within one call of `list`. That call stays in C code,
+    which no other thread can interrupt.
     """
     objects: list[Any] = []
     once = [()]
@@ -49,23 +53,23 @@ def _all_buffers() -> list[Any]:
     return [each for each in results if each is not None]
 
 
-def _descriptor_below(layer: Any) -> int | None:
-    """Return the descriptor to which a buffer writes in the end, or None if that is no file."""
+def _underlying_descriptor(layer: Any) -> int | None:
+    """Return the file descriptor that a stream ultimately writes to, or None if it does not write to a file."""
     for _ in range(LAYERS_MAX):
         if issubclass(type(layer), io.FileIO):
             return io.FileIO.fileno(layer)
-        layer = _layer_below(layer)
+        layer = _wrapped_stream(layer)
         if layer is None:
             break
     return None
 
 
-def _layer_below(layer: object) -> object:
-    """Return the stream that this one wraps, or None. It reads attributes without calling any property."""
+def _wrapped_stream(layer: object) -> object:
+    """Return the stream that `layer` wraps, or None. No property of a third-party class is called."""
     for kind, name in INNER_ATTRIBUTES.items():
         if issubclass(type(layer), kind):
             return getattr(kind, name).__get__(layer)
-    for name in ("fileobj", "file"):  # of `GzipFile`, and of `NamedTemporaryFile`
+    for name in ("fileobj", "file"):  # `GzipFile` uses the first name, and `NamedTemporaryFile` the second
         inner = inspect.getattr_static(layer, name, None)
         if inner is not None:
             return inner

@@ -1,4 +1,7 @@
-"""The calls that a program has made on one block. All that the block has to remember follows from this list."""
+"""Records the calls of `keep`, `keep_as`, `hand_over` and `end_ticket` that a program makes on one `Temporary`.
+
+The `Temporary` derives its state from this list, such as whether the file is kept, and whether its ticket may end.
+"""
 
 import asyncio
 import threading
@@ -11,25 +14,27 @@ POLL_S = 0.005
 
 
 class Stage(Flag):
+    """The progress of one call. Combine stages with `|` to search for any of them."""
+
     CALLED = auto()
-    """It has not been awaited yet."""
+    """The method was called, but its coroutine has not been awaited yet."""
     RUNNING = auto()
     DONE = auto()
     FAILED = auto()
     REPEATED = auto()
-    """It has failed, and the program has made the same call again."""
+    """The call has failed, and the program has since made the same call again."""
     OPEN = CALLED | RUNNING
 
 
 @dataclass(slots=True)
 class Call:
-    """An exception within `with` is its failure."""
+    """One call of a method of `Temporary`. As a context manager, it marks the call as failed if the body raises."""
 
     method: str
     destination: str
     stage: Stage = Stage.CALLED
     failed_in: object = None
-    """The task or thread that has seen the failure."""
+    """The task or thread in which the call raised its exception."""
     renamed_to: Path | None = None
 
     def __enter__(self) -> Self:
@@ -37,47 +42,60 @@ class Call:
 
     def __exit__(self, kind: object, *_: object) -> None:
         if kind is not None:
-            self.stage, self.failed_in = Stage.FAILED, _caller()
+            failed_in = _current_task_or_thread()
+            self.stage = Stage.FAILED
+            self.failed_in = failed_in
 
 
 class Calls(list[Call]):
-    """Any thread may add to it."""
+    """The calls that were made on one `Temporary`, oldest first. Any thread may add a call."""
 
     def add(self, method: str, destination: str = "") -> Call:
+        """Record and return a new call. Earlier failures of the same call are marked as repeated."""
         for each in self:
             if each.stage is Stage.FAILED and (each.method, each.destination) == (method, destination):
                 each.stage = Stage.REPEATED
-        self.append(call := Call(method, destination))
+        call = Call(method, destination)
+        self.append(call)
         return call
 
     def find(self, stages: Stage, *methods: str) -> str:
-        """The method of a call in one of these stages; empty if there is none. Without `methods`, any counts."""
+        """Return the method name of the first call that is in one of `stages`, or "". `methods` limits the search."""
         for each in self:
             if each.stage in stages and (each.method in methods or not methods):
                 return each.method
         return ""
 
     async def wait_for(self, method: str) -> None:
-        """Let the calls of other tasks and threads end. One that does not begin now lacks its `await`."""
+        """Wait until the calls of `method` in other tasks and threads have finished.
+
+        A call that has not started after one turn of the event loop is assumed to lack its `await`, and is not waited
+        for.
+        """
         if self.find(Stage.CALLED, method):
             await asyncio.sleep(0)
-        while self.find(Stage.RUNNING, method):  # noqa: ASYNC110 - it may run on any thread
+        while self.find(Stage.RUNNING, method):  # noqa: ASYNC110 - the call may run on another thread
             await asyncio.sleep(POLL_S)
 
     @property
     def renamed_to(self) -> Path | None:
+        """The path to which `keep_as` has renamed the file or folder, or None."""
         return next((each.renamed_to for each in self if each.renamed_to), None)
 
-    def unsettled(self) -> str:
-        """A method that the ticket has to outlast: it is under way, or has failed where this caller may not see it."""
+    def find_unfinished(self) -> str:
+        """Return the method name of a call that prevents the ticket from ending, or "".
+
+        Such a call is still running, or has failed in another task or thread, so that the caller may not know of the
+        failure.
+        """
         for each in self:
-            is_unseen = each.stage is Stage.FAILED and each.failed_in is not _caller()
+            is_unseen = each.stage is Stage.FAILED and each.failed_in is not _current_task_or_thread()
             if each.method != "end_ticket" and (is_unseen or each.stage is Stage.RUNNING):
                 return each.method
         return ""
 
 
-def has_loop() -> bool:
+def has_running_loop() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -85,5 +103,5 @@ def has_loop() -> bool:
     return True
 
 
-def _caller() -> object:
-    return asyncio.current_task() if has_loop() else threading.current_thread()
+def _current_task_or_thread() -> object:
+    return asyncio.current_task() if has_running_loop() else threading.current_thread()

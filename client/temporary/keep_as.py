@@ -1,11 +1,13 @@
-"""The steps of `keep_as`. A program that is killed between any two leaves the old or the new content at the name.
+"""The steps of `Temporary.keep_as`, which gives a temporary file or folder a permanent name.
 
-1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it. From another mount, the
-   keep waits for the copy, which may find no room or no folder there.
-2. A thing that this block has made on that mount, and alone claims, is renamed. Any other file is copied into a
-   `temp_file`, which is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
+1. The destination is checked, and the cluster records it as kept, so that no cleanup will delete it. If the source is
+   on another mount, the keep is recorded only after the copy, which may fail for lack of space or of a usable folder.
+2. The source is renamed if this block created it on the destination's mount, and nobody else uses it. Any other file is
+   copied into a `temp_file`, which is then renamed. A file from `use` is always copied, because a grace or a `keep_if`
+   may have promised it to somebody who has no lease.
 
-Whatever has not got its name yet has a lease, so nothing else is left.
+If the program is killed at any point, the destination has either its old or its new content. Every intermediate file
+has a lease, so nothing is left behind.
 """
 
 import os
@@ -22,60 +24,70 @@ from garbagetruck.client.temporary import places, results
 from garbagetruck.v1.temporary_pb2 import KeepResponse, Place
 
 UNUSABLE = (InvalidArgument, PermissionDenied, TargetOverlaps, PermissionError)
-"""What a folder raises in which this program may make no `temp_file`. The default may fail in other ways, too."""
+"""The errors that mean that this program may not create a `temp_file` in a folder, so the next folder is tried.
+
+For the default folder, `Unavailable` and any `OSError` also lead to the next folder.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeepAs:
-    """One call. The functions are its block's, and block or wait as that does."""
+    """One call of `keep_as`. The callbacks come from the `Temporary`, and block instead of awaiting under a plain
+    `with`.
+    """
 
     source: Place
     destination: Place
     mode: int | None
     record_keep: Callable[[], Awaitable[KeepResponse]]
     is_alone: Callable[[], Awaitable[bool]]
-    """Whether the block's lease is the only claim on the source. Raises if that lease is lost."""
+    """A callback that returns True if nobody but this block uses the source. It raises if the block's lease is lost."""
     open_files: Callable[[], Awaitable[dict[int, str]]]
     link_problem: Callable[[], Awaitable[str]]
     require_lease: Callable[[], None]
     temp_file: Callable[[str | None], AbstractAsyncContextManager[Path]]
     on_disk: Callable[..., Awaitable[Any]]
-    """Calls a function that may take long."""
+    """A callback that runs a slow file system function without blocking the event loop."""
     note_rename: Callable[[], None]
 
     async def run(self) -> None:
+        """Check the source and the destination, record the keep, and then rename or copy the source."""
         source = places.path_of(self.source)
         destination = places.path_of(self.destination)
-        is_folder = stat.S_ISDIR(kind := source.stat().st_mode)
+        kind = source.stat().st_mode
+        is_folder = stat.S_ISDIR(kind)
         if not (is_folder or stat.S_ISREG(kind)):
             raise invalid("keep_as", f"{source} is neither a file nor a folder; write its content into a temp_file")
-        is_near = results.is_on_same_mount(source, destination)
+        is_same_mount = results.is_on_same_mount(source, destination)
         root = self.destination.root
-        if not is_near and (is_folder or not (root and _is_near(root, destination))):
-            raise results.other_mount(source, destination)
+        # Only a file can be copied to another mount, and only if a root on that mount can hold the temporary copy.
+        if not is_same_mount and (is_folder or not (root and _is_on_mount_of(root, destination))):
+            raise results.other_mount_error(source, destination)
         results.check_destination(destination, is_folder=is_folder)
         is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:
-            raise _shared_folder(source)
+            raise _shared_folder_error(source)
         for file in (await self.open_files()).values():
             raise invalid("keep_as", f"{file} is still open for writing; close it first")
         if is_folder and (problem := await self.link_problem()):
             raise invalid("keep_as", problem)
-        if not is_near:
+        if not is_same_mount:
             return await self._copy(source, root)
-        await self._record()
+        await self._record_and_verify_keep()
         if is_alone:
             await self.on_disk(results.prepare, source, source, destination, self.mode)
-        if is_alone and await self.is_alone():  # the disk may take long, so the cluster is asked again
+        if is_alone and await self.is_alone():  # syncing can be slow, so another user may have appeared
             return await self._rename(source, self.note_rename)
         if is_folder:
-            raise _shared_folder(source)
+            raise _shared_folder_error(source)
         return await self._copy(source, None)
 
-    async def _record(self) -> None:
+    async def _record_and_verify_keep(self) -> None:
+        """Record the destination as kept. Raise `InvalidArgument` if the cluster's root is not the folder seen here."""
         kept = await self.record_keep()
-        foreign = places.cluster_problem(kept.place, kept.header.cluster_id)
-        if problem := foreign or places.sight_problem(kept.place, self.destination):
+        foreign = places.describe_cluster_mismatch(kept.place, kept.header.cluster_id)
+        problem = foreign or places.describe_root_mismatch(kept.place, self.destination)
+        if problem:
             raise invalid("path", problem)
 
     async def _rename(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
@@ -85,16 +97,19 @@ class KeepAs:
         await self.on_disk(results.sync, *folders)
 
     async def _copy(self, source: Path, far_root: str | None) -> None:
-        """Into the first folder on the destination's mount in which this program may make a `temp_file`.
+        """Copy the source into a `temp_file` on the destination's mount, and rename that copy to the destination.
 
-        The default is first, or the `far_root` of another mount. The copy's resource outlasts its rename, so in the
-        destination's own folder it would block an erasure of that.
+        Several folders are tried in turn. The first is `far_root`, the destination's root, if the source is on another
+        mount, and else the default folder. The destination's own folder comes later, because the copy's resource
+        outlasts the rename, and would block an erasure of that folder for a while.
         """
         destination = places.path_of(self.destination)
         problems = []
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
-        for folder in dict.fromkeys((far_root, *(str(each) for each in in_roots if each))):
-            if (known := folder or os.environ.get("GARBAGETRUCK_DIR")) and not _is_near(known, destination):
+        other_folders = [str(each) for each in in_roots if each]
+        for folder in dict.fromkeys((far_root, *other_folders)):
+            known = folder or os.environ.get("GARBAGETRUCK_DIR")
+            if known and not _is_on_mount_of(known, destination):
                 continue
             async with AsyncExitStack() as stack:
                 try:
@@ -108,16 +123,16 @@ class KeepAs:
                     await self.on_disk(results.copy, source, copy.open("r+b"))
                     await self.on_disk(results.prepare, copy, source, destination, self.mode)
                     if far_root:
-                        await self._record()
+                        await self._record_and_verify_keep()
                     return await self._rename(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
         raise invalid("keep_as", ": ".join((problem, *problems[-1:])))
 
 
-def _is_near(folder: str, destination: Path) -> bool:
+def _is_on_mount_of(folder: str, destination: Path) -> bool:
     return not folder.startswith(BUCKET_SCHEME) and results.is_on_same_mount(Path(folder, "_"), destination)
 
 
-def _shared_folder(source: Path) -> InvalidArgument:
+def _shared_folder_error(source: Path) -> InvalidArgument:
     problem = f"{source} is a folder that another block has made, or that has a ticket or another holder"
     return invalid("keep_as", f"{problem}; keep() it where it is, or copy it into a temp_dir and keep_as that")

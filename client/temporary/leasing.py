@@ -1,7 +1,7 @@
-"""A truck's side of temporary things: the calls of TemporaryService, and the sessions that hold its blocks' leases.
+"""The requests that `temp_file` and the related functions send to the cluster, and the sessions that hold their leases.
 
-All processes of a host share one holder, so that the crash of one service does not look like a fleet that is cut off.
-Coroutines run on the client's thread.
+All processes on a host share one holder name, so that the crash of one service does not look like a network failure of
+many holders. The coroutines here run on the client's background thread.
 """
 
 import asyncio
@@ -54,72 +54,82 @@ from garbagetruck.v1.temporary_pb2 import (
 
 T = TypeVar("T")
 
-FOLDERS_REMEMBERED_MAX = 1_024
-CALLS_AT_ONCE_MAX = 64
+CACHED_FOLDERS_MAX = 1_024
+CONCURRENT_CALLS_MAX = 64
 IDLE_SESSIONS_MAX = 4
-"""Each TTL has a session of its own. Beyond this many, those without leases are closed."""
+"""How many sessions without leases may stay open. Each distinct TTL gets its own session."""
 CLOSE_S_MAX = 1.0
-"""How long a fork, or the end of the program, waits to close a session without leases. It would expire anyway."""
+"""How long to wait for idle sessions to close, as before a fork or at exit. They would expire anyway."""
 SECRET_BYTES = 16
 UNWANTED_TICKET_MS = 60_000
+"""The longest TTL of a ticket that `take_back` requests only in order to end it."""
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
 KEEP_TOO_OLD = f"keep_as, and keep() without a lease, need version 0.5 on every node; {LOW_LEVEL_REMEDY}"
 NOT_RECORDED = "has no lease and stays, but no keep is recorded, so a later lease could delete it"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
-"""The cluster answers, so waiting may never end."""
+"""The reasons of `Unavailable` after which a keep is not retried. The cluster is up, so they may last indefinitely."""
 WARNINGS_REMEMBERED_MAX = 1_024
 
 logger = logger_of("temporary")
 
 
 class Folder(NamedTuple):
-    """An answer of `find_folder`, with the owner that this process's new files got there."""
+    """A cached response of `find_folder`, with the uid that owns the files that this process creates in the folder."""
 
     found: FindFolderResponse
     owner: int | None
 
 
 class Leasing:
-    """Opens nothing before its first block."""
+    """Sends one client's requests for temporary files, and opens the sessions for their leases on demand."""
 
     def __init__(self, caller: Caller, leases: Leases) -> None:
         self.caller = caller
         self.blocks: set[Any] = set()
-        """The open blocks. Any thread may change it."""
+        """The client's open `Temporary` blocks. Any thread may add or remove one."""
         self.folders: dict[Hashable, Folder] = {}
-        """Any thread may change it."""
+        """The cache of `find_folder` responses. Any thread may change it."""
         self._warned: set[str] = set()
         self._leases = leases
         self._sessions: dict[float, Session] = {}
-        self._under_way: dict[Hashable, asyncio.Task[Any]] = {}
-        self._turns = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+        self._shared_calls: dict[Hashable, asyncio.Task[Any]] = {}
+        self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
         self._answered_s = 0.0
 
-    async def _once(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Let blocks that begin together share one call, and its failure. Thousands would otherwise wait in line."""
+    async def _share_call(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run `call`, or wait for the running call that has the same `key`, and return or raise its outcome.
+
+        Without this, thousands of blocks that begin together would each queue an identical request.
+        """
         closers = self.caller.connection.closers
-        if (task := self._under_way.get(key)) is None:
-            task = self._under_way[key] = asyncio.create_task(call())
-            closers.add(cancel := partial(_cancel, task))
+        task = self._shared_calls.get(key)
+        if task is None:
+            task = self._shared_calls[key] = asyncio.create_task(call())
+            cancel = partial(_cancel, task)
+            closers.add(cancel)
             task.add_done_callback(lambda _: closers.discard(cancel))
-            task.add_done_callback(lambda _: self._under_way.pop(key))
+            task.add_done_callback(lambda _: self._shared_calls.pop(key))
             task.add_done_callback(read_failure)
         await asyncio.wait([task])
-        if isinstance(error := task.exception(), GarbageTruckError):
+        error = task.exception()
+        if isinstance(error, GarbageTruckError):
             raise copy(error) from error.__cause__
         return cast("T", task.result())
 
-    async def _in_turn(self, call: Callable[[], Awaitable[Reply[T]]], timeout: float | None = None) -> T:
-        """Make a call of TemporaryService. Thousands at once would all time out, and take the heartbeats along.
+    async def _call_with_concurrency_limit(
+        self, call: Callable[[], Awaitable[Reply[T]]], timeout: float | None = None
+    ) -> T:
+        """Make a call of TemporaryService once fewer than `CONCURRENT_CALLS_MAX` are running, and return its response.
 
-        The wait for a turn does not count while the calls ahead are answered. One with a `timeout` goes at once.
+        Without the limit, thousands of concurrent calls would all time out, and so would the heartbeats. A queued call
+        does not time out as long as the calls ahead of it get responses. A call with its own `timeout` skips the queue.
         """
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        waits = timeout is None and self._turns.locked()
-        async with self._turns if timeout is None else nullcontext():
-            if waits and loop.time() - max(began_s, self._answered_s) > self.caller.timeout_s / 2:
+        is_queued = timeout is None and self._call_slots.locked()
+        async with self._call_slots if timeout is None else nullcontext():
+            if is_queued and loop.time() - max(began_s, self._answered_s) > self.caller.timeout_s / 2:
                 raise Unavailable("the calls ahead of this one got no answer, so it was not sent")
             try:
                 answer = await call()
@@ -128,22 +138,30 @@ class Leasing:
                 if isinstance(error, FeatureNotBuilt):
                     raise FeatureNotBuilt(TOO_OLD) from None
                 raise
-            except DeadlineExceeded as error:  # a program that begins a block has asked for no read
-                raise error if timeout is not None else Unanswered.like(error) from None
+            except DeadlineExceeded as error:
+                if timeout is not None:
+                    raise error from None
+                # A program that enters a block expects `Unavailable`, and does not know that this involves a read.
+                raise Unanswered.like(error) from None
             self._answered_s = loop.time()
         return answer.message
 
     async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
+        """Ask the cluster which cleanup and resource name a new file or folder in `place` needs.
+
+        None means the default root.
+        """
+
         def call() -> Awaitable[Reply[FindFolderResponse]]:
             return self.caller.read(
                 lambda stubs: stubs.temporary.FindFolder, None, FindFolderRequest, place=place, for_folders=for_folders
             )
 
         key = (None if place is None else place.SerializeToString(), for_folders)
-        return await self._once(key, partial(self._in_turn, call))
+        return await self._share_call(key, partial(self._call_with_concurrency_limit, call))
 
-    def remember(self, key: Hashable, folder: Folder) -> None:
-        if len(self.folders) >= FOLDERS_REMEMBERED_MAX:
+    def cache_folder(self, key: Hashable, folder: Folder) -> None:
+        if len(self.folders) >= CACHED_FOLDERS_MAX:
             self.folders.clear()
         self.folders[key] = folder
 
@@ -155,55 +173,59 @@ class Leasing:
     async def find_owner(
         self, place: Place | None, ticket: str, lease_id: str = "", timeout: float | None = None
     ) -> FindOwnerResponse:
+        """Ask the cluster which resource's cleanup would delete `place`, or the file of `ticket`."""
         asked: dict[str, Any] = {"place": place, "ticket": ticket, "lease_id": lease_id}
-        return await self._in_turn(
+        return await self._call_with_concurrency_limit(
             lambda: self.caller.read(lambda stubs: stubs.temporary.FindOwner, timeout, FindOwnerRequest, **asked),
             timeout,
         )
 
     # -- Keeps ---------------------------------------------------------------------------------------------------------
 
-    async def _patiently(self, call: Callable[[], Awaitable[T]], timeout: float | None) -> T:
-        """Without a `timeout`, repeat a call through any outage."""
+    async def _retry_through_outage(self, call: Callable[[], Awaitable[T]], timeout: float | None) -> T:
+        """Await `call`. If `timeout` is None, retry it with backoff for as long as the cluster is unreachable."""
         backoff = CallBackoff(self.caller.world.random)
         while True:
             try:
                 return await call()
             except NO_ANSWER as error:
-                if not self.waits_after(error, timeout):
+                if not self.should_retry(error, timeout):
                     raise
                 await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), KEEP_RETRY_S_MAX))
 
-    def waits_after(self, error: GarbageTruckError, timeout: float | None) -> bool:
+    def should_retry(self, error: GarbageTruckError, timeout: float | None) -> bool:
+        """Return True if `error` indicates an outage, the caller has set no `timeout`, and the client is still open."""
         is_outage = isinstance(error, NO_ANSWER) and error.reason not in NO_OUTAGE
         return is_outage and timeout is None and self.caller.connection.is_open
 
     async def is_alone(self, place: Place, session: Session, lease: Lease, timeout: float | None) -> bool:
-        """Whether nothing but this lease has a claim on the thing."""
+        """Return True if `lease` is the only claim on the file or folder, so that `keep_as` may rename it."""
 
-        async def ask() -> FindOwnerResponse:
+        async def find_owner_or_reacquire() -> FindOwnerResponse:
             try:
-                if (found := await self.find_owner(place, "", lease.id, timeout)).is_alone:
+                found = await self.find_owner(place, "", lease.id, timeout)
+                if found.is_alone:
                     return found
             except Unavailable as error:
                 if error.reason != "OWNER_UNKNOWN":
                     raise
-            await session.beat_now(self.caller.within_s(timeout))  # a restore may have lost the lease
+            # A restore from backup may have lost the lease. A heartbeat then acquires it again.
+            await session.beat_now(self.caller.within_s(timeout))
             return await self.find_owner(place, "", lease.id, timeout)
 
         try:
-            found = await self._patiently(ask, timeout)
-        except Gone as error:  # a program takes that for the answer to its ticket
+            found = await self._retry_through_outage(find_owner_or_reacquire, timeout)
+        except Gone as error:  # a program would misread `Gone` as meaning that its ticket has expired
             raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
         if found.header.feature_level < KEEP_LEVEL:
             raise FeatureNotEnabled(KEEP_TOO_OLD)
         return found.is_alone
 
     async def keep(self, place: Place, ticket: str, timeout: float | None, **fields: Any) -> KeepResponse:
-        """Keep a thing without a lease. The answer has its place as the nodes spell it."""
+        """Record a path as permanent without using a lease. The response has the path as the nodes spell it."""
         request = KeepRequest(place=None if ticket else place, ticket=ticket, **fields)
         try:
-            answer = await self._patiently(partial(self._send_keep, request, timeout), timeout)
+            answer = await self._retry_through_outage(partial(self._send_keep, request, timeout), timeout)
         except FeatureNotBuilt:
             raise FeatureNotBuilt(KEEP_TOO_OLD) from None
         if answer.token:
@@ -212,55 +234,60 @@ class Leasing:
         return answer
 
     async def keep_if_possible(self, place: Place, ticket: str, timeout: float | None) -> None:
-        """Only warn if the keep cannot be recorded, and no lease owns the thing."""
+        """Record a path as permanent.
+
+        If the cluster refuses, raise only if a lease may delete the path, and else warn.
+        """
         try:
             await self.keep(place, ticket, timeout)
         except Refused as error:
             if error.metadata.get("leased") != "no":
                 if not isinstance(error, PermissionDenied | FeatureNotBuilt | FeatureNotEnabled):
                     raise
-                found = await self.find_owner(None if ticket else place, ticket, timeout=timeout)  # older nodes
+                # Older nodes do not send the metadata `leased`, so the client has to look for a lease itself.
+                found = await self.find_owner(None if ticket else place, ticket, timeout=timeout)
                 if found.resource or found.doubt or DRAWN_NAME.search(place.mount):
                     raise
             self.warn_once(f"keep {error.reason}", f"{places.location_of(place)} {NOT_RECORDED}: {error.message}")
 
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
-        request.holder = await self._holder()
+        request.holder = await self._holder_name()
         fields = {field.name: value for field, value in request.ListFields()}
-        return await self._in_turn(
+        return await self._call_with_concurrency_limit(
             lambda: self.caller.mutate(lambda stubs: stubs.temporary.Keep, timeout, KeepRequest, **fields), timeout
         )
 
     # -- Tickets -------------------------------------------------------------------------------------------------------
 
     def ticket_request(self, place: Place, ticket: str, generation: int, ttl_ms: int) -> dict[str, Any]:
-        """The fields of a `HandOverRequest`. `ticket`: the one by which the caller has the thing, if any."""
+        """Return the fields of a `HandOverRequest`, with a new secret. `ticket` is the caller's own ticket, if any."""
         named = {"ticket": ticket} if ticket else {"place": place}
         secret = self.caller.world.new_secret(SECRET_BYTES)
         return {**named, "generation": generation, "secret": secret, "ttl_ms": ttl_ms}
 
     async def hand_over(self, fields: dict[str, Any], timeout: float | None) -> str:
-        answer = await self._in_turn(
+        answer = await self._call_with_concurrency_limit(
             lambda: self.caller.mutate(lambda stubs: stubs.temporary.HandOver, timeout, HandOverRequest, **fields),
             timeout,
         )
         return answer.ticket
 
     async def take_back(self, fields: dict[str, Any], timeout: float) -> None:
-        """End the ticket of a `hand_over` whose answer nobody got.
+        """End the ticket that a failed or cancelled `hand_over` may have created.
 
-        The same secret gives the same ticket. So this learns its text, and a first attempt that arrives later is void.
+        The same secret always gives the same ticket. So repeating the request reveals the ticket's text, and the
+        original request has no effect if it arrives later.
         """
         try:
             ticket = await self.hand_over(fields | {"ttl_ms": min(fields["ttl_ms"], UNWANTED_TICKET_MS)}, timeout)
         except PASSING:
             raise
-        except Refused:  # there is no such ticket, or it protects nothing any more
+        except Refused:  # the ticket does not exist, or its file is already gone
             return
         await self.end_ticket(ticket, timeout)
 
     async def end_ticket(self, ticket: str, timeout: float | None = None) -> None:
-        await self._in_turn(
+        await self._call_with_concurrency_limit(
             lambda: self.caller.mutate(
                 lambda stubs: stubs.temporary.EndTicket, timeout, EndTicketRequest, ticket=ticket
             ),
@@ -270,33 +297,42 @@ class Leasing:
     # -- Sessions ------------------------------------------------------------------------------------------------------
 
     async def acquire(self, asked: LeaseRequest, ttl_s: float, note: Callable[[Session, Block], None]) -> None:
-        """Enter a block for this lease. `note` gets it before that, so that an interrupted caller can abandon it."""
+        """Take a lease in the session for `ttl_s`. If that session has ended, retry once in a new session.
+
+        `note` receives the session and the lease's context manager before the request is sent, so that an interrupted
+        caller can still abandon the lease.
+        """
         for is_last in (False, True):
             session = await self._session(ttl_s, asked.ticket)
             session.note_ticket(asked.ticket)
-            note(session, block := session.block(asked))
+            block = session.block(asked)
+            note(session, block)
             try:
                 await block.__aenter__()
             except (SessionEnded, SessionNotFound, SessionLost):
                 if self._sessions.get(ttl_s) is session:
-                    del self._sessions[ttl_s]  # its heartbeat finds out, too, and ends
+                    del self._sessions[ttl_s]  # the session's heartbeat gets the same error, and stops
                 if is_last:
                     raise
             else:
                 return
 
     async def _session(self, ttl_s: float, ticket: str) -> Session:
-        while ttl_s not in self._sessions:  # another TTL's session may have closed it as idle
-            await self._once(ttl_s, partial(self._open_session, ttl_s, ticket))
+        """Return the session for this TTL, and open it if needed."""
+        while ttl_s not in self._sessions:  # opening a session for another TTL may close this one as idle
+            await self._share_call(ttl_s, partial(self._open_session, ttl_s, ticket))
         return self._sessions[ttl_s]
 
     async def _open_session(self, ttl_s: float, ticket: str) -> None:
         await self.close_idle(spared=IDLE_SESSIONS_MAX)
-        session = Session(self.caller, self._leases, holder=await self._holder(), ttl=ttl_s, resume=True)
+        session = Session(self.caller, self._leases, holder=await self._holder_name(), ttl=ttl_s, resume=True)
         session.note_ticket(ticket)
         self._sessions[ttl_s] = await session.start()
 
-    async def _holder(self) -> str:
+    async def _holder_name(self) -> str:
+        """Return the holder name for temporary files: the client's default, with `temp@HOST` in place of
+        `user@HOST`.
+        """
         usual = await self.caller.default_holder(None)
         return usual.replace(own_holder(), TEMPORARY_HOLDER + own_holder().rpartition("@")[2])
 
@@ -304,7 +340,9 @@ class Leasing:
         """Close the sessions without leases, except for the `spared` oldest."""
         idle = [ttl_s for ttl_s, each in self._sessions.items() if each.is_idle][spared:]
         closing = [self._sessions.pop(ttl_s) for ttl_s in idle]
-        if self.caller.connection.outage.is_suspected:  # nobody should wait for them, so they are left to expire
+        if (
+            self.caller.connection.outage.is_suspected
+        ):  # closing would block during an outage, so the sessions just expire
             await asyncio.gather(*(each.crash("it was closed during an outage") for each in closing))
             return
         with suppress(TimeoutError):
@@ -317,7 +355,7 @@ class Leasing:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a block is open, or a keep still has to reach the cluster. Any thread may ask."""
+        """True if a block is open, or a keep has not reached the cluster yet. Any thread may read this."""
         return bool(self.blocks) or any(each.is_keeping for each in self._sessions.copy().values())
 
 

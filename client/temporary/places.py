@@ -1,6 +1,9 @@
-"""This machine's side of a place: which root a path lies in, whether its cleaner can delete there, and making things.
+"""Finds the root that a local path lies in, checks that the cluster can delete there, and creates files and folders.
 
-The functions block. They run on the program's thread, so that a hanging disk delays no heartbeat.
+A `Place` is a location given as a root and a path within that root. A root is recognized by the *marker files* at its
+top, such as `ID_FILE`. The *cleaner* is the node or worker that deletes files in the root.
+
+The functions block. They run on the program's thread, so that a hanging disk does not delay heartbeats.
 """
 
 import errno
@@ -33,17 +36,22 @@ Location = str | os.PathLike[str]
 
 MARK_BYTES_MAX = 256
 CREATE_TRIES_MAX = 5
-"""A handler with `remove_empty_folders` may remove the parent folder just before a thing is made in it."""
+"""How many times to try creating a file, since a handler with `remove_empty_folders` may just have removed its
+parent.
+"""
 PROBE_PREFIX = ".garbagetruck-probe-"
 UNIT_FILES = ("/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbagetruck/worker.env")
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
-"""The only errors that say that nothing has this name."""
+"""The error numbers that prove that a path does not exist. After any other error, it may still exist."""
 
 lock_logger = logger_of("locks")
 
 
-def as_typed(location: object, field: str) -> str:
-    """The URL of an object, or the absolute path with its links. Raises `InvalidArgument`."""
+def parse_location(location: object, field: str) -> str:
+    """Return a location as an `s3://` URL, or as an absolute path whose symbolic links are not resolved.
+
+    Raises `InvalidArgument`, naming `field`, if the location is neither a path nor a supported URL.
+    """
     text = os.fsdecode(location) if isinstance(location, str | bytes | os.PathLike) else ""
     if not text or "\0" in text:
         raise invalid(field, f"is {location!r}; give a path, or a URL such as s3://bucket/tmp/")
@@ -53,72 +61,92 @@ def as_typed(location: object, field: str) -> str:
         text = import_module("urllib.request").url2pathname(text.removeprefix("file://"))
     elif "://" in text or text.startswith("s3:/"):  # `Path` drops the second slash
         raise invalid(field, f"{text!r} is neither a path nor a text that begins with s3://; give one of those")
-    path = (Path(text).expanduser() if text.startswith("~/") else Path(text)).absolute()
-    nfs.refresh_path(path)  # before any of its links is read
+    path = Path(text).expanduser() if text.startswith("~/") else Path(text)
+    path = path.absolute()
+    nfs.refresh_path(path)  # the NFS cache must be fresh before any link in the path is read
     return str(path)
 
 
 def resolved(location: object, field: str) -> str:
-    """The URL, or the absolute path without symbolic links. Raises `InvalidArgument`."""
-    text = as_typed(location, field)
+    """Return a location as an `s3://` URL, or as an absolute path with its links resolved. Raises `InvalidArgument`."""
+    text = parse_location(location, field)
     return text if text.startswith(BUCKET_SCHEME) else os.path.realpath(text)
 
 
 def place_of(location: str) -> Place:
-    """`location` has no links, except as its last name. A bind mount is followed to where this process sees more."""
+    """Split a path or URL into its root and the path within that root. The root is empty if none is found.
+
+    Only the last component of `location` may be a symbolic link. If the path is on a bind mount, the root is also
+    searched for under the other mounts of the same file system. Failing that, a mount that may hide a root is noted in
+    the result.
+    """
     if location.startswith(BUCKET_SCHEME):
         bucket, _, key = location.removeprefix(BUCKET_SCHEME).partition("/")
         return build_message("", Place, root=BUCKET_SCHEME + bucket, path=key)
     path = Path(location)
-    place = _below_marks(path)
+    place = _place_from_markers(path)
     if place.root and mounts.mount_id(Path(place.root)) == mounts.mount_id(path):
         return place
     views = mounts.views(path)
-    if found := next((each for each in (_below_marks(other) for other, _ in views[1:]) if each.root), None):
-        return found
+    for other_path, _ in views[1:]:
+        found = _place_from_markers(other_path)
+        if found.root:
+            return found
     if views:
-        (widest, mount), own = views[-1], views[0][1]
-        named = own.source if own.folder == "/" else f"{own.source}[{own.folder}]"
-        if DRAWN_NAME.search(f"{named} {widest if len(views) > 1 else ''}") or not (
-            mount.is_whole or mount.point == "/"
-        ):
-            place.mount, place.mount_point = printable(named), printable(mount.point)
+        widest_path, widest_mount = views[-1]
+        own_mount = views[0][1]
+        source = own_mount.source if own_mount.folder == "/" else f"{own_mount.source}[{own_mount.folder}]"
+        path_elsewhere = widest_path if len(views) > 1 else ""
+        has_temporary_name = DRAWN_NAME.search(f"{source} {path_elsewhere}")
+        if has_temporary_name or not (widest_mount.is_whole or widest_mount.point == "/"):
+            place.mount = printable(source)
+            place.mount_point = printable(widest_mount.point)
     return place
 
 
-async def in_known_root(place: Place, find_owner: Callable[[Place], Awaitable[FindOwnerResponse]]) -> Place:
-    """The place in the outermost root that the cluster knows. The marks within that one are only copies.
+async def in_outermost_known_root(place: Place, find_owner: Callable[[Place], Awaitable[FindOwnerResponse]]) -> Place:
+    """Return the same location relative to the outermost root that the cluster knows.
 
-    The nodes take any worker's marks for true, and any user can put some into /tmp. So those need an owner or a keep.
+    Marker files inside such a root are only copies, as from an unpacked archive. The nodes cannot verify a worker's
+    marker files, and any user can put some into /tmp. So an outer worker root counts only if the location is leased or
+    kept there.
     """
     root = Path(place.root)
     with suppress(InvalidArgument):
-        if root.name and not is_in_bucket(place) and (outer := place_of(str(root.parent))).root:
+        if not root.name or is_in_bucket(place):
+            return place
+        outer = place_of(str(root.parent))
+        if outer.root:
             outer.path = Path(outer.path, root.name, place.path).as_posix()
-            outer = await in_known_root(outer, find_owner)
-            with suppress(PermissionDenied, PreconditionFailed, Gone):  # the cluster knows what is there
+            outer = await in_outermost_known_root(outer, find_owner)
+            with suppress(PermissionDenied, PreconditionFailed, Gone):  # these prove that the cluster knows the root
                 found = await find_owner(outer)
-                if sight_problem(found.place, outer) or (outer.host and not (found.resource or found.is_kept)):
+                is_unverified_worker_root = outer.host and not (found.resource or found.is_kept)
+                if describe_root_mismatch(found.place, outer) or is_unverified_worker_root:
                     return place
             return outer
     return place
 
 
-def place_of_name(typed: Path) -> Place:
-    """Where a rename to this path puts a thing. It replaces a link, and does not follow it."""
-    return place_of(os.path.realpath(typed) if typed.name == ".." else str(typed.parent.resolve() / typed.name))
+def place_of_destination(typed: Path) -> Place:
+    """Return the place that a rename to this path would replace. A link in the last component is not followed."""
+    if typed.name == "..":
+        return place_of(os.path.realpath(typed))
+    return place_of(str(typed.parent.resolve() / typed.name))
 
 
-def refreshed(place: Place) -> Place:
-    """The same place, which an NFS client now sees as the server and the nodes do."""
+def refresh_nfs_cache(place: Place) -> Place:
+    """If the place is on NFS, refresh the cache so that this host sees what the nodes see. Return `place`."""
     with suppress(OSError):
         if place.root and not is_in_bucket(place) and nfs.is_nfs(os.stat(place.root).st_dev):  # noqa: PTH116
             nfs.refresh_path(path_of(place))
     return place
 
 
-def spelled_like(place: Place, typed: Path) -> Place:
-    """The place with its root as the program has typed it, so that a keep is named as the program knows it."""
+def with_root_as_typed(place: Place, typed: Path) -> Place:
+    """Return a copy of `place` whose root is spelled as in the program's path, so that the keep gets a familiar
+    name.
+    """
     named = copy(place)
     root = str(typed).removesuffix(f"/{place.path}")
     if place.root and root != str(typed) and os.path.realpath(root) == place.root:
@@ -126,22 +154,29 @@ def spelled_like(place: Place, typed: Path) -> Place:
     return named
 
 
-def _below_marks(path: Path) -> Place:
-    """A link is a thing of its own, also if it leads to a root."""
-    for root in map(str, path.parents if os.path.islink(path) else (path, *path.parents)):  # noqa: PTH114 - never raises
-        host = _mark(root, HOST_FILE)
-        root_id = "" if host else _mark(root, ID_FILE)  # in a worker's root, any user may have made that file
+def _place_from_markers(path: Path) -> Place:
+    """Return `path` relative to the nearest folder that has a root's marker file, or without a root if there is none.
+
+    A symbolic link is never treated as a root, even if it points to one.
+    """
+    candidates = path.parents if os.path.islink(path) else (path, *path.parents)  # noqa: PTH114 - never raises
+    for root in map(str, candidates):
+        host = _read_marker(root, HOST_FILE)
+        root_id = "" if host else _read_marker(root, ID_FILE)  # in a worker's root, any user could forge `ID_FILE`
         if root_id or host:
             below = "/".join(path.relative_to(root).parts)
-            handler = _mark(root, HANDLER_FILE)
+            handler = _read_marker(root, HANDLER_FILE)
             return build_message("", Place, root=root, path=below, root_id=root_id, host=host, handler=handler)
     return build_message("", Place, path=str(path))
 
 
-def _mark(root: str, name: str) -> str:
-    """Empty if there is none, or if the folder is closed to this user. Raises `InvalidArgument` if nobody can tell."""
+def _read_marker(root: str, name: str) -> str:
+    """Return the content of the marker file `name` in `root`, or "" if it is missing or the folder is inaccessible.
+
+    Raises `InvalidArgument` if the file may exist but cannot be read.
+    """
     try:
-        with open(f"{root}/{name}", "rb", buffering=0, opener=_without_waiting) as file:
+        with open(f"{root}/{name}", "rb", buffering=0, opener=_open_nonblocking) as file:
             return (file.read(MARK_BYTES_MAX) or b"").decode(errors="replace").strip()
     except OSError as error:
         is_closed = isinstance(error, PermissionError) and not os.path.lexists(f"{root}/{name}")
@@ -151,18 +186,21 @@ def _mark(root: str, name: str) -> str:
         raise invalid("", f"{problem}; mend that, and try again") from error
 
 
-def _without_waiting(path: str, flags: int) -> int:
-    """Any user can put a pipe into /tmp."""
+def _open_nonblocking(path: str, flags: int) -> int:
+    """Open a file without blocking, because any user could create a FIFO with a marker file's name in /tmp."""
     return os.open(path, flags | getattr(os, "O_NONBLOCK", 0))
 
 
 def places_on_the_way(typed: str) -> Iterator[Place]:
-    """What a path needs besides its end, and may be temporary: the links in it, and the folders that `..` leaves."""
-    for step in () if typed.startswith(BUCKET_SCHEME) else nfs.steps_of(Path(typed), Path()):
+    """Yield the possibly temporary places that a path passes through: its links, and the folders that `..` leaves."""
+    if typed.startswith(BUCKET_SCHEME):
+        return
+    for step in nfs.steps_of(Path(typed), Path()):
         if step.name == ".." and DRAWN_NAME.search(step.parent.name):
             yield place_of(str(step.parent))
-        elif os.path.islink(step):  # noqa: PTH114, SIM102 - never raises
-            if (place := place_of(str(step))).root or DRAWN_NAME.search(f"{place.path} {place.mount}"):
+        elif os.path.islink(step):  # noqa: PTH114 - never raises
+            place = place_of(str(step))
+            if place.root or DRAWN_NAME.search(f"{place.path} {place.mount}"):
                 yield place
 
 
@@ -179,7 +217,10 @@ def location_of(place: Place) -> str:
 
 
 def lock(place: Place, *, is_part: bool = False) -> Lock:
-    """Lock a local thing, or for a part each folder that may be its owner."""
+    """Lock a local file or folder against deletion, and return the lock.
+
+    With `is_part`, the file lies in a leased folder, so each folder between it and the root is locked instead.
+    """
     paths = map(str, Path(place.path).parents[:-1]) if is_part else [place.path]
     taken = Lock(f"{place.root}/{HOST_FILE if place.host else ID_FILE}", paths)
     if place.root and not is_in_bucket(place):
@@ -199,12 +240,15 @@ def _warn_once_of_no_lock(reason: str) -> None:
 
 
 def is_missing(place: Place) -> bool:
-    """The nodes look into buckets. Raises `OSError` if nobody can tell."""
-    return not is_in_bucket(place) and not _exists(path_of(refreshed(place)))
+    """Return True if a local path does not exist. Raise `OSError` if that cannot be determined.
+
+    For a bucket this returns False, because the nodes check objects themselves.
+    """
+    return not is_in_bucket(place) and not _exists(path_of(refresh_nfs_cache(place)))
 
 
 def is_name_gone(place: Place) -> bool:
-    """Whether the file system says so. After any other error the name may still be there."""
+    """Return True only if the file system reports that a local path does not exist. Other errors give False."""
     try:
         if not is_in_bucket(place):
             path_of(place).lstat()
@@ -214,7 +258,7 @@ def is_name_gone(place: Place) -> bool:
 
 
 def _exists(path: Path) -> bool:
-    """`Path.exists` is false after other errors, too."""
+    """Return whether `path` exists. Unlike `Path.exists`, raise every error that does not prove the path missing."""
     try:
         path.stat()
     except OSError as error:
@@ -224,54 +268,72 @@ def _exists(path: Path) -> bool:
     return True
 
 
-def nearest(path: Path) -> Path:
-    """The path, or the nearest folder above it that exists."""
+def nearest_existing(path: Path) -> Path:
+    """Return `path` if it exists, and else the nearest folder above it that exists."""
     return next(filter(_exists, (path, *path.parents)))
 
 
 def seen_root(place: Place) -> tuple[str, str, str] | None:
-    """For `LeaseRequest.root`. Call it after `sight_problem`."""
+    """Return the root's path, id and machine as this process sees them, for `LeaseRequest.root`. None for a bucket.
+
+    Call `describe_root_mismatch` first, which verifies that id.
+    """
     if is_in_bucket(place):
         return None
     return place.root, place.root_id or place.host, place.host and machine_of(place.root)
 
 
-def sight_problem(place: Place, asked: Place | None = None) -> str:
-    """Why this process must not use a place that a node gave it for the place `asked`; empty if it may."""
+def describe_root_mismatch(place: Place, asked: Place | None = None) -> str:
+    """Return an error message if this process does not see the same root folder as the cluster does, and else "".
+
+    `place` is from a node's response, and `asked` is the place that the request named.
+    """
     if not place.root or is_in_bucket(place):
         return ""
     if place.host:
-        return "" if _mark(place.root, HOST_FILE) == place.host else f"{place.root} is on the disk of {place.host} only"
-    if _mark(place.root, ID_FILE) != place.root_id:
+        if _read_marker(place.root, HOST_FILE) == place.host:
+            return ""
+        return f"{place.root} is on the disk of {place.host} only"
+    if _read_marker(place.root, ID_FILE) != place.root_id:
         return f"this program does not see the nodes' root {place.root}; mount it at that path, readable for this user"
     if asked is not None and asked.root != place.root and not Path(asked.root).samefile(place.root):
         return f"{asked.root} is only a copy of the nodes' root {place.root}"
     return ""
 
 
-def cluster_problem(place: Place, cluster_id: str) -> str:
-    """Why this cluster can neither clean nor keep at a place; empty if it can."""
-    other = _mark(place.root, CLUSTER_FILE) if place.host else ""
+def describe_cluster_mismatch(place: Place, cluster_id: str) -> str:
+    """Return an error message if `place` is in a worker's root that belongs to another cluster, and else ""."""
+    other = _read_marker(place.root, CLUSTER_FILE) if place.host else ""
+    if other in ("", cluster_id):
+        return ""
     remedy = f"connect to that one, or if it is gone for good, delete {CLUSTER_FILE} there"
-    return "" if other in ("", cluster_id) else f"{place.root} is a root of another cluster, {other!r}; {remedy}"
+    return f"{place.root} is a root of another cluster, {other!r}; {remedy}"
 
 
-def access_problem(location: str, choices: str, *, for_folders: bool, access: tuple[str, bool]) -> str:
-    """The true cause of a refusal, if this user cannot enter a folder on the way. It then sees no root's id."""
-    for folder in reversed((Path(location), *Path(location).parents)) if location.startswith("/") else ():
+def describe_inaccessible_folder(location: str, choices: str, *, for_folders: bool, access: tuple[str, bool]) -> str:
+    """Return an error message if this user cannot enter `location` or a folder above it, and else "".
+
+    Such a folder hides the root's marker files, so it is the real cause when the cluster refuses the location.
+    """
+    if not location.startswith("/"):
+        return ""
+    for folder in reversed((Path(location), *Path(location).parents)):
         if os.path.isdir(folder) and not os.access(folder, os.X_OK):  # noqa: PTH112 - never raises
-            remedy = _remedy(choices, *access) if for_folders else "add this user to its group"
+            remedy = _suggest_worker_command(choices, *access) if for_folders else "add this user to its group"
             return f"{folder} is closed to this user; {remedy}"
     return ""
 
 
 def owner_of_new_files(folder: FindFolderResponse) -> int | None:
-    """Some storage assigns an owner of its own choice, so this makes a file without a name. None: it is not known."""
+    """Return the uid that owns the files that this process creates in the folder, or None if that is unknown.
+
+    Some file systems assign their own owner, so this finds out by creating an unnamed temporary file.
+    """
     place = folder.place
     if not is_in_bucket(place) and (place.host or folder.cleaner_uid):
         with (
             suppress(OSError),
-            tempfile.TemporaryFile(prefix=PROBE_PREFIX, dir=nearest(path_of(place))) as file,
+            tempfile.TemporaryFile(prefix=PROBE_PREFIX, dir=nearest_existing(path_of(place))) as file,
         ):
             return os.fstat(file.fileno()).st_uid
     return None
@@ -280,9 +342,9 @@ def owner_of_new_files(folder: FindFolderResponse) -> int | None:
 def cleaner_problem(
     folder: FindFolderResponse, *, for_folders: bool, owner: int | None = None, access: tuple[str, bool] = ("", False)
 ) -> str:
-    """Why a thing that this process makes in the folder could not be deleted, with a remedy; empty if it could.
+    """Return an error message if the root's cleaner could not delete what this process creates in the folder, else "".
 
-    `access` is as `Connection.access`.
+    `owner` is the uid of new files. `access` is `Connection.access`, from which the suggested command is built.
     """
     place = folder.place
     choices = f"your roots are: {folder.choices}"
@@ -290,8 +352,8 @@ def cleaner_problem(
         return ""
     root = Path(place.root)
     wanted = path_of(place)
-    present = nearest(wanted) if place.path else root
-    if present != root and (problem := _detour(root, present)):
+    present = nearest_existing(wanted) if place.path else root
+    if present != root and (problem := _describe_link_or_mount(root, present)):
         return f"{problem}; {choices}"
     if place.host:
         worker = Path(root, HANDLER_FILE).stat()
@@ -300,27 +362,36 @@ def cleaner_problem(
     else:
         uid = folder.cleaner_uid
         gids = list(folder.cleaner_gids)
-    if not hasattr(os, "geteuid") or uid in (0, owner := os.geteuid() if owner is None else owner):
+    if not hasattr(os, "geteuid"):
+        return ""
+    if owner is None:
+        owner = os.geteuid()
+    if uid in (0, owner):
         return ""
     cleaner = f"user {uid}, who cleans {root},"
     if for_folders:
-        return f"{cleaner} could not delete the private folders of user {owner}; {_remedy(folder.choices, *access)}"
-    closed = _closed_folder(root, present, uid, gids, is_new=present != wanted)
-    return closed and f"{cleaner} could not delete files in {closed}; share its group, with mode 2770; {choices}"
+        remedy = _suggest_worker_command(folder.choices, *access)
+        return f"{cleaner} could not delete the private folders of user {owner}; {remedy}"
+    closed = _find_blocking_folder(root, present, uid, gids, is_new=present != wanted)
+    if not closed:
+        return ""
+    return f"{cleaner} could not delete files in {closed}; share its group, with mode 2770; {choices}"
 
 
-def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:
-    """A command that starts a worker for this user's folders, and its root."""
+def _suggest_worker_command(choices: str, endpoints: str, has_credentials: bool) -> str:
+    """Return advice on how to start a worker that can delete this user's private folders, and which root to use."""
     manual = "see `garbagetruck docs deploy/any-user`"
     handlers = re.findall(r"worker (\S+) --root", choices)
     if not handlers:
         return f"run this program as that user, or ask the operator to let you use a worker's root: {manual}"
     missing = [each for each in UNIT_FILES if not os.path.lexists(each)]
     if has_credentials and not missing and "host" in handlers:
-        root = next(filter(_is_for_any_user, (f"/var/scratch{each or ''}" for each in count())))
+        candidates = (f"/var/scratch{number or ''}" for number in count())
+        root = next(filter(_is_safe_as_shared_root, candidates))
         return f"run `sudo systemctl enable --now garbagetruck-worker@var-{Path(root).name}`, and use the folder {root}"
-    root, beside = f"/var/tmp/garbagetruck-{os.geteuid()}", Path(sys.executable).with_name("garbagetruck")  # noqa: S108
-    program = str(beside) if beside.exists() else beside.name
+    root = f"/var/tmp/garbagetruck-{os.geteuid()}"  # noqa: S108
+    script = Path(sys.executable).with_name("garbagetruck")
+    program = str(script) if script.exists() else script.name
     handler = "host" if "host" in handlers else handlers[0]
     worker = shlex.join([program, "worker", handler, "--root", root, "--endpoints", endpoints])
     remedy = f"keep `install -d -m 700 {root} && {worker}` running, and use the folder {root}"
@@ -329,16 +400,25 @@ def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:
     return f"{remedy}. {lack}, {needs}; {manual}" if has_credentials else remedy
 
 
-def _is_for_any_user(root: str) -> bool:
-    """Whether the folder is missing, or is one that the unit has made. Another one may hold somebody's files."""
+def _is_safe_as_shared_root(root: str) -> bool:
+    """Return True if the folder does not exist, or was set up by the systemd worker unit as a root for all users.
+
+    Any other folder may contain somebody's files, and so must not be suggested as a root.
+    """
     with suppress(OSError, InvalidArgument):
         is_public = Path(root).stat().st_mode & stat.S_IWOTH
-        return bool(is_public) and Path(root, HANDLER_FILE).stat().st_uid == 0 and _mark(root, HANDLER_FILE) == "host"
+        return (
+            bool(is_public)
+            and Path(root, HANDLER_FILE).stat().st_uid == 0
+            and _read_marker(root, HANDLER_FILE) == "host"
+        )
     return not os.path.lexists(root)
 
 
-def _detour(root: Path, folder: Path) -> str:
-    """Why the cleaner, on its way from the root, would not come to this folder."""
+def _describe_link_or_mount(root: Path, folder: Path) -> str:
+    """Return an error message if a link or a mount keeps the cleaner from reaching `folder` from `root`, and else
+    "".
+    """
     real = root.resolve() / folder.relative_to(root)
     if folder.resolve() != real:
         return f"{folder} leads through a link, and cleanups follow none"
@@ -350,8 +430,11 @@ def _detour(root: Path, folder: Path) -> str:
     return ""
 
 
-def _closed_folder(root: Path, last: Path, uid: int, gids: Collection[int], *, is_new: bool) -> str:
-    """The folder that keeps a user from deleting in `last`, or in a new folder with its group and mode."""
+def _find_blocking_folder(root: Path, last: Path, uid: int, gids: Collection[int], *, is_new: bool) -> str:
+    """Return the folder whose permissions keep user `uid` from deleting files in `last`, or "" if there is none.
+
+    With `is_new`, the files will be in a new subfolder of `last`, which gets the same group and mode.
+    """
     for folder in (last, *last.parents[: len(last.parts) - len(root.parts)]):
         found = folder.stat()
         is_last = folder == last
@@ -359,32 +442,43 @@ def _closed_folder(root: Path, last: Path, uid: int, gids: Collection[int], *, i
             continue
         granted = found.st_mode >> 3 if found.st_gid in gids else found.st_mode
         needed = stat.S_IWOTH | stat.S_IXOTH if is_last else stat.S_IXOTH
-        is_rehearsed = folder == root and not (is_last and is_new)  # by the cleaner, so an access list may allow it
-        if (granted & needed != needed and not is_rehearsed) or (is_last and found.st_mode & stat.S_ISVTX):
+        # The cleaner has already tested its access to the root, which an ACL may grant despite the mode bits.
+        is_tested_root = folder == root and not (is_last and is_new)
+        lacks_permission = granted & needed != needed and not is_tested_root
+        is_sticky = is_last and found.st_mode & stat.S_ISVTX
+        if lacks_permission or is_sticky:
             return str(folder)
     return ""
 
 
 def create(path: Path, mode: int | None, *, is_folder: bool) -> None:
-    """Make a new file or folder, and its missing parents. It is private, or has `mode` whatever the umask."""
-    with_parents(path, lambda: path.mkdir(0o700) if is_folder else path.touch(0o600, exist_ok=False), like_root=True)
+    """Create a file or folder, and any missing parents. It gets `mode` regardless of the umask, or else is private."""
+    create_with_parents(
+        path, lambda: path.mkdir(0o700) if is_folder else path.touch(0o600, exist_ok=False), like_root=True
+    )
     if mode is not None:
         path.chmod(mode | (path.stat().st_mode & stat.S_ISGID))
 
 
-def with_parents(path: Path, make: Callable[[], object], *, like_root: bool) -> None:
-    """Call `make`, and again after the missing parents of `path` were made."""
+def create_with_parents(path: Path, make: Callable[[], object], *, like_root: bool) -> None:
+    """Call `make` to create `path`. If a parent folder is missing, create the parents and try again.
+
+    With `like_root`, each new parent gets the group and mode of the folder above it.
+    """
     for _ in range(CREATE_TRIES_MAX - 1):
         with suppress(FileNotFoundError):
             make()
             return
         with suppress(FileNotFoundError):
-            _create_like_parent(path.parent) if like_root else path.parent.mkdir(parents=True, exist_ok=True)
+            if like_root:
+                _create_like_parent(path.parent)
+            else:
+                path.parent.mkdir(parents=True, exist_ok=True)
     make()
 
 
 def _create_like_parent(folder: Path) -> None:
-    """With the parent's group and mode, so that the same users can write and clean there."""
+    """Create a folder with its parent's group and mode, so that the same users can write and delete in it."""
     if not _exists(folder.parent):
         _create_like_parent(folder.parent)
     parent = folder.parent.stat()

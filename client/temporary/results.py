@@ -1,7 +1,8 @@
-"""The disk's side of `keep_as`: checks a result and its destination, copies a file, and gives a result its name.
+"""The file operations of `keep_as`. The *result* is the file or folder that will get the permanent name.
 
-A result gets its name by one rename, after its content is on the disk. It never is a hard link, because a program
-that writes to the temporary name would then change the kept file. The functions block, and raise `OSError`.
+The result gets its name in a single rename, after its content has been synced to disk. A hard link is never used,
+because a program that still writes to the temporary name would then change the kept file. All functions here block, and
+can raise `OSError`.
 """
 
 import errno
@@ -10,7 +11,7 @@ import re
 import shutil
 import stat
 from collections.abc import Iterator
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
@@ -20,116 +21,153 @@ from garbagetruck.base.nfs import steps_of
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
-from garbagetruck.client.temporary.buffers import flush as flush  # noqa: PLC0414 - released here
+from garbagetruck.client.temporary.buffers import flush as flush  # noqa: PLC0414 - earlier releases defined it here
 
 PERMISSIONS = 0o777
-"""What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""
-LOOK_ENTRIES_MAX = 100_000
+"""The mode bits that a result inherits from the file it replaces. Setuid is excluded, because the owner may differ."""
+LINK_SEARCH_ENTRIES_MAX = 100_000
 
 
 def check_destination(destination: Path, *, is_folder: bool) -> None:
-    if not os.access(folder := places.nearest(destination.parent), os.W_OK, effective_ids=os.name != "nt"):
+    """Raise `OSError` if this user cannot write to the destination's folder, or the result cannot replace what is
+    there.
+    """
+    folder = places.nearest_existing(destination.parent)
+    if not os.access(folder, os.W_OK, effective_ids=os.name != "nt"):
         if hasattr(os, "statvfs") and os.statvfs(folder).f_flag & os.ST_RDONLY:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), str(folder))
         raise PermissionError(errno.EACCES, "this user may not write to that folder", str(folder))
     with suppress(FileNotFoundError):
         destination.lstat()
         if is_folder:
-            raise _taken(destination)
+            raise _name_taken_error(destination)
         if destination.is_dir():
             raise IsADirectoryError(errno.EISDIR, "it is a folder; give the name of the file, too", str(destination))
 
 
 def is_on_same_mount(one: Path, other: Path) -> bool:
-    return len({(mount_id(each), places.nearest(each.parent).stat().st_dev) for each in (one, other)}) == 1
+    return len({(mount_id(each), places.nearest_existing(each.parent).stat().st_dev) for each in (one, other)}) == 1
 
 
-def other_mount(source: Path, destination: Path) -> InvalidArgument:
+def other_mount_error(source: Path, destination: Path) -> InvalidArgument:
     problem = f"{destination} is on another mount than {source}; only a file is copied, and only into a root"
     return invalid("path", f"{problem}. Make the temporary thing in a root on that mount, with `dir`")
 
 
-def _taken(destination: Path) -> FileExistsError:
+def _name_taken_error(destination: Path) -> FileExistsError:
     return FileExistsError(errno.EEXIST, "a folder needs a free name; choose another, or keep files", str(destination))
 
 
-def _within(thing: Path) -> Iterator[tuple[Path, int]]:
-    """The thing and all that can be seen in it, each with its mode. No link is followed."""
+def _walk(thing: Path) -> Iterator[tuple[Path, int]]:
+    """Yield `thing` and every readable entry below it, each with its mode. Symbolic links are not followed."""
     with suppress(OSError):
-        yield thing, (mode := thing.lstat().st_mode)
-        with os.scandir(thing) if stat.S_ISDIR(mode) else nullcontext(()) as entries:
-            for each in entries:
-                yield from _within(Path(each))
+        mode = thing.lstat().st_mode
+        yield thing, mode
+        if stat.S_ISDIR(mode):
+            with os.scandir(thing) as entries:
+                for each in entries:
+                    yield from _walk(Path(each))
 
 
-def descriptors_writing(thing: Path) -> Iterator[tuple[int, str] | None]:
-    """For each descriptor of this process: it and its file, if it writes to the thing or within it. Only Linux tells.
+def scan_open_descriptors(thing: Path) -> Iterator[tuple[int, str] | None]:
+    """Yield (descriptor, path) for each descriptor that writes to `thing` or below it, and None for each other one.
 
-    Opening the file to ask the kernel would be quicker. But closing it ends this process's locks, such as SQLite's.
+    This reads /proc, so it finds nothing outside Linux. Opening the file to ask the kernel would be faster, but closing
+    it again would release this process's POSIX locks on the file, such as SQLite's.
     """
     real = os.path.realpath(thing)
     with suppress(OSError), os.scandir("/proc/self/fd") as links:
         for link in links:
-            with suppress(OSError):  # the mode of such a link says how its file was opened
-                file = os.readlink(link)  # noqa: PTH115 - a server has thousands
+            with suppress(OSError):  # the link's own mode shows whether the file was opened for writing
+                file = os.readlink(link)  # noqa: PTH115 - `pathlib` is too slow for thousands of descriptors
                 is_within = f"{file}/".startswith(f"{real}/") and os.path.lexists(file)
                 is_writing = is_within and link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR
                 yield (int(link.name), file) if is_writing else None
 
 
-def drawn_behind_links(thing: Path, stays: bool) -> dict[Path, Path]:
-    """The names of temporary things that its links need, each with such a link. A rename takes its own name away."""
+def find_links_to_temporary(thing: Path, stays: bool) -> dict[Path, Path]:
+    """Find the symbolic links in `thing` that lead to or through a temporary file or folder outside it.
+
+    Returns a link for each such temporary path. If `stays` is False, `thing` is about to be renamed, so a link that
+    uses the current name of `thing`, or of a temporary folder above it, counts too.
+    """
     real = thing.parent.resolve() / thing.name
     found = {}
-    for link, mode in islice(_within(real), LOOK_ENTRIES_MAX if stays else None):
-        for step in steps_of(Path(link.name), link.parent) if stat.S_ISLNK(mode) else ():
-            if DRAWN_NAME.search(step.name) and real not in step.parents and not (stays and real.is_relative_to(step)):
+    entries_max = LINK_SEARCH_ENTRIES_MAX if stays else None
+    for link, mode in islice(_walk(real), entries_max):
+        if not stat.S_ISLNK(mode):
+            continue
+        for step in steps_of(Path(link.name), link.parent):
+            is_temporary_outside = DRAWN_NAME.search(step.name) and real not in step.parents
+            if is_temporary_outside and not (stays and real.is_relative_to(step)):
                 found[step] = link
     return found
 
 
 def copy(source: Path, into: BinaryIO) -> None:
-    """Closes `into`. It was opened under its lease, so a copy that outlasts its caller creates no file."""
+    """Copy `source` into the open file `into`, and close `into`.
+
+    The caller opens the file while it holds the lease. So a copy that continues after a cancellation creates no new
+    file.
+    """
     with into, source.open("rb") as file:
         shutil.copyfileobj(file, into)
 
 
 def prepare(result: Path, source: Path, destination: Path, mode: int | None) -> None:
-    """Give the result the owner, group and mode that it has to have at the destination, and write it to the disk."""
-    own = result.stat()
-    like = source.stat()
-    parent = places.nearest(destination.parent).stat()
-    is_folder = stat.S_ISDIR(own.st_mode)
-    uid = like.st_uid
-    gid = (parent if parent.st_mode & stat.S_ISGID else like if own.st_uid == 0 else own).st_gid
+    """Give the result the owner, group and mode that it must have at the destination, and sync it to disk."""
+    result_stat = result.stat()
+    source_stat = source.stat()
+    parent = places.nearest_existing(destination.parent).stat()
+    is_folder = stat.S_ISDIR(result_stat.st_mode)
+    uid = source_stat.st_uid
+    if parent.st_mode & stat.S_ISGID:
+        gid = parent.st_gid
+    elif result_stat.st_uid == 0:
+        gid = source_stat.st_gid
+    else:
+        gid = result_stat.st_gid
     try:
         replaced = destination.stat()
-        gid, usual = replaced.st_gid, replaced.st_mode & PERMISSIONS
-        if mode is None or not parent.st_mode & stat.S_IWOTH:  # or any user could get round `mode` by coming first
+        gid = replaced.st_gid
+        default_mode = replaced.st_mode & PERMISSIONS
+        # In a world-writable folder, any user could bypass `mode` and own the result by creating the name first.
+        if mode is None or not parent.st_mode & stat.S_IWOTH:
             uid = replaced.st_uid
     except FileNotFoundError:
-        usual = (0o777 if is_folder else 0o666) & ~_umask()
-    if gid != own.st_gid:
+        default_mode = (0o777 if is_folder else 0o666) & ~_umask()
+    if gid != result_stat.st_gid:
         with suppress(OSError):
             os.chown(result, -1, gid)
-    for each, kind in reversed([*_within(result)]) if is_folder else ():
-        if stat.S_ISREG(kind) or stat.S_ISDIR(kind):
-            sync(each)
-    wanted = (usual if mode is None else mode) | (own.st_mode & stat.S_ISGID if is_folder else 0)
-    _sync(result, wanted, None if uid == own.st_uid else uid, is_required=mode is not None)
+    if is_folder:
+        for each, kind in reversed([*_walk(result)]):
+            if stat.S_ISREG(kind) or stat.S_ISDIR(kind):
+                sync(each)
+    new_mode = default_mode if mode is None else mode
+    if is_folder:
+        new_mode |= result_stat.st_mode & stat.S_ISGID
+    new_uid = None if uid == result_stat.st_uid else uid
+    _set_attributes_and_sync(result, new_mode, new_uid, is_required=mode is not None)
 
 
-def _sync(path: Path, mode: int | None = None, uid: int | None = None, *, is_required: bool = False) -> None:
-    """The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write."""
+def _set_attributes_and_sync(
+    path: Path, mode: int | None = None, uid: int | None = None, *, is_required: bool = False
+) -> None:
+    """Set the mode and owner of `path`, if given, and fsync it. A refused `chmod` raises only if `is_required`.
+
+    The file is opened first, because the new mode may forbid opening it. Windows can sync only files opened for
+    writing.
+    """
     if os.name == "nt" and path.is_dir():
         return
     descriptor = os.open(path, os.O_RDWR if os.name == "nt" else os.O_RDONLY)
     try:
         if mode is not None:
-            with suppress(*() if is_required else (PermissionError,)):  # some storage sets all modes itself
+            ignored_errors = () if is_required else (PermissionError,)  # some file systems do not allow `chmod`
+            with suppress(*ignored_errors):
                 path.chmod(mode)
         if uid is not None:
-            with suppress(OSError):  # only root may. It comes last, because it ends setuid
+            with suppress(OSError):  # only root may change the owner; doing so last clears the setuid bit
                 os.fchown(descriptor, uid, -1)
         os.fsync(descriptor)
     finally:
@@ -137,28 +175,34 @@ def _sync(path: Path, mode: int | None = None, uid: int | None = None, *, is_req
 
 
 def _umask() -> int:
-    """Linux tells it. Elsewhere it has to be set for a moment, and another thread then makes a private file."""
+    """Return the process's umask.
+
+    Linux shows it in /proc. Elsewhere it can be read only by setting it briefly. A file that another thread creates in
+    that moment becomes private.
+    """
     with suppress(OSError, IndexError):
         return int(re.findall(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())[0], 8)
-    os.umask(umask := os.umask(0o077))
+    umask = os.umask(0o077)
+    os.umask(umask)
     return umask
 
 
 def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
-    """Rename it, and make missing parents. Returns the folders that have to be synced."""
-    present = places.nearest(destination.parent)
+    """Rename the result to the destination, creating missing parent folders. Return the folders that need syncing."""
+    present = places.nearest_existing(destination.parent)
     mode = result.stat().st_mode
     if stat.S_ISDIR(mode) and os.path.lexists(destination):  # a rename would replace an empty folder
-        raise _taken(destination)
-    if is_read_only := stat.S_ISDIR(mode) and not mode & stat.S_IWUSR:  # such a folder cannot get another parent
+        raise _name_taken_error(destination)
+    is_read_only = stat.S_ISDIR(mode) and not mode & stat.S_IWUSR
+    if is_read_only:  # a read-only folder cannot be moved to another parent
         result.chmod(mode | stat.S_IWUSR)
     try:
-        places.with_parents(destination, lambda: result.replace(destination), like_root=is_in_root)
+        places.create_with_parents(destination, lambda: result.replace(destination), like_root=is_in_root)
     except OSError as error:
         if error.errno == errno.EXDEV:
-            raise other_mount(result, destination) from error
+            raise other_mount_error(result, destination) from error
         if error.errno == errno.ENOTEMPTY:
-            raise _taken(destination) from error
+            raise _name_taken_error(destination) from error
         raise
     if is_read_only:
         destination.chmod(mode)
@@ -167,5 +211,5 @@ def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
 
 def sync(*paths: Path) -> None:
     for each in paths:
-        with suppress(PermissionError):  # what cannot be opened cannot be synced
-            _sync(each)
+        with suppress(PermissionError):  # a file that this user cannot open cannot be synced
+            _set_attributes_and_sync(each)

@@ -1,8 +1,8 @@
-"""Private scratch: the file or folder of a block with `fallback`.
+"""Manages *scratch*: the file or folder of a `temp_file` or `temp_dir` block with `fallback=True`.
 
-It is leased in a root if the cluster answers. Otherwise it lies in the system's temporary folder, and this process
-deletes it. Either way it lasts until its own block and every `use` of it in this process have ended (I15), so that such
-a `use` can do without the cluster.
+If the cluster responds, the scratch is leased in a root as usual. Otherwise it *falls back*: it is created in the
+system's temporary folder, and this process deletes it. In both cases the scratch lasts until its own block and every
+`use` of it in this process have ended (I15). So such a `use` works without the cluster.
 """
 
 import asyncio
@@ -30,35 +30,42 @@ from garbagetruck.client.temporary import places
 from garbagetruck.v1.temporary_pb2 import Place
 
 RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH"
-"""How `run --fallback` tells its command's clients of its folder: a JSON object that says by path if it is leased."""
-MARKER_PREFIX = ".garbagetruck-scratch-"
-"""Begins the name of a file beside scratch that has fallen back into a root or a temporary folder, as under `run`.
+"""The environment variable in which `garbagetruck run --fallback` lists its scratch folders for its command.
 
-Other processes then refuse to `use` that scratch, since no lease would protect it. Elsewhere the nodes refuse that.
+The value is a JSON object that maps each folder's path to whether the folder is leased.
+"""
+MARKER_PREFIX = ".garbagetruck-scratch-"
+"""The name prefix of a marker file that is put beside unleased scratch inside a root or a temporary folder.
+
+That happens under `garbagetruck run`, for example. The marker makes other processes refuse to `use` the scratch, which
+no lease would protect. In any other location, the nodes refuse such a `use`.
 """
 
 _OPEN: dict[str, "Scratch"] = {}
-"""By real path. Any thread may change it."""
+"""The scratch files and folders that are in use in this process, by real path. Any thread may change this."""
 
 
 class Scratch:
-    """Counts the blocks that use one scratch. Any thread may use it."""
+    """A reference count of the blocks that use one scratch file or folder. It is thread-safe."""
 
     def __init__(self, path: str, *, is_leased: bool) -> None:
         self.path = path
         self.is_leased = is_leased
         self._block: Block | None = None
         self._client: object = None
-        """The client that holds its lease. None if it has fallen back, or if `run` holds the lease."""
+        """The client that holds the lease. None if the scratch has no lease, or if `garbagetruck run` holds it."""
         self.end: Callable[[], None] = lambda: None
-        """Deletes or releases it. The last block calls this, unless that block holds the lease itself."""
+        """A callback that deletes the scratch, or releases its lease.
+
+        The last block to leave calls it, unless that block holds the lease and so releases it anyway.
+        """
         self._pid = os.getpid()
         self._blocks = 1
         self._lock = threading.RLock()
 
     @classmethod
     def leased(cls, path: Path, client: object, block: Block, lock: Lock | None) -> Self:
-        """Register a thing that a block has made in a root."""
+        """Register and return a scratch that a block has created and leased in a root."""
 
         def release() -> None:
             if lock:
@@ -74,9 +81,10 @@ class Scratch:
 
     @classmethod
     def local(cls, name: str, mode: int | None, *, is_folder: bool) -> Self:
-        """Make a thing in the system's temporary folder. It is deleted at the latest when the program exits."""
+        """Create and register a scratch in the system's temporary folder. It is deleted at exit at the latest."""
         path = Path(tempfile.gettempdir()).resolve() / name
-        path.parent.stat()  # a missing one may have been cleaned, so nobody would delete it if it were made again
+        # This raises if the temporary folder is missing. The cluster may have cleaned it, and would not do so again.
+        path.parent.stat()
         needs_marker = DRAWN_NAME.search(str(path.parent)) or places.place_of(str(path.parent)).root
         places.create(path, mode, is_folder=is_folder)
         made = cls(str(path), is_leased=False)
@@ -87,26 +95,27 @@ class Scratch:
             at_exit.detach()
 
         if needs_marker:
-            _marker_of(path).touch()
+            _marker_path(path).touch()
         made.end = delete
         _OPEN[made.path] = made
         return made
 
     @property
     def is_shared(self) -> bool:
-        """Whether more than one block uses it."""
+        """True if more than one block uses the scratch."""
         return self._blocks > 1
 
     def require_lease(self) -> None:
-        """Raise `LeaseLost` if the cluster may have deleted it. A test that has crashed its holder expects that."""
+        """Raise `LeaseLost` if the scratch's lease is lost, unless a test has crashed the holder on purpose."""
         block = self._block
         if block is not None and block.lease.lost.is_set() and not block.has_crashed:
             raise block.lease.loss()
 
     def join(self, client: object) -> bool:
-        """Count one more block of this client, if the scratch can promise to outlast it. Returns whether it can.
+        """Count a block of `client` as another user, and return True. Return False if the scratch may not outlast it.
 
-        It cannot if it has ended, or if its lease is another client's, which the program may close at any time.
+        That is the case if the scratch has already ended, if this is a forked child, or if the lease belongs to another
+        client, which the program may close at any time.
         """
         if os.getpid() != self._pid or self._client not in (None, client):
             return False
@@ -117,7 +126,7 @@ class Scratch:
             return True
 
     def leave(self) -> bool:
-        """Count one block less, and return whether it was the last."""
+        """Remove one user from the count, and return True if it was the last."""
         if os.getpid() != self._pid:
             return False
         with self._lock:
@@ -129,12 +138,12 @@ class Scratch:
 
 
 def find(location: str, place: Place) -> Scratch | None:
-    """Return the open scratch that is or contains this real path.
+    """Return the open scratch that is or contains the real path `location`, or None.
 
-    A root within a scratch, as that of a test cluster under `run --fallback`, has its own rules. Raises
-    `InvalidArgument` for the scratch of another process that has fallen back.
+    The search stops at the location's root, because a root inside a scratch has its own leases. An example is a test
+    cluster under `run --fallback`. Raises `InvalidArgument` for the unleased scratch of another process.
     """
-    of_run = _read_run_variable()
+    run_folders = _read_run_variable()
     if places.is_in_bucket(place):
         return None
     for each in map(str, (location, *Path(location).parents)):
@@ -142,20 +151,20 @@ def find(location: str, place: Place) -> Scratch | None:
             break
         if found := _OPEN.get(each):
             return found
-        if each in of_run:  # `run` outlasts this process, so it counts as a block that never ends
-            return Scratch(each, is_leased=of_run[each])
-        if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_of(Path(each))):
+        if each in run_folders:  # `garbagetruck run` outlasts this process, so it counts as a user that never leaves
+            return Scratch(each, is_leased=run_folders[each])
+        if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_path(Path(each))):
             problem = f"{each} is private scratch of another process, which deletes it whoever uses it"
             raise invalid("path", f"{problem}; leave `fallback` out there")
     return None
 
 
-def _marker_of(thing: Path) -> Path:
+def _marker_path(thing: Path) -> Path:
     return thing.with_name(MARKER_PREFIX + "".join(DRAWN_NAME.findall(thing.name)))
 
 
 async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
-    """End the scratches that their last block has left. A cancellation does not stop that."""
+    """Delete or release these scratch files and folders, which have no users left. Cancellation does not stop this."""
 
     def end() -> None:
         for each in unused:
@@ -166,15 +175,15 @@ async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
         end()
         return
     try:
-        ending = ThreadPoolExecutor(1).submit(end)  # the loop's pool may be full
-    except RuntimeError:  # the main thread has ended, or there is no room for another
+        ending = ThreadPoolExecutor(1).submit(end)  # the event loop's default thread pool may be full
+    except RuntimeError:  # the interpreter is shutting down, or cannot start another thread
         end()
     else:
         await asyncio.shield(asyncio.wrap_future(ending))
 
 
 def run_variables(folder: Path, *, is_leased: bool) -> dict[str, str]:
-    """Return the variables for the command of `run --fallback`."""
+    """Return the environment variables that tell the command of `garbagetruck run --fallback` about its folder."""
     folders = _read_run_variable() | {os.path.realpath(folder): is_leased}
     return {RUN_VARIABLE: json.dumps(folders)}
 
@@ -189,29 +198,35 @@ def _read_run_variable() -> dict[str, bool]:
 
 
 def check_folder(location: str) -> None:
-    """Raise `InvalidArgument` if scratch cannot be made there."""
+    """Raise `InvalidArgument` if `location` is in a bucket, which `fallback=True` does not allow."""
     if location.startswith(BUCKET_SCHEME):
-        raise refusal("dir", f"it cannot be in the bucket {location}", "give a folder")
+        raise not_allowed_error("dir", f"it cannot be in the bucket {location}", "give a folder")
 
 
 def check_keep_as(source: Path, destination: Place) -> None:
-    """Raise `InvalidArgument` unless the scratch could be copied to the destination from any mount."""
+    """Raise `InvalidArgument` unless `keep_as` would also work after a fallback: for a file, and into a root."""
     if source.is_dir():
-        raise refusal("keep_as", "a folder of it cannot be kept", "keep its files, with `use(work / name)` and keep_as")
+        raise not_allowed_error(
+            "keep_as", "a folder of it cannot be kept", "keep its files, with `use(work / name)` and keep_as"
+        )
     if not destination.root:
-        raise refusal("path", f"it cannot be kept as {destination.path}, outside the roots", "give a path in a root")
+        raise not_allowed_error(
+            "path", f"it cannot be kept as {destination.path}, outside the roots", "give a path in a root"
+        )
 
 
 def check_destination(destination: Place) -> None:
-    """Raise `TargetOverlaps` for a `keep_as` into scratch that has fallen back, of which the cluster knows nothing."""
+    """Raise `TargetOverlaps` if a destination of `keep_as` is inside unleased scratch, which the cluster cannot
+    detect.
+    """
     location = places.location_of(destination)
     around = find(location, destination)
     if around is not None and not around.is_leased:
         raise TargetOverlaps(f"{location} would be deleted with the scratch {around.path}; give a path outside it")
 
 
-def refusal(field: str, problem: str, remedy: str) -> InvalidArgument:
-    """Build the error for something that would not work after a fallback, and is therefore always refused."""
+def not_allowed_error(field: str, problem: str, remedy: str) -> InvalidArgument:
+    """Return the error for an operation that `fallback=True` forbids, because it would fail after a fallback."""
     return invalid(
         field, f"a block with `fallback` is private scratch, so {problem}; {remedy}, or leave `fallback` out"
     )
@@ -221,7 +236,7 @@ def refusal(field: str, problem: str, remedy: str) -> InvalidArgument:
 
 
 def _delete(path: Path, owner_pid: int) -> None:
-    """Delete a thing that has fallen back. A failure is only logged, because the block's work is done."""
+    """Delete unleased scratch, except in a forked child. A failure is only logged, because the block's work is done."""
     if os.getpid() != owner_pid:
         return
     try:
@@ -229,14 +244,14 @@ def _delete(path: Path, owner_pid: int) -> None:
             path.unlink(missing_ok=True)
         else:
             _delete_folder(path)
-        _marker_of(path).unlink(missing_ok=True)
+        _marker_path(path).unlink(missing_ok=True)
     except (OSError, RecursionError) as error:
         fallback_logger.warning("%s could not be deleted, so delete it yourself: %s", path, error)
 
 
 def _delete_folder(folder: Path) -> None:
     for mount in mounts.table():
-        if f"{mount.point}/".startswith(f"{folder}/"):  # what is mounted there is not scratch
+        if f"{mount.point}/".startswith(f"{folder}/"):  # the mounted files are not ours to delete
             raise OSError(f"something is mounted at {mount.point}")
     shutil.rmtree(folder, ignore_errors=True)
     if os.path.lexists(folder):
@@ -245,7 +260,10 @@ def _delete_folder(folder: Path) -> None:
 
 
 def _make_writable(folder: Path) -> None:
-    """Open a folder and those below it to their owner. Tools such as Go leave read-only ones. No link is followed."""
+    """Give the owner full access to a folder and its subfolders, without following links.
+
+    Some tools, such as Go, leave read-only folders behind, which could not be emptied otherwise.
+    """
     with suppress(OSError):
         if stat.S_ISDIR(folder.lstat().st_mode):
             folder.chmod(stat.S_IRWXU)
