@@ -1,11 +1,13 @@
-"""A cluster for an application's tests: a real node whose time passes only when the test says so.
+"""A cluster for your application's tests: one real node, whose clock advances only when the test tells it to.
 
-With pytest, write `pytest_plugins = ["garbagetruck.testing"]` in `conftest.py`, and take the fixture
-`garbagetruck_cluster`. Without it, use `with Cluster() as cluster`. docs/guides/testing.md has the rest.
+With pytest, put `pytest_plugins = ["garbagetruck.testing"]` into `conftest.py`, and use the fixture
+`garbagetruck_cluster`. Without pytest, write `with Cluster() as cluster:`. See `Cluster` for what a test can do, and
+`garbagetruck docs testing` for the guide.
 
-No node that `serve` or `up` starts imports this package, so nothing can move its clock.
+The nodes that `garbagetruck serve` and `garbagetruck up` start never import this package, so it cannot move their
+clocks.
 
-PYTEST_DONT_REWRITE: pytest would otherwise warn if a `conftest.py` has imported `Cluster` before it names the plug-in.
+PYTEST_DONT_REWRITE: this marker keeps pytest from warning if `conftest.py` imports `Cluster` before naming the plug-in.
 """
 
 from importlib import import_module
@@ -24,12 +26,12 @@ pytest_plugins = ["garbagetruck.testing.fixtures"]
 _MODULES = {"Cluster": "cluster", "Task": "functions"}
 
 
-def _resolve(name: str) -> object:
-    """Import a public name at its first use. These need the client, which the node's process does not need."""
+def _import_public_name(name: str) -> object:
+    """Import `Cluster` or `Task` at first use, so that the test node's process does not have to import the client."""
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
 
 
-if not TYPE_CHECKING:  # a type checker would accept any name from a module with this hook
-    __getattr__ = _resolve
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept misspelled names
+    __getattr__ = _import_public_name

@@ -1,6 +1,7 @@
-"""Skips time for the cluster's clients in the test's process, and crashes their sessions.
+"""Simulates the passing of time, and crashes, for the test cluster's clients in the test's own process.
 
-It moves deadlines, not the clients' clock: a jump of the clock would also end the sessions that live through a skip.
+Time is skipped by moving lease deadlines earlier. Moving the clients' clock instead would also expire the sessions that
+should survive the skip.
 """
 
 import asyncio
@@ -26,7 +27,11 @@ CLOSED_POLL_S = 0.05
 
 @dataclass(eq=False)
 class Clients(Observer):
-    """Any thread may add to its collections, so iterate over copies. Sessions and workers come with their loops."""
+    """Tracks the leases, sessions and workers of every client in this process that connects to the test cluster.
+
+    Each session and worker is stored with its event loop. Any thread may add to these collections, so iterate over
+    copies.
+    """
 
     leases: WeakSet[HeldLeases] = field(default_factory=WeakSet)
     sessions: dict[Session, asyncio.AbstractEventLoop] = field(default_factory=dict)
@@ -43,37 +48,47 @@ class Clients(Observer):
     @override
     @contextmanager
     def working(self, offer: Offer) -> Iterator[None]:
-        self.workers.append(worker := (offer, asyncio.get_running_loop()))
+        worker = (offer, asyncio.get_running_loop())
+        self.workers.append(worker)
         try:
             yield
         finally:
             self.workers.remove(worker)
 
     def skip(self, duration_ms: int) -> None:
-        """Time passes for the leases without a session. Sessions beat instead, unless an outage prevents that."""
+        """Let `duration_ms` pass for the clients, by moving the deadlines of the leases that have no session.
+
+        Each session sends a heartbeat instead. During a simulated outage, its deadline moves, too.
+        """
         PROCESS.wait_for_exits()
-        for lease in (each for held in self.leases.copy() for each in held.all() if not each.session_id):
-            lease.deadline.until_ns -= duration_ms * NS_PER_MS
+        for held in self.leases.copy():
+            for lease in held.all():
+                if not lease.session_id:
+                    lease.deadline.until_ns -= duration_ms * NS_PER_MS
         if self.outage:
             for session in self.sessions.copy():
                 session.skip(duration_ms)
         else:
-            self.beat()
+            self.send_heartbeats()
 
-    def beat(self) -> None:
-        self._on_sessions(lambda each: each.beat_now(BEAT_S_MAX), None)
+    def send_heartbeats(self) -> None:
+        self._run_on_live_sessions(lambda each: each.beat_now(BEAT_S_MAX), None)
 
     def crash(self, holder: str | None) -> None:
-        self._on_sessions(lambda each: each.crash("the test has crashed its holder"), holder)
+        """Stop the heartbeats of this holder's sessions, or of all sessions if `holder` is None."""
+        self._run_on_live_sessions(lambda each: each.crash("the test has crashed its holder"), holder)
 
-    def _on_sessions(self, act: Callable[[Session], Coroutine[Any, Any, None]], holder: str | None) -> None:
+    def _run_on_live_sessions(self, act: Callable[[Session], Coroutine[Any, Any, None]], holder: str | None) -> None:
         for session, loop in self.sessions.copy().items():
             if session.is_beating and holder in (None, session.holder):
-                _run_for(session, act(session), loop)
+                _run_on_session_loop(session, act(session), loop)
 
 
-def _run_for(session: Session, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
-    """Another thread may close the session or its client meanwhile. That is no error, and ends the wait."""
+def _run_on_session_loop(session: Session, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
+    """Run `work` on the session's event loop, and wait for it.
+
+    If another thread closes the session or its client meanwhile, this returns without an error.
+    """
     ended = asyncio.run_coroutine_threadsafe(work, loop)
     while not ended.done() and not loop.is_closed():
         wait([ended], CLOSED_POLL_S)

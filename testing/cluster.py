@@ -1,4 +1,7 @@
-"""`Cluster`: what a test can do with its cluster. The node skips its own time, and `Clients` that of its clients."""
+"""`Cluster`, the object through which a test controls its cluster.
+
+The node runs in a child process, and skips its own time. `Clients` skips the time of the clients in the test's process.
+"""
 
 import asyncio
 import json
@@ -25,27 +28,44 @@ from garbagetruck.testing.process import HOST, NodeProcess, reserve_port
 
 ADVANCE_MS_MAX = 100 * 365 * 86_400_000
 CREDENTIAL_VARIABLES = ("TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
-"""After `GARBAGETRUCK_`. They are meant for another cluster."""
+"""The GARBAGETRUCK_* variables that are unset during a test, because they hold credentials for another cluster."""
 
 
 class Cluster:
-    """A cluster of one real node. `with` gives it empty, and points GARBAGETRUCK_ENDPOINTS at it.
+    """A cluster of one real node for tests, whose clock stands still until you call `advance`.
 
-    Its time stands still, and no cleanup runs, except in `advance`. With `stays` the node's process outlasts the block
-    until `close`, so that entering again is quick. Methods raise `ClusterError`.
+    Each `with` block starts with an empty cluster, and sets GARBAGETRUCK_ENDPOINTS so that your code finds it. Cleanups
+    run only during `advance`, and the grace is 2 seconds. With pytest, use the fixture `garbagetruck_cluster`. The
+    methods raise `ClusterError` if you use them outside the `with` block.
+
+    Args:
+        stays: Whether the node's process keeps running after the block, so that entering again is fast. You must then
+            call `close` at the end.
+
+    Example:
+        with garbagetruck.testing.Cluster() as cluster:
+            with garbagetruck.temp_file() as report:
+                report.hand_over("1h")
+            cluster.advance("59m")
+            assert report.path.exists()
+            cluster.advance("2m")
+            assert not report.path.exists()
     """
 
     root: Path
-    """The default root of `temp_dir` and `temp_file`. Each `with` block has a new one, which goes with it."""
+    """The default folder of `temp_dir` and `temp_file`.
+
+    Each `with` block gets a new folder, and deletes it at its end.
+    """
 
     def __init__(self, *, stays: bool = False) -> None:
         self.base_folder: Path | None = None
-        """`temp_dir` and `temp_file` accept any `dir` below it. Set it before the `with` block."""
+        """An additional folder, below which `temp_dir` and `temp_file` accept any `dir`. Set it before entering."""
         self._stays = stays
         self._port: socket.socket | None = None
         self._process: NodeProcess | None = None
         self._entered: ExitStack | None = None
-        self._asking = threading.RLock()
+        self._request_lock = threading.RLock()
         self._is_advancing = False
         self._clients = Clients()
         self._functions: dict[str, Function] = {}
@@ -54,57 +74,94 @@ class Cluster:
 
     @property
     def endpoints(self) -> str:
-        """For `connect`, `connect_sync` and `--endpoints`."""
+        """The node's address as `"host:port"`, to pass to `connect`, `connect_sync` or `--endpoints`."""
         if self._port is None:
             raise ClusterError("the test cluster does not run; use it in a `with` block")
         return f"{HOST}:{self._port.getsockname()[1]}"
 
     @property
     def cleaned(self) -> list[str]:
-        """The names of the resources that were cleaned so far, in order."""
-        self._refresh()
+        """The names of the resources that have been cleaned so far, in the order of their cleanup."""
+        self._fetch_results()
         return list(self._cleaned)
 
     @property
     def cleanups(self) -> list[Attempt]:
-        """Each call of a handler so far, in order, also those that failed."""
-        self._refresh()
+        """Every call of a cleanup handler so far, in order, including the calls that failed."""
+        self._fetch_results()
         return list(self._attempts)
 
     # -- Handlers ------------------------------------------------------------------------------------------------------
 
     def handle(self, name: str, function: Function | None = None, /, **options: object) -> None:
-        """Say what the handler `name` does. Without this, its cleanups succeed and are only recorded.
+        """Set up a cleanup handler, either with your own function or with a real handler's configuration.
 
-        `function(task)` is written like a worker's, and runs within `advance`. A failed assertion in it fails the test.
-        `options` are the keys of a `[handlers.NAME]` table: with a function, the limits and `may_keep`; without one,
-        those of a real handler, such as `kind="file", roots=[tmp_path]`.
+        The cleanups of a handler that you have not set up succeed, and are recorded in `cleanups`. They delete nothing,
+        except for temporary files and for files in `root`.
+
+        Args:
+            name: The handler's name, as cleanups refer to it.
+            function: Called with a `Task` for each cleanup during `advance`, like the function of `Truck.work`. An
+                exception is a failed attempt, which is retried, but a failed assertion fails the test.
+            **options: The keys of a `[handlers.NAME]` table. With a function, you can pass the limits and `may_keep`.
+            Without one, configure a real handler, as in `kind="file", roots=[tmp_path]`.
+
+        Raises:
+            ClusterError: The options are not valid, both `function` and `kind` were given, or a real handler is set up
+                after a lease has already used its name.
+
+        Example:
+            rows = {"42": "pending"}
+            cluster.handle("rows", lambda task: rows.pop(task.parameters["id"]))
+            with garbagetruck.connect_sync() as truck:
+                truck.acquire("uploads/42", ttl="1h", cleanup="rows:id=42")
+            cluster.advance("2h")
+            assert rows == {}
         """
         given: object = function
         if given is not None and (not callable(given) or "kind" in options):
             raise ClusterError(f"handler {name!r}: give either a function that takes a task, or a `kind` with options")
         table = json.loads(json.dumps(options, default=os.fspath))
-        self._handle({name: table if function is None else {**table, "kind": messages.FUNCTION}}, None)
+        if function is not None:
+            table["kind"] = messages.FUNCTION
+        self._register_handlers({name: table}, None)
         if function is not None:
             self._functions[name] = function
 
     def load_handlers(self, file: str | os.PathLike[str]) -> None:
-        """Use the real handlers of a file of `[handlers.NAME]` tables. `handle` can replace some of them afterwards."""
-        self._handle({}, os.fspath(file))
+        """Set up real handlers from a configuration file. You can replace some of them afterwards with `handle`.
 
-    def _handle(self, tables: dict[str, Any], file: str | None) -> None:
-        self._ask(messages.Handle(tables, file, dict(os.environ), str(Path.cwd())))
+        Args:
+            file: The path of a TOML file with `[handlers.NAME]` tables.
+
+        Raises:
+            ClusterError: The file is not valid, a handler cannot start, or a lease has already used a handler's name.
+        """
+        self._register_handlers({}, os.fspath(file))
+
+    def _register_handlers(self, tables: dict[str, Any], file: str | None) -> None:
+        self._send_request(messages.Handle(tables, file, dict(os.environ), str(Path.cwd())))
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 
     def advance(self, duration: Duration) -> None:
-        """Let time pass, such as `"1h"`, and return when all that fell due is done. Open sessions live through it.
+        """Move the cluster's clock forward, and return when every cleanup that has become due is done.
 
-        It blocks. Use `advance_async` if a function or a worker needs the event loop of the test.
+        Open sessions and blocks stay alive, but a lease without a session expires after its TTL. This call blocks, so
+        use `advance_async` if a handler's function or a worker needs the test's event loop.
+
+        Args:
+            duration: How much time passes, in seconds, as a `timedelta`, or as a string such as "1h".
+
+        Raises:
+            InvalidArgument: `duration` is malformed, negative, or more than 100 years.
+            ClusterError: A worker runs on the event loop that this call would block, or does not connect.
+            AssertionError: An assertion has failed in a function that was passed to `handle`.
         """
-        with suppress(RuntimeError):  # no loop runs here
+        with suppress(RuntimeError):  # this thread has no running event loop
             loop = asyncio.get_running_loop()
-            if blocked := [offer.handler for offer, its_loop in self._clients.workers.copy() if its_loop is loop]:
+            blocked = [offer.handler for offer, worker_loop in self._clients.workers.copy() if worker_loop is loop]
+            if blocked:
                 raise ClusterError(
                     f"`advance` would block the loop on which the worker for {blocked[0]!r} runs; "
                     "write `await cluster.advance_async(...)`"
@@ -112,8 +169,19 @@ class Cluster:
         self._advance(duration, None)
 
     async def advance_async(self, duration: Duration) -> None:
-        """As `advance`, while the event loop goes on. Asynchronous functions of `handle` run on it."""
-        await asyncio.sleep(0)  # a worker whose task was just created has to be known by then
+        """Move the cluster's clock forward like `advance`, without blocking the event loop.
+
+        Asynchronous functions that were passed to `handle` run on the caller's event loop.
+
+        Args:
+            duration: How much time passes, in seconds, as a `timedelta`, or as a string such as "1h".
+
+        Raises:
+            InvalidArgument: `duration` is malformed, negative, or more than 100 years.
+            ClusterError: A worker of this process does not connect.
+            AssertionError: An assertion has failed in a function that was passed to `handle`.
+        """
+        await asyncio.sleep(0)  # this lets a worker whose task was just created register itself first
         await asyncio.to_thread(self._advance, duration, asyncio.get_running_loop())
 
     def _advance(self, duration: Duration, loop: asyncio.AbstractEventLoop | None) -> None:
@@ -122,46 +190,68 @@ class Cluster:
         if not 0 <= duration_ms <= ADVANCE_MS_MAX:
             raise invalid("duration", f"is {duration!r}; time only goes forward, by at most 100 years")
         self._require_idle()
-        with self._asking:
+        with self._request_lock:
             clients.skip(duration_ms)
-            if clients.outage:  # cluster time stands still
+            if clients.outage:  # the cluster's clock stands still during an outage
                 return
             silent = frozenset(each.id for each in clients.sessions.copy() if not each.is_beating)
             workers = {offer.handler: offer.root is not None for offer, _ in clients.workers.copy()}
             calls = Calls(self._functions, loop)
-            self._ask(messages.Advance(duration_ms, silent, workers), calls.answer)
+            self._send_request(messages.Advance(duration_ms, silent, workers), calls.answer)
         if calls.error is not None:
             raise calls.error
 
     # -- Faults --------------------------------------------------------------------------------------------------------
 
     def crash(self, holder: str | None = None) -> None:
-        """Stop a holder's open sessions as `kill -9` would; without `holder`, all. They expire in the next `advance`.
+        """Stop the heartbeats of a holder's open sessions, as `kill -9` would. They expire during a later `advance`.
 
-        They send nothing more. Leaving their `with` blocks is no error, except for a block that would have kept its
-        resource. Sessions that the holder opens later are not affected, as after a restart.
+        You can leave a crashed `with` block without an error, but a keep in it raises. Sessions that the holder opens
+        later work normally, as after a restart.
+
+        Args:
+            holder: The holder's name, such as `lease.holder`. None crashes all holders.
+
+        Raises:
+            ClusterError: There is no such holder with a session or lease, so the test would prove nothing.
+
+        Example:
+            with garbagetruck.temp_dir() as work:
+                cluster.crash()
+                cluster.advance("1m")
+                assert not work.path.exists()
         """
-        self._ask(messages.Crash(holder))
+        self._send_request(messages.Crash(holder))
         self._clients.crash(holder)
 
     @contextmanager
     def unavailable(self) -> Iterator[None]:
-        """An outage: the port is closed, and cluster time stands still. `advance` says how long it lasts for clients.
+        """Return a context manager that simulates an outage of the cluster while its body runs.
 
-        Calls from this process fail at once, as they would after their timeout.
+        The node's port is closed, and calls from this process fail without waiting for their timeout. The cluster's
+        clock stands still, so no lease expires. `advance` then moves only the clients' time, which sets the length of
+        the outage.
+
+        Raises:
+            ClusterError: An outage is already being simulated.
+
+        Example:
+            with garbagetruck.temp_dir() as work, cluster.unavailable():
+                cluster.advance("1h")
+                assert work.lease.in_doubt
         """
         if self._clients.outage:
             raise ClusterError("the test cluster is unavailable already")
         self._clients.outage = "the test has made the cluster unavailable"
         try:
-            self._ask(messages.Serve(is_open=False))
+            self._send_request(messages.Serve(is_open=False))
             yield
         finally:
             try:
-                self._ask(messages.Serve(is_open=True))
+                self._send_request(messages.Serve(is_open=True))
             finally:
                 self._clients.outage = ""
-        self._clients.beat()
+        self._clients.send_heartbeats()
 
     # -- Starting and stopping -----------------------------------------------------------------------------------------
 
@@ -171,16 +261,18 @@ class Cluster:
         with ExitStack() as stack:
             if not self._stays:
                 stack.callback(self.close)
-            self._reset(base := self.base_folder and self.base_folder.resolve())
+            base = self.base_folder and self.base_folder.resolve()
+            self._reset(base)
             stack.callback(shutil.rmtree, self.root, ignore_errors=True)
             if base is not None:
                 stack.callback((base / ID_FILE).unlink, missing_ok=True)
-            if base not in Path(os.environ.get("GARBAGETRUCK_DIR", "")).parents:  # else a fixture has set it
-                stack.enter_context(_variable("DIR", None))
-            stack.callback(self._end_blocks)
-            stack.enter_context(_variable("ENDPOINTS", self.endpoints))
+            # GARBAGETRUCK_DIR is unset, unless it lies below the base folder, which means that a fixture has set it.
+            if base not in Path(os.environ.get("GARBAGETRUCK_DIR", "")).parents:
+                stack.enter_context(_override_variable("DIR", None))
+            stack.callback(self._end_open_blocks)
+            stack.enter_context(_override_variable("ENDPOINTS", self.endpoints))
             for name in CREDENTIAL_VARIABLES:
-                stack.enter_context(_variable(name, None))
+                stack.enter_context(_override_variable(name, None))
             self._entered = stack.pop_all()
         return self
 
@@ -190,8 +282,10 @@ class Cluster:
         if entered is not None:
             entered.close()
 
-    def _end_blocks(self) -> None:
-        """End the temporary blocks that the test has left open. They would register again in the next test."""
+    def _end_open_blocks(self) -> None:
+        """End the temporary blocks that the test has left open, which would otherwise be leased again in the next
+        test.
+        """
         for holder in {each.holder for each in self._clients.sessions.copy() if each.holder.startswith("temp@")}:
             self._clients.crash(holder)
         for (endpoints, *_), truck in SHARED._trucks.copy().items():  # noqa: SLF001 - nobody else may end open blocks
@@ -200,20 +294,26 @@ class Cluster:
         SHARED.close_idle()
 
     def start(self) -> str:
-        """Start the node ahead of the first `with` block, unless it runs. Returns `endpoints`."""
+        """Start the node before the first `with` block, if it is not running yet.
+
+        Returns:
+            The node's address, as in `endpoints`.
+        """
         if self._process is None:
             self._reset()
         return self.endpoints
 
     def close(self) -> None:
-        """Stop the node. Idempotent."""
+        """Stop the node's process. This is needed only after `stays=True` or `start`, and is idempotent."""
         if self._port is not None and self._process is not None:
             OBSERVERS.remove(self._clients)
             self._process.stop()
             self._port.close()
-        self._port = self._process = None
+        self._port = None
+        self._process = None
 
     def _reset(self, base: Path | None = None) -> None:
+        """Replace the cluster with an empty one, and start the node's process if needed."""
         if self._port is None or self._process is None:
             self._port = reserve_port()
             self._process = NodeProcess(self._port.getsockname()[1])
@@ -226,31 +326,35 @@ class Cluster:
         for session in self._clients.sessions.copy():
             if not session.is_beating:
                 del self._clients.sessions[session]
-        self._take(self._process.ask(messages.Reset(str(base or ""))))
+        self._record_response(self._process.send_request(messages.Reset(str(base or ""))))
 
     # -- Requests ------------------------------------------------------------------------------------------------------
 
-    def _refresh(self) -> None:
+    def _fetch_results(self) -> None:
         if self._entered is not None and not self._is_advancing:
-            self._ask(messages.AskResults())
+            self._send_request(messages.AskResults())
 
     def _require_idle(self) -> NodeProcess:
+        """Return the node's process. Raise `ClusterError` if the cluster is not running, or if `advance` is in
+        progress.
+        """
         if self._entered is None or self._process is None or not self._process.is_running:
             raise ClusterError("the test cluster does not run; use it within its test, or its `with` block")
         if self._is_advancing:
             raise ClusterError("`advance` has not returned yet; do this before or after it")
         return self._process
 
-    def _ask(self, request: messages.Request, answer: Callable[[messages.Call], bytes] | None = None) -> None:
-        process = self._require_idle()  # before the lock: `advance` may hold it, and wait for this thread's loop
-        with self._asking:
+    def _send_request(self, request: messages.Request, answer: Callable[[messages.Call], bytes] | None = None) -> None:
+        # This check comes before the lock, which `advance` may hold while it waits for this thread's event loop.
+        process = self._require_idle()
+        with self._request_lock:
             self._is_advancing = answer is not None
             try:
-                self._take(process.ask(request, answer))
+                self._record_response(process.send_request(request, answer))
             finally:
                 self._is_advancing = False
 
-    def _take(self, done: messages.Done) -> None:
+    def _record_response(self, done: messages.Done) -> None:
         self.root = Path(done.root)
         self._cleaned += done.cleaned
         self._attempts += done.attempts
@@ -259,15 +363,16 @@ class Cluster:
 
 
 @contextmanager
-def _variable(name: str, value: str | None) -> Iterator[None]:
-    """Set or remove one of the client's variables for a while."""
+def _override_variable(name: str, value: str | None) -> Iterator[None]:
+    """Set the environment variable GARBAGETRUCK_<name> while the body runs, or unset it if `value` is None."""
+    key = f"GARBAGETRUCK_{name}"
 
     def store(stored: str | None) -> None:
         os.environ.pop(key, None)
         if stored is not None:
             os.environ[key] = stored
 
-    before = os.environ.get(key := f"GARBAGETRUCK_{name}")
+    before = os.environ.get(key)
     store(value)
     try:
         yield

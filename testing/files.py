@@ -1,4 +1,7 @@
-"""Stands in for the handler `file` on macOS and Windows. It accepts the same paths, and has no trash and no fence."""
+"""A portable replacement for the `file` handler, for test clusters on macOS and Windows.
+
+It accepts the same paths as the real handler, but has no trash and no fencing.
+"""
 
 import os
 import secrets
@@ -17,7 +20,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings, read_options
 
 
 class PlainFiles(Handler):
-    """Raises `HandlerSettingsError`."""
+    """A handler that deletes files with ordinary Python calls. Invalid options raise `HandlerSettingsError`."""
 
     scheme: ClassVar[str] = SCHEME
 
@@ -27,15 +30,16 @@ class PlainFiles(Handler):
         named = given if isinstance(given, dict) else {Path(each).name: each for each in given}
         self._folders = {name: Path(each).resolve() for name, each in named.items()}
         self._roots = [
-            Root(name, _as_on_linux(each), _as_on_linux(self._folders[name])) for name, each in named.items()
+            Root(name, _to_posix_path(each), _to_posix_path(self._folders[name])) for name, each in named.items()
         ]
         self._temporary_roots: list[TemporaryRoot] = []
 
     @override
     async def start(self) -> None:
-        self._temporary_roots = [self._marked(name, folder) for name, folder in self._folders.items()]
+        self._temporary_roots = [self._mark_as_root(name, folder) for name, folder in self._folders.items()]
 
-    def _marked(self, name: str, folder: Path) -> TemporaryRoot:
+    def _mark_as_root(self, name: str, folder: Path) -> TemporaryRoot:
+        """Write an id file into the folder if it has none, and return the folder's description as a root."""
         if not (folder / ID_FILE).exists():
             (folder / ID_FILE).write_text(secrets.token_hex(16))
         return TemporaryRoot(
@@ -51,7 +55,7 @@ class PlainFiles(Handler):
         return self._temporary_roots
 
     def _place(self, parameters: Mapping[str, str]) -> Place:
-        return locate({key: _as_on_linux(value) for key, value in parameters.items()}, self._roots)
+        return locate({key: _to_posix_path(value) for key, value in parameters.items()}, self._roots)
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -69,7 +73,7 @@ class PlainFiles(Handler):
 
 
 def delete(path: Path, *, directories: bool) -> int:
-    """Return how many bytes that removed."""
+    """Delete a file, or with `directories` also a folder, and return the number of bytes that were removed."""
     if directories and path.is_dir() and not path.is_symlink():
         size_bytes = sum(map(_size_of, path.rglob("*")))
         shutil.rmtree(path)
@@ -83,6 +87,6 @@ def _size_of(path: Path) -> int:
     return path.stat().st_size if path.is_file() and not path.is_symlink() else 0
 
 
-def _as_on_linux(path: str | Path) -> str:
-    """With slashes, and with one before a drive."""
+def _to_posix_path(path: str | Path) -> str:
+    """Return the path with forward slashes, and with a leading slash before a Windows drive letter."""
     return ("/" if Path(path).drive else "") + Path(path).as_posix()

@@ -1,4 +1,7 @@
-"""The plug-in for pytest. Each process of pytest-xdist has a cluster of its own."""
+"""The pytest plug-in that provides the fixture `garbagetruck_cluster`.
+
+Each pytest-xdist worker gets its own cluster.
+"""
 
 from collections.abc import Iterator
 
@@ -8,9 +11,9 @@ from garbagetruck.client.observer import OBSERVERS, Observer
 from garbagetruck.testing.cluster import Cluster
 
 SHARED = Cluster(stays=True)
-"""Its node starts when it is first needed."""
+"""The cluster that all tests of this process share. Its node starts at first use."""
 WHILE_IMPORTING = Observer(redirect=SHARED.start)
-"""An application that connects as pytest imports it must not reach a real cluster."""
+"""Redirects `connect` to the test cluster during collection, so that code run at import reaches no real cluster."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -24,7 +27,11 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture
 def garbagetruck_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """An empty GarbageTruck cluster, whose time passes only by `advance`. `garbagetruck.connect()` finds it."""
-    SHARED.base_folder = tmp_path_factory.getbasetemp()  # so `dir=tmp_path` works, and `tmp_path` stays empty
+    """Provide an empty GarbageTruck cluster, whose clock moves only when the test calls `advance`.
+
+    `garbagetruck.temp_file` and `garbagetruck.connect` find it automatically. See `garbagetruck.testing.Cluster`.
+    """
+    # The folder above `tmp_path` becomes a root, so that `dir=tmp_path` works without a marker file in `tmp_path`.
+    SHARED.base_folder = tmp_path_factory.getbasetemp()
     with SHARED as cluster:
         yield cluster

@@ -1,4 +1,4 @@
-"""Runs the functions that a test gives in place of handlers, and reads their results as a worker does."""
+"""Runs the functions that a test has passed to `Cluster.handle`, and interprets their results as a worker would."""
 
 import asyncio
 import inspect
@@ -13,32 +13,44 @@ from garbagetruck.v1.worker_pb2 import TaskAnswer
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Task(tasks.Task):
-    """A worker's task, with all parameters of the cleanup. `path` is empty if it has no such parameter."""
+    """The argument of a function that was passed to `Cluster.handle`: a `garbagetruck.Task` that also has `parameters`.
+
+    `path` is empty if the cleanup has no parameter of that name.
+    """
 
     parameters: Mapping[str, str] = field(default_factory=dict)
+    """All parameters of the cleanup, such as `{"id": "42"}` for the cleanup "rows:id=42"."""
 
 
 Function = Callable[[Task], object]
 
 
 class Calls:
-    """The calls of one `advance`, on its thread. `loop` runs what they return; without it, a new loop does."""
+    """Calls the test's handler functions during one `advance`, on the thread of that `advance`.
+
+    An awaitable that a function returns runs on `loop`, or on a new event loop if `loop` is None.
+    """
 
     def __init__(self, functions: Mapping[str, Function], loop: asyncio.AbstractEventLoop | None) -> None:
         self._functions = functions
         self._loop = loop
         self.error: BaseException | None = None
-        """A failed assertion, or whatever else is to end the test. No function is called after it."""
+        """A failed assertion, or another exception that must end the test. Once it is set, no more functions are
+        called.
+        """
 
     def answer(self, call: Call) -> bytes:
+        """Run the test's function for one cleanup, and return its outcome as a serialized `TaskAnswer`."""
         task = Task(**call.fields)
-        return self._answer(self._functions[call.handler], task).SerializeToString()
+        return self._run_function(self._functions[call.handler], task).SerializeToString()
 
-    def _answer(self, function: Function, task: Task) -> TaskAnswer:
+    def _run_function(self, function: Function, task: Task) -> TaskAnswer:
         try:
             if self.error is None:
                 result = function(task)
-                return tasks.cleaned(task, self._wait(result) if inspect.isawaitable(result) else result)
+                if inspect.isawaitable(result):
+                    result = self._await_blocking(result)
+                return tasks.cleaned(task, result)
         except BaseException as error:  # noqa: BLE001 - `advance` raises it
             if isinstance(error, Exception) and not isinstance(error, AssertionError):
                 return tasks.raised(task, error)
@@ -46,18 +58,18 @@ class Calls:
         task.failed("the test has failed", retry=False)
         return tasks.cleaned(task, None)
 
-    def _wait(self, result: Awaitable[object]) -> object:
-        async def caught() -> tuple[object, BaseException | None]:
+    def _await_blocking(self, result: Awaitable[object]) -> object:
+        async def capture_outcome() -> tuple[object, BaseException | None]:
             try:
                 return await result, None
             except BaseException as error:  # noqa: BLE001 - raised again on the thread of `advance`
                 return None, error
 
         if self._loop is not None:
-            value, error = asyncio.run_coroutine_threadsafe(caught(), self._loop).result()
+            value, error = asyncio.run_coroutine_threadsafe(capture_outcome(), self._loop).result()
         else:
-            with ThreadPoolExecutor(1) as thread:  # this one may have a loop, which `advance` blocks
-                value, error = thread.submit(asyncio.run, caught()).result()
+            with ThreadPoolExecutor(1) as thread:  # the current thread may already be running an event loop
+                value, error = thread.submit(asyncio.run, capture_outcome()).result()
         if error is not None:
             raise error
         return value

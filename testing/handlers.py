@@ -1,4 +1,4 @@
-"""The handlers of a test cluster: real ones where the test asks for them, and a stand-in for every other name."""
+"""The cleanup handlers of a test cluster: those that the test has set up, and a stub for every other name."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -35,17 +35,17 @@ from garbagetruck.testing.messages import FUNCTION, Call
 from garbagetruck.v1 import worker_pb2
 
 RECORDER = "recorder"
-"""The `kind` of a handler that the test has said nothing about."""
+"""The `kind` of the stub that stands in for a handler that the test has not set up."""
 PATH_PARAMETERS = ("path", "key", "prefix")
 
 CallTest = Callable[[Call], Awaitable[bytes]]
 
 
 class Recorder(Handler):
-    """Succeeds, and touches nothing.
+    """A stub handler whose cleanups succeed without deleting anything.
 
-    Its target is that of a `worker` handler, so that a function or a worker can take over at any time. As with real
-    handlers, equal parameters name one thing, and a path contains the paths below it.
+    Its targets have the same form as those of a `worker` handler, so that a function or a worker can replace it at any
+    time. As with real handlers, equal parameters mean the same target, and a path contains the paths below it.
     """
 
     scheme: ClassVar[str] = WORKER_SCHEME
@@ -64,12 +64,13 @@ class Recorder(Handler):
         others = dict(parameters)
         path = next((others.pop(key) for key in PATH_PARAMETERS if key in others), "")
         segments = [f"{quote(key, safe='')}={quote(value, safe='')}" for key, value in sorted(others.items())]
-        segments += ["%2E%2E" if each == ".." else each for each in path.split("/") if each not in ("", ".")]
+        parts = [each for each in path.split("/") if each not in ("", ".")]
+        segments += ["%2E%2E" if each == ".." else each for each in parts]
         return worker_prefix(self.name) + ("/".join(segments) or "=")
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        """So `use` of an object that was cleaned raises `Gone`."""
+        """Report a target as absent if it or a folder above it was cleaned, so that `use` raises `Gone` for it."""
         target = self.canonical_target(parameters)
         return NOT_OBSERVED if self._gone.isdisjoint((target, *containers(target))) else ABSENT
 
@@ -84,7 +85,10 @@ class FunctionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FunctionHandler(Recorder):
-    """Calls the test's function. Raises `HandlerSettingsError`."""
+    """A handler that passes each cleanup to a function in the test's process.
+
+    Bad options raise `HandlerSettingsError`.
+    """
 
     def __init__(self, settings: HandlerSettings, call_test: CallTest) -> None:
         super().__init__(settings.name)
@@ -97,19 +101,31 @@ class FunctionHandler(Recorder):
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        same = ("namespace", "resource", "generation", "fencing_token", "idempotency_key", "attempt", "cluster_id")
-        fields = {name: getattr(call, name) for name in same}
+        copied_fields = (
+            "namespace",
+            "resource",
+            "generation",
+            "fencing_token",
+            "idempotency_key",
+            "attempt",
+            "cluster_id",
+        )
+        fields = {name: getattr(call, name) for name in copied_fields}
         fields |= {"path": call.parameters.get("path", ""), "parameters": dict(call.parameters), "erase": call.erase}
         answer = worker_pb2.TaskAnswer.FromString(await self._call_test(Call(self.name, fields)))
         if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
             raise Keep(answer.reason)
-        if (result := result_of(answer, answer.reason)).verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
+        result = result_of(answer, answer.reason)
+        if result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             self._gone.add(call.target)
         return result
 
 
 class AnyHandlers(HandlerRegistry):
-    """A registry that knows every name. The stand-ins for `file` and `s3` have roots, also for a function's use."""
+    """A handler registry that accepts every name, and registers a stub for a name that is unknown.
+
+    The stubs for `file` and `s3` have roots for `temp_file`. Those roots still work if a function replaces the stub.
+    """
 
     def __init__(self, files: Recorder) -> None:
         super().__init__(())
@@ -118,20 +134,21 @@ class AnyHandlers(HandlerRegistry):
     @property
     @override
     def handlers(self) -> tuple[Registered, ...]:
-        """Those in which the API looks for roots. A real handler displaces the stand-in of its name, or of its kind."""
+        """The handlers that the API searches for roots. A real handler hides the stub that has its name or its kind."""
         real = [each for each in super().handlers if not isinstance(each.handler, Recorder)]
         taken = {each.settings.name for each in real} | {each.settings.kind for each in real}
-        return (*real, *(_registered(each) for name, each in self._stand_ins.items() if name not in taken))
+        return (*real, *(_stub_registration(each) for name, each in self._stand_ins.items() if name not in taken))
 
     @override
     def canonical_target(self, name: str, parameters: Mapping[str, str]) -> str:
         if name and self.find(name) is None:
-            self._add(_registered(self._stand_ins.get(name) or Recorder(name)))
+            self._add(_stub_registration(self._stand_ins.get(name) or Recorder(name)))
         return super().canonical_target(name, parameters)
 
     def expect_worker(self, name: str, *, per_host: bool) -> None:
-        """Leave a handler to its workers, unless the test has said what it does."""
-        if (known := self.find(name)) is None or known.settings.kind == RECORDER:
+        """Register `name` as a handler of the kind `worker`, unless the test has already set that handler up."""
+        known = self.find(name)
+        if known is None or known.settings.kind == RECORDER:
             settings = HandlerSettings(name=name, kind="worker", options={"per_host": per_host})
             self._add(Registered(settings, WorkerHandler(settings.options, name), built_in=True))
 
@@ -139,32 +156,40 @@ class AnyHandlers(HandlerRegistry):
         self._handlers[registered.settings.name] = registered
         self.on_enabled()
 
-    async def take(self, given: list[Registered]) -> None:
-        """Add these handlers, in place of any with their names. Raises `HandlerSettingsError` unless all can serve."""
+    async def add_or_replace(self, given: list[Registered]) -> None:
+        """Add these handlers, replacing any that have the same names.
+
+        Raise `HandlerSettingsError` if one cannot start.
+        """
 
         async def no_check() -> None:
             pass
 
-        if "file" in {each.settings.kind for each in given} - {each.settings.kind for each in self.handlers}:
-            for root in self._stand_ins["file"].roots:  # clients would take them for the roots of another cluster
+        new_kinds = {each.settings.kind for each in given} - {each.settings.kind for each in self.handlers}
+        if "file" in new_kinds:
+            # The stub's roots lose their id files, or clients would mistake them for the roots of another cluster.
+            for root in self._stand_ins["file"].roots:
                 Path(root.location, ID_FILE).unlink(missing_ok=True)  # noqa: ASYNC240 - the test waits anyway
         before = self._handlers.copy()
-        await self.change_to(
-            HandlerRegistry([*(before | {each.settings.name: each for each in given}).values()]), no_check
-        )
+        after = before | {each.settings.name: each for each in given}
+        await self.change_to(HandlerRegistry([*after.values()]), no_check)
         if self._start_tasks:
             await asyncio.wait(self._start_tasks.values())
         for name, reason in dict(self.disabled).items():
             await self.change_to(HandlerRegistry([self._handlers[each] for each in before]), no_check)
-            raise HandlerSettingsError(name, "", f"it cannot serve: {reason}", "correct that")
+            raise HandlerSettingsError(name, "", f"the handler cannot start: {reason}", "correct its options")
 
 
-def _registered(handler: Recorder) -> Registered:
+def _stub_registration(handler: Recorder) -> Registered:
     return Registered(HandlerSettings(name=handler.name, kind=RECORDER, options={}), handler)
 
 
 def function_handler(settings: HandlerSettings, call_test: CallTest) -> Registered:
-    """Its attempts run one at a time, and may stand at a breakpoint."""
+    """Return the registration of a handler that calls the test's function.
+
+    Its attempts run one at a time. By default they get the longest possible timeout, so that a breakpoint does not fail
+    them.
+    """
     assert settings.kind == FUNCTION
     limits = replace(settings, slots_max=1, attempt_timeout_ms=settings.attempt_timeout_ms or ATTEMPT_TIMEOUT_MS_MAX)
     return Registered(limits, FunctionHandler(settings, call_test))

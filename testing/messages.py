@@ -1,7 +1,7 @@
-"""What the test's process and the node's process say to each other, over a pipe.
+"""The messages that the test's process and the node's process exchange over a pipe.
 
-The test sends one request at a time, and the node ends each with `Done`. During an `Advance` the node may first send
-any number of `Call`s, each of which the test answers with the bytes of a `TaskAnswer`.
+The test sends one request at a time, and the node responds to each with `Done`. During an `Advance`, the node may first
+send any number of `Call` messages. The test responds to each of those with a serialized `TaskAnswer`.
 """
 
 import pickle
@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from typing import IO, Any
 
 GREETING = b"garbagetruck.testing\n"
-"""The node's first output. What Python printed before that, as it started, is no message."""
+"""The line with which the node begins its messages. Anything that Python has printed earlier is skipped."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pipe:
-    """One end of the node's standard input and output. Windows lets a child inherit no other descriptors."""
+    """Sends and receives pickled messages over the node's standard input and output.
+
+    Those streams are used because Windows does not let a child process inherit other file descriptors.
+    """
 
     incoming: IO[bytes]
     outgoing: IO[bytes]
@@ -25,16 +28,23 @@ class Pipe:
         self.outgoing.flush()
 
     def receive(self) -> Any:
-        return pickle.load(self.incoming)  # noqa: S301 - from the test's own child, or parent
+        return pickle.load(self.incoming)  # noqa: S301 - the other end is this process's own parent or child
 
 
 class ClusterError(Exception):
-    """The test cluster cannot do what the test asks for."""
+    """The test cluster was used incorrectly, or its node has failed. The message says which."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One call of a handler for one cleanup, however it ended."""
+    """One call of a cleanup handler, whether it succeeded or failed. `Cluster.cleanups` lists these.
+
+    Attributes:
+        namespace: The namespace of the resource.
+        resource: The name of the resource that was being cleaned.
+        handler: The name of the handler that was called.
+        parameters: The cleanup's parameters, such as `{"path": "42.jpg"}`.
+    """
 
     namespace: str
     resource: str
@@ -44,15 +54,18 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """Replace the cluster with an empty one, and open its port."""
+    """A request to replace the cluster with an empty one, and to open its port."""
 
     base_folder: str
-    """A folder in which `temp_dir` and `temp_file` work, too; empty if there is none."""
+    """An additional root for `temp_dir` and `temp_file`, or "" for none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handle:
-    """Register the handlers of `tables`, or those of `file`. The other fields are the test's at this moment."""
+    """A request to register the handlers that `tables` or `file` configures.
+
+    `environ` and `working_folder` are the current ones of the test's process, which the node adopts.
+    """
 
     tables: Mapping[str, Mapping[str, Any]]
     file: str | None
@@ -62,30 +75,32 @@ class Handle:
 
 @dataclass(frozen=True, slots=True)
 class Advance:
+    """A request to move the cluster's clock forward, and to run the cleanups that become due."""
+
     duration_ms: int
     silent_sessions: frozenset[str]
-    """The ids of the sessions whose heartbeat has stopped. All others live on."""
+    """The ids of the sessions whose heartbeats have stopped. The node keeps all other sessions alive."""
     workers: Mapping[str, bool]
-    """The handlers that the test's workers serve, and whether each is `per_host`."""
+    """For each handler that a worker in the test's process serves, whether that handler is `per_host`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """Keep the sessions of this holder alive no more; with None, those of all holders."""
+    """A request to stop keeping this holder's sessions alive. None means all holders."""
 
     holder: str | None
 
 
 @dataclass(frozen=True, slots=True)
 class Serve:
-    """Open or close the port."""
+    """A request to open or close the node's API port."""
 
     is_open: bool
 
 
 @dataclass(frozen=True, slots=True)
 class AskResults:
-    """Only send what has happened since the last `Done`."""
+    """A request that changes nothing, and only fetches the cleanups since the last `Done`."""
 
 
 Request = Reset | Handle | Advance | Crash | Serve | AskResults
@@ -93,7 +108,7 @@ Request = Reset | Handle | Advance | Crash | Serve | AskResults
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """Run the test's function for a handler. `fields` are those of a `Task`."""
+    """The node's request that the test run its function for `handler`. `fields` holds the arguments for the `Task`."""
 
     handler: str
     fields: Mapping[str, Any]
@@ -101,12 +116,14 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Done:
+    """The node's response to a request, with the cleanups that have run since the previous response."""
+
     problem: str
-    """Why the request was refused; empty if it was not."""
+    """The error message if the request failed, or "" if it succeeded."""
     cleaned: list[str]
     attempts: list[Attempt]
     root: str
 
 
 FUNCTION = "function"
-"""The `kind` of a handler that the test's process runs."""
+"""The `kind` of a handler whose function runs in the test's process."""

@@ -1,4 +1,4 @@
-"""The node of one test: the composition root's node in a `World` whose time is skipped, with only the API's port."""
+"""The node of a test cluster: the production node, with a simulated clock, no peers, and only the API port open."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ SETTINGS = {
     "node.id": NODE_ID,
     "raft.segment_bytes": "1048576",
     "raft.free_bytes_alarm": "0",
-    # A lone node needs no election. With these it does not step down on a machine that stalls.
+    # A single node needs no quick elections. These long timeouts keep it from stepping down when the machine stalls.
     "raft.election_timeout_min": "30s",
     "raft.election_timeout_max": "60s",
     "raft.leader_fallback": "60s",
@@ -59,10 +59,11 @@ START_POLL_S = 0.001
 
 
 class TestNode(Node):
-    """`number` counts the tests of one port from 0. Call `begin`, and at last `stop`.
+    """The node for one test. Call `begin` to start it, and `stop` at the end.
 
-    Each test's cluster is the next incarnation of the one before. So a client that outlives its test, such as an
-    application's global one, registers its session again by itself.
+    `number` counts the tests that have used this port, from 0. To a client, each test's cluster looks like a restore of
+    the previous one. So a client that outlives its test, such as a global one, registers its sessions again
+    automatically.
     """
 
     def __init__(
@@ -80,22 +81,27 @@ class TestNode(Node):
         }
         self.root = folder.with_name(f"root-{number}").resolve()
         self._folders = Folders(self.root)
-        self._time, self._handlers, self._call_test = Time(), AnyHandlers(self._folders), call_test
+        self._time = Time()
+        self._handlers = AnyHandlers(self._folders)
+        self._call_test = call_test
         self._tables: dict[str, Mapping[str, Any]] = {}
         self._api: ApiServer | None = None
         self._snapshots = ThreadPoolExecutor(1)
-        super().__init__(self._settings({}, {}), identity, self._world(folder, on_fatal), Tuning())
+        super().__init__(self._load_settings({}, {}), identity, self._build_world(folder, on_fatal), Tuning())
         assert isinstance(self.core.machine, SkippingMachine)
         self.machine = self.core.machine
         self.worker_calls = _AnyWorker(self.worker_calls, self._handlers)
 
-    def _settings(self, tables: Mapping[str, Any], environ: Mapping[str, str]) -> NodeSettings:
-        """The test's variables may hold a handler's secrets, and do not configure the node."""
+    def _load_settings(self, tables: Mapping[str, Any], environ: Mapping[str, str]) -> NodeSettings:
+        """Return the node's settings with these handler tables.
+
+        Handlers may read secrets from `environ`, but the variables that would configure the node itself are ignored.
+        """
         settings = {each.variable for each in leaves()}
         secrets = {name: value for name, value in environ.items() if name not in settings}
         return load_settings(None, secrets, self._flags | {"handlers": json.dumps(tables, default=str)}).settings
 
-    def _world(self, folder: Path, on_fatal: Callable[[BaseException], None]) -> World:
+    def _build_world(self, folder: Path, on_fatal: Callable[[BaseException], None]) -> World:
         threads = Threads(
             make=lambda target, name: threading.Thread(target=target, name=name, daemon=True),
             run_blocking=_run_blocking,
@@ -103,7 +109,7 @@ class TestNode(Node):
             storage=self._snapshots,
         )
         began_ns = time.time_ns()
-        skipped = self._time.added_to
+        skipped = self._time.wrap_clock
         disk = UnsyncedDisk()
         return World(
             clocks=Clocks(time.monotonic_ns, skipped(time.monotonic_ns), skipped(lambda: began_ns)),
@@ -126,19 +132,23 @@ class TestNode(Node):
         )
 
     async def begin(self, base_folder: str) -> None:
-        """Return when it serves as a cluster does that has run for a while."""
+        """Start the node, and return once it serves clients with every feature enabled, as a long-running cluster
+        does.
+        """
         for each in filter(None, (str(self.root), base_folder)):
             self._folders.add_root(Path(each))
         await self.start()
         await self.become_ready()
         await self.core.queue.submit((SetFleetBrake(0, "", "", FleetSettings()),), timeout_s=60)
-        while self.machine.level_used < self.machine.level:  # noqa: ASYNC110 - the leader proposes it by itself
+        while self.machine.level_used < self.machine.level:  # noqa: ASYNC110 - the leader raises the level itself
             await asyncio.sleep(START_POLL_S)
         await self.serve_clients(is_open=True)
 
     @override
     def _watch_stores(self) -> None:
-        """A test changes its handlers on purpose, and has no operator to accept that."""
+        """Skip the check for changed stores. A test changes its handlers on purpose, and has no operator to approve
+        that.
+        """
 
     async def serve_clients(self, *, is_open: bool) -> None:
         if is_open and self._api is None:
@@ -162,7 +172,10 @@ class TestNode(Node):
         await Skip(self, self.machine, self._time, request.workers).run(request.duration_ms)
 
     def crash(self, holder: str | None) -> None:
-        """Raises `ClusterError` if there is nobody to crash: that test would prove nothing."""
+        """Stop keeping this holder's sessions alive, or all sessions if `holder` is None.
+
+        Raises `ClusterError` if there is no such holder, because the test would then prove nothing.
+        """
         sessions = self.machine.holders_of_sessions()
         known = sorted({*sessions.values(), *self.machine.holders_of_leases()})
         if not known or holder not in (None, *known):
@@ -171,35 +184,41 @@ class TestNode(Node):
         self.machine.silent |= {key for key, each in sessions.items() if holder in (None, each)}
 
     async def handle(self, request: messages.Handle) -> None:
-        """Raises `SettingsError`, `HandlerSettingsError` and `ClusterError`."""
+        """Build and register the requested handlers.
+
+        Raises `SettingsError` or `HandlerSettingsError` for a bad configuration, and `ClusterError` if replacing a
+        handler would change the targets of existing resources.
+        """
         os.chdir(request.working_folder)
-        os.environ.clear()  # the libraries of real handlers read it, too
+        os.environ.clear()  # the libraries that real handlers use also read the environment
         os.environ.update(request.environ)
         given = request.tables
         if request.file is not None:
             given = read_handlers_file(Path(request.file), has_file_handler=False)
         tables = self._tables | dict(given)
-        settings = self._settings(tables, os.environ).handlers.values()
-        made = [function_handler(each, self._call_test) for each in settings if each.kind == messages.FUNCTION]
-        made += [Registered(each, PlainFiles(each)) for each in settings if each.kind == "file" and not IS_LINUX]
-        made += build_registry(
-            [each for each in settings if all(each.name != other.settings.name for other in made)],
+        settings = self._load_settings(tables, os.environ).handlers.values()
+        new_handlers = [function_handler(each, self._call_test) for each in settings if each.kind == messages.FUNCTION]
+        new_handlers += [
+            Registered(each, PlainFiles(each)) for each in settings if each.kind == "file" and not IS_LINUX
+        ]
+        new_handlers += build_registry(
+            [each for each in settings if all(each.name != other.settings.name for other in new_handlers)],
             run_blocking=_run_blocking,
             make_thread=self.world.threads.make,
             markers=Markers(self.settings.node.data_dir),
         ).handlers
-        for each in made:
+        for each in new_handlers:
             name = each.settings.name
             known = self._handlers.find(each.settings.name)
-            moves = known is not None and known.handler.scheme != each.handler.scheme
-            if moves and self.machine.names_handler(name):
+            changes_targets = known is not None and known.handler.scheme != each.handler.scheme
+            if changes_targets and self.machine.is_handler_in_use(name):
                 raise ClusterError(f"a resource names the handler {name!r} already; set it before the first lease")
-        await self._handlers.take(made)
+        await self._handlers.add_or_replace(new_handlers)
         self._tables = tables
 
 
 class _AnyWorker(WorkerCalls):
-    """Accepts a worker for any name, as the registry accepts a cleanup."""
+    """A wrapper of the node's worker API that accepts a worker for any handler name, by registering it on demand."""
 
     def __init__(self, calls: WorkerCalls, handlers: AnyHandlers) -> None:
         self._calls = calls

@@ -1,7 +1,7 @@
-"""The node's process, as the test's process sees it.
+"""Starts and stops the test node's child process, and sends requests to it.
 
-A process of its own keeps the node apart from whatever a test does to its own: frozen clocks, forks, patched sockets
-and logging. It ends when its pipe closes, so it never outlives the tests.
+A separate process isolates the node from whatever a test does to its own process, such as freezing the clock, forking,
+or patching sockets and logging. The child exits when its pipe closes, so it never outlives the tests.
 """
 
 import os
@@ -19,15 +19,16 @@ EXIT_S_MAX = 10.0
 
 
 def reserve_port() -> socket.socket:
-    """Hold a free port without listening. The node can listen on it, and nobody else is given it in between."""
+    """Bind a socket to a free port without listening, so that the port stays reserved until the node listens on it."""
     reservation = socket.socket()
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind((HOST if IS_LINUX else "", 0))  # elsewhere two sockets cannot have the very same address
+    # Only Linux lets two sockets bind exactly the same address, so other systems reserve the wildcard address.
+    reservation.bind((HOST if IS_LINUX else "", 0))
     return reservation
 
 
 class NodeProcess:
-    """Starts at its first request, and again after it has ended. One request at a time."""
+    """The child process of the test node. It starts on demand, and handles one request at a time."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -37,13 +38,19 @@ class NodeProcess:
     def is_running(self) -> bool:
         return self._running is not None
 
-    def ask(self, request: Request, answer: Callable[[Call], bytes] | None = None) -> Done:
-        """Raises `ClusterError` if the process has died. After that, or an interruption, it is stopped."""
+    def send_request(self, request: Request, answer: Callable[[Call], bytes] | None = None) -> Done:
+        """Send a request and return the node's response. `answer` handles each `Call` that the node sends meanwhile.
+
+        Raises `ClusterError` if the process has died. After any exception, including an interruption, the process is
+        stopped.
+        """
         is_new = self._running is None
-        _, pipe = self._running = self._running or self._start()
+        if self._running is None:
+            self._running = self._start()
+        _, pipe = self._running
         try:
             if is_new and not any(line.endswith(GREETING) for line in pipe.incoming):
-                raise EOFError  # noqa: TRY301 - as from `receive`
+                raise EOFError  # noqa: TRY301 - handled below, like an `EOFError` from `receive`
             pipe.send(request)
             while isinstance(message := pipe.receive(), Call):
                 assert answer is not None, "only `advance` runs cleanups"
@@ -57,13 +64,13 @@ class NodeProcess:
         return message
 
     def stop(self) -> None:
-        """Idempotent."""
+        """Stop the process if it is running, and wait for it to exit."""
         running = self._running
         self._running = None
         if running is None:
             return
         process, pipe = running
-        with suppress(OSError):  # it has died, with a request unread
+        with suppress(OSError):  # closing fails if the process died before reading a request
             pipe.outgoing.close()
         if hasattr(os, "fork"):  # a forked child of the test may hold the pipe open
             process.terminate()
@@ -80,8 +87,8 @@ class NodeProcess:
             env={"GRPC_VERBOSITY": "ERROR", **os.environ},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C is for the tests
-            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # the same on Windows
+            start_new_session=True,  # Ctrl-C must reach only the tests, not the node
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # Windows needs this for Ctrl-C
         )
         assert process.stdout and process.stdin
         return process, Pipe(process.stdout, process.stdin)

@@ -1,4 +1,7 @@
-"""The node's process: `python -m garbagetruck.testing.server PORT`. It serves the test's requests in turn."""
+"""The main program of the test node's process, which handles the test's requests one at a time.
+
+It is started as `python -m garbagetruck.testing.server PORT`.
+"""
 
 import asyncio
 import gc
@@ -27,7 +30,10 @@ from garbagetruck.testing.node import NODE_ID, TestNode
 
 
 class Server:
-    """Keeps one `TestNode` running in `folder`, which it removes when the process ends."""
+    """Handles the test's requests with one `TestNode` at a time.
+
+    All data lives in `folder`, which is deleted at exit.
+    """
 
     def __init__(self, pipe: Pipe, port: int, folder: Path) -> None:
         self._pipe = pipe
@@ -40,8 +46,8 @@ class Server:
 
     async def run(self) -> NoReturn:
         loop = asyncio.get_running_loop()
-        signal.signal(signal.SIGTERM, lambda *_: self.end())
-        threading.Thread(target=self._receive, args=(loop,), daemon=True).start()
+        signal.signal(signal.SIGTERM, lambda *_: self.exit_process())
+        threading.Thread(target=self._read_requests, args=(loop,), daemon=True).start()
         while True:
             request = await self._received.get()
             problem = ""
@@ -49,26 +55,29 @@ class Server:
                 await self._serve(request)
             except (ClusterError, SettingsError, HandlerSettingsError) as error:
                 problem = str(error)
-            async with self._calling:  # a function may still run whose attempt has timed out
+            async with self._calling:  # the test's function may still be running, if its attempt timed out
                 assert self._node is not None
                 machine = self._node.machine
                 self._pipe.send(messages.Done(problem, machine.cleaned_names, machine.attempts, str(self._node.root)))
                 machine.cleaned_names = []
                 machine.attempts = []
 
-    def end(self, error: BaseException | None = None) -> NoReturn:
-        """Nothing here is worth an orderly stop."""
+    def exit_process(self, error: BaseException | None = None) -> NoReturn:
+        """Delete the data folder and exit immediately.
+
+        The node's state is disposable, so it is not shut down cleanly.
+        """
         if error is not None:
             traceback.print_exception(error)
         shutil.rmtree(self._folder, ignore_errors=True)
         os._exit(0 if error is None else 1)
 
-    def _receive(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _read_requests(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             while True:
                 loop.call_soon_threadsafe(self._received.put_nowait, self._pipe.receive())
         except (EOFError, OSError, UnpicklingError):
-            self.end()
+            self.exit_process()
 
     async def _serve(self, request: messages.Request) -> None:
         node = self._node
@@ -94,12 +103,18 @@ class Server:
         if self._node is not None:
             await self._node.stop()
             shutil.rmtree(self._node.settings.node.data_dir, ignore_errors=True)
-        folder = self._folder / str(number := next(self._numbers))
+        number = next(self._numbers)
+        folder = self._folder / str(number)
         folder.mkdir()
-        self._node = TestNode(folder, self._port, number, self._call_test, self.end)
+        self._node = TestNode(folder, self._port, number, self._call_test, self.exit_process)
         await self._node.begin(base_folder)
 
     async def _call_test(self, call: messages.Call) -> bytes:
+        """Ask the test's process to run a handler function, and return its response.
+
+        The exchange is shielded from cancellation, so that a late response is not mistaken for the next request.
+        """
+
         async def exchange() -> bytes:
             async with self._calling:
                 self._pipe.send(call)
@@ -109,8 +124,8 @@ class Server:
         return await asyncio.shield(exchange())
 
 
-def _without_operators(_logger: object, _method: str, event: EventDict) -> EventDict:
-    """Their calls are logged at any level, but here the test is the only operator."""
+def _drop_operator_calls(_logger: object, _method: str, event: EventDict) -> EventDict:
+    """Drop the log events about operator calls. They bypass the log level, and are only noise in a test."""
     if event["event"] == "operator_call":
         raise structlog.DropEvent
     return event
@@ -119,19 +134,19 @@ def _without_operators(_logger: object, _method: str, event: EventDict) -> Event
 def main() -> None:
     pipe = Pipe(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.dup2(2, 1)  # a handler may print
+    os.dup2(2, 1)  # a handler's output goes to standard error, so that it cannot corrupt the pipe
     os.write(pipe.outgoing.fileno(), GREETING)
     configure_logs(level="warning", log_format="console", node_id=NODE_ID)
-    structlog.configure(processors=[_without_operators, *structlog.get_config()["processors"]])
+    structlog.configure(processors=[_drop_operator_calls, *structlog.get_config()["processors"]])
     server = Server(pipe, int(sys.argv[1]), Path(tempfile.mkdtemp(prefix="garbagetruck-test-")))
 
     async def run() -> None:
         try:
             await server.run()
-        except Exception as error:  # noqa: BLE001 - it is printed, and the test is told by the end of the process
-            server.end(error)
+        except Exception as error:  # noqa: BLE001 - the error is printed, and the test notices the exit
+            server.exit_process(error)
 
-    gc.freeze()  # a full collection of all that was imported would take longer than a test
+    gc.freeze()  # a full garbage collection of all imported objects would take longer than a test
     asyncio.Runner(loop_factory=Loop).run(run())
 
 

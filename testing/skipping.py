@@ -1,9 +1,9 @@
-"""Skips a node's time: a clock that moves only when it is told to, and the steps in which `advance` moves it.
+"""Simulated time for the test node: a clock that moves only during `advance`, and the steps in which it moves.
 
-- The clock stops at each deadline of the machine, and the executor finishes all that is due before the next step. So
-  things happen in the order, and at the cluster times, at which they would in real time.
-- A month of heartbeats would take minutes. The machine is told instead until when the living sessions are renewed.
-  That is the one change of its state that is not in the log, which this node never reads again.
+- The clock stops at each deadline of the state machine, and all due cleanups finish before the next step. So events
+  happen in the same order, and at the same cluster times, as they would in real time.
+- Replaying a month of heartbeats would take minutes. So the deadlines of live sessions are extended directly in the
+  state machine. That is the only state change that bypasses the Raft log, which this node never replays.
 """
 
 import asyncio
@@ -20,30 +20,41 @@ from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.testing.messages import Attempt, ClusterError
 
 ROUNDING_MS = 10
-"""The machine ends each span a millisecond late. Deadlines this far past the end still count, so that TTL and grace
-together are enough to clean an orphan."""
+"""How far past the end of an `advance` a deadline may lie, and still be processed.
+
+The state machine ends each TTL and grace a millisecond late. With this margin, advancing by their sum cleans a
+resource.
+"""
 WAIT_MS_MIN = 1_000
-"""A due cleanup that a brake, a breaker or a rate holds back has no deadline. The steps then double from this."""
-LAST_LOOK_MS = 60_000
-"""One such step ends this long before the end, because the leader must see twice that a worker is absent."""
+"""The first step size while a brake, a circuit breaker or a rate limit delays a due cleanup.
+
+Such a delay has no deadline to jump to, so the step size doubles until something happens.
+"""
+LAST_CHECK_MS = 60_000
+"""How long before the end of an `advance` the clock makes an extra stop, while due cleanups are waiting.
+
+The leader counts a worker as absent only after it has seen the absence twice.
+"""
 OWN_WORKER_S_MAX = 20.0
+"""How long `advance` waits, in real time, for a worker in the test's process to connect."""
 WORKER_S_MAX = 3.0
-"""How long `advance` waits in real time for a worker to connect: one of the test's process, and any other."""
+"""How long `advance` waits, in real time, for a worker in another process to connect."""
 WORKER_POLL_S = 0.005
 
 
 class Time:
-    """How much was skipped, in milliseconds."""
+    """The total simulated time that has passed in the test cluster, in milliseconds."""
 
     def __init__(self) -> None:
         self.skipped_ms = 0
 
-    def added_to(self, clock_ns: Callable[[], int]) -> Callable[[], int]:
+    def wrap_clock(self, clock_ns: Callable[[], int]) -> Callable[[], int]:
+        """Return a clock that reads `clock_ns`, and adds the skipped time."""
         return lambda: clock_ns() + self.skipped_ms * NS_PER_MS
 
 
 class SkippingClock(ClusterClock):
-    """Shows the skipped time and no other."""
+    """A cluster clock that reports only the skipped time, and ignores real time."""
 
     def __init__(self, time: Time, *, monotonic_ns: Callable[[], int], step_ms: int, drift_ppm: int) -> None:
         super().__init__(monotonic_ns=monotonic_ns, step_ms=step_ms, drift_ppm=drift_ppm)
@@ -55,29 +66,32 @@ class SkippingClock(ClusterClock):
 
     @override
     def out_of_credit(self) -> bool:
-        return True  # so the ticker sets no timer
+        return True  # this keeps the node's ticker from scheduling a timer in real time
 
 
 class SkippingMachine(Machine):
-    """Notes what is cleaned. It renews the living sessions while time is skipped, and offers cleanups only then."""
+    """The test cluster's state machine, which also records every cleanup.
+
+    Only during `advance` does it keep live sessions renewed, and offer due cleanups to the executor.
+    """
 
     def __init__(self, time: Time, *, level: int) -> None:
         super().__init__(level=level)
         self._time = time
         self.until_ms: int | None = None
-        """The end of the time that is being skipped."""
+        """The cluster time at which the current `advance` ends, or None outside `advance`."""
         self.silent: set[str] = set()
-        """The sessions that are not renewed."""
+        """The ids of the crashed sessions, which are left to expire."""
         self.cleaned_names: list[str] = []
         self.attempts: list[Attempt] = []
 
     @override
     def apply(self, payload: bytes) -> Applied:
-        self.renew_sessions()  # before each entry, because a real heartbeat shortens a deadline again
+        self.renew_sessions()  # this is repeated for each entry, because a real heartbeat resets a deadline
         seen = self.event_index
         applied = super().apply(payload)
         if self.until_ms is None and self.event_index > seen:
-            self._time.skipped_ms += 1  # so what a test releases first is cleaned first
+            self._time.skipped_ms += 1  # distinct times make cleanups run in the order of the releases
         for event in self.events_after(seen, self.event_index - seen):
             if event.type is EventType.CLEANUP_DONE:
                 self.cleaned_names.append(event.resource)
@@ -93,16 +107,24 @@ class SkippingMachine(Machine):
 
     @override
     def stream_due_in_ms(self, session_id: str, clock_ms: int) -> None:
-        """Every stream ends at once, because only the test decides which sessions live."""
+        """Return None, so that an open stream never keeps a session alive.
+
+        Only the test decides which sessions live.
+        """
 
     @override
     def quiet_ms(self, resource: Resource) -> None:
-        """No store is asked, because the process of a crashed holder runs on, and files know only real time."""
+        """Return None, so that no cleanup checks whether its file is locked or was written recently.
+
+        A holder whose crash is simulated keeps running, and file timestamps follow real time.
+        """
 
     def renew_sessions(self) -> None:
-        if (until_ms := self.until_ms) is None:
+        """During `advance`, extend the deadline of each live session to one TTL past the end of the skipped time."""
+        until_ms = self.until_ms
+        if until_ms is None:
             return
-        for each in self.silent:  # a crash is no silence
+        for each in self.silent:  # a crashed program's stream is closed, so it gets no extra wait
             self._state.streams.discard(each)
         sessions = self._state.sessions
         short = [each for each in sessions.values() if each.deadline_ms < until_ms + each.ttl_ms]
@@ -110,24 +132,28 @@ class SkippingMachine(Machine):
         sessions.prolong({each.id: replace(each, deadline_ms=until_ms + each.ttl_ms) for each in living})
 
     def first_deadline_ms(self, until_ms: int) -> int | None:
-        """As `next_deadline_ms`, without the obsolete timers up to `until_ms`, each of which would cost a step."""
+        """Return the next deadline, after discarding the obsolete timers up to `until_ms`, which would each cost a
+        step.
+        """
         for lane in self._state.timers.lanes(until_ms):
             self._state.timers.next_due(lane, until_ms)
         return self.next_deadline_ms()
 
     def holders_of_sessions(self) -> dict[str, str]:
-        """The holder of each living session, by id."""
+        """Return the holder of each session that has not been crashed, by session id."""
         return {each.id: each.holder for each in self._state.sessions.values() if each.id not in self.silent}
 
     def holders_of_leases(self) -> set[str]:
         return {each.holder for each in self._state.leases.values()}
 
-    def names_handler(self, name: str) -> bool:
+    def is_handler_in_use(self, name: str) -> bool:
         return any(spec.handler == name for each in self._state.resources.values() for spec in each.cleanups_left)
 
 
 class Skip:
-    """One `advance`, on the node's main loop. `own_workers` names the handlers that the test's process serves."""
+    """One run of `advance`, on the node's event loop. `own_workers` lists the handlers with a worker in the test's
+    process.
+    """
 
     def __init__(self, node: NodeParts, machine: SkippingMachine, time: Time, own_workers: Collection[str]) -> None:
         self._own_workers = own_workers
@@ -135,25 +161,28 @@ class Skip:
         self._machine = machine
         self._time = time
         self._awaited: set[str] = set()
-        """The handlers for whose workers it has waited."""
+        """The handlers whose external workers this run has already waited for, so that it waits only once for each."""
 
     async def run(self, duration_ms: int) -> None:
         machine = self._machine
         time = self._time
-        machine.until_ms = end_ms = time.skipped_ms + duration_ms
+        end_ms = time.skipped_ms + duration_ms
+        machine.until_ms = end_ms
         try:
             wait_ms = WAIT_MS_MIN
             while True:
                 seen = machine.event_index
-                await self._do_what_is_due()
+                await self._run_due_work()
                 wait_ms = WAIT_MS_MIN if machine.event_index > seen else 2 * wait_ms
-                if (next_ms := self._next_stop_ms(end_ms, wait_ms)) is None:
+                next_ms = self._next_stop_ms(end_ms, wait_ms)
+                if next_ms is None:
                     return
                 time.skipped_ms = next_ms
         finally:
             machine.until_ms = None
 
     def _next_stop_ms(self, end_ms: int, wait_ms: int) -> int | None:
+        """Return the cluster time to jump to next, or None if this `advance` is complete."""
         now_ms = self._time.skipped_ms
         deadline_ms = self._machine.first_deadline_ms(end_ms + ROUNDING_MS)
         stops = [end_ms]
@@ -161,10 +190,11 @@ class Skip:
             stops.append(max(deadline_ms, now_ms + 1))
         stops += [each for each in self._node.executor.absences.deadlines_ms() if each <= end_ms + ROUNDING_MS]
         if self._machine.ready_counts():
-            stops += [min(now_ms + wait_ms, end_ms), end_ms - LAST_LOOK_MS]
+            stops += [min(now_ms + wait_ms, end_ms), end_ms - LAST_CHECK_MS]
         return min((each for each in stops if each > now_ms), default=None)
 
-    async def _do_what_is_due(self) -> None:
+    async def _run_due_work(self) -> None:
+        """Expire the leases and run the cleanups that are due at the current time, until none are left."""
         machine = self._machine
         queue = self._node.core.queue
         while True:
@@ -182,24 +212,28 @@ class Skip:
         waiting = self._machine.ready_counts()
         needed = {*waiting, *filter(executor.absences.discards, self._own_workers)}
 
-        def unattended() -> set[str]:
+        def handlers_without_worker() -> set[str]:
             return {each.name for each in executor.listing.facts() if each.waiting_for_worker}
 
-        def unconnected() -> list[str]:
+        def unconnected_own_workers() -> list[str]:
             return [each for each in self._own_workers if each in needed and not executor.roster.hosts(each)]
 
-        if not await _becomes_true(lambda: not unconnected(), OWN_WORKER_S_MAX):
+        if not await _poll_until(lambda: not unconnected_own_workers(), OWN_WORKER_S_MAX):
+            handler = unconnected_own_workers()[0]
             raise ClusterError(
-                f"the worker for {unconnected()[0]!r} does not connect; its event loop may be blocked, or frozen "
+                f"the worker for {handler!r} does not connect; its event loop may be blocked, or frozen "
                 "without `real_asyncio=True`"
             )
-        if waiting and (handlers := unattended() - self._awaited):
+        if waiting and (handlers := handlers_without_worker() - self._awaited):
             self._awaited |= handlers
-            await _becomes_true(lambda: not handlers & unattended(), WORKER_S_MAX)
+            await _poll_until(lambda: not handlers & handlers_without_worker(), WORKER_S_MAX)
 
 
-async def _becomes_true(condition: Callable[[], bool], within_s: float) -> bool:
-    """Polls, because the roster announces no arrivals."""
+async def _poll_until(condition: Callable[[], bool], within_s: float) -> bool:
+    """Wait up to `within_s` for `condition` to hold, and return whether it does.
+
+    No event signals a worker's arrival.
+    """
     loop = asyncio.get_running_loop()
     until_s = loop.time() + within_s
     while not condition() and loop.time() < until_s:  # noqa: ASYNC110

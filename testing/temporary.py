@@ -1,7 +1,7 @@
-"""The handler `file` of a test that has given none. It needs nothing that only Linux has.
+"""The portable `file` handler that a test cluster uses unless the test sets up its own.
 
-As under `garbagetruck up`, it has a default root, from which relative paths are meant. It deletes there, and what
-`temp_dir` and `temp_file` have made in its other roots. Any other cleanup is only recorded.
+As under `garbagetruck up`, relative paths refer to a default root. The handler really deletes files in that root, and
+the files that `temp_dir` and `temp_file` have created in its other roots. Any other cleanup is only recorded.
 """
 
 import os
@@ -19,13 +19,16 @@ from garbagetruck.testing.handlers import Recorder
 
 
 class Folders(Recorder):
+    """A `Recorder` that really deletes the files and folders that lie in its roots."""
+
     def __init__(self, default: Path) -> None:
         super().__init__("file")
         self.default = default
 
     def add_root(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
-        (folder / ID_FILE).write_text(root_id := secrets.token_hex(16))
+        root_id = secrets.token_hex(16)
+        (folder / ID_FILE).write_text(root_id)
         named = {} if folder == self.default else {"root": str(folder)}
         self.roots.append(TemporaryRoot(location=str(folder), parameters=named, id=root_id, is_default=not named))
 
@@ -36,8 +39,9 @@ class Folders(Recorder):
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        """A place has one target however it is named, so that `use` also finds what `session.lease` holds."""
-        if (root := self._root_of(parameters)) is not None:
+        """Return the same target for every way of naming a file, so that `use` finds a lease from `session.lease`."""
+        root = self._root_of(parameters)
+        if root is not None:
             parameters = {"path": (root / parameters["path"]).as_posix().removeprefix(f"{self.default.as_posix()}/")}
         return super().canonical_target(parameters)
 
@@ -49,5 +53,8 @@ class Folders(Recorder):
 
 
 def _delete_within(root: Path, path: Path) -> int:
+    """Delete `path` if it exists and really lies below `root`, and return the number of bytes that were removed."""
     is_within = root in path.parents and ".." not in path.parts and path.parent.resolve() == path.parent
-    return delete(path, directories=True) if is_within and os.path.lexists(path) else 0
+    if is_within and os.path.lexists(path):
+        return delete(path, directories=True)
+    return 0

@@ -1,4 +1,4 @@
-"""The disk and the network of a node that has no peers, and whose folder is thrown away."""
+"""A fast disk and a dummy Raft network for the test node, which has no peers and whose data is disposable."""
 
 import os
 from pathlib import Path
@@ -11,21 +11,23 @@ from garbagetruck.cluster.raft.settings import RaftMember
 
 
 class UnsyncedFile:
-    """A `DiskFile` that is open only during a call, because Windows cannot rename or remove an open file."""
+    """A `DiskFile` that never syncs. It opens the file anew for each call, as Windows cannot rename or remove open
+    files.
+    """
 
     def __init__(self, path: Path) -> None:
-        self.path = self.now_at = path
+        self.path = self.current_path = path
 
     def size(self) -> int:
-        return self.now_at.stat().st_size
+        return self.current_path.stat().st_size
 
     def read(self, length: int, offset: int) -> bytes:
-        with self.now_at.open("rb") as file:
+        with self.current_path.open("rb") as file:
             file.seek(offset)
             return file.read(length)
 
     def write(self, data: bytes, offset: int) -> None:
-        with self.now_at.open("r+b") as file:
+        with self.current_path.open("r+b") as file:
             file.seek(offset)
             file.write(data)
 
@@ -33,7 +35,7 @@ class UnsyncedFile:
         self.truncate(max(size, self.size()))
 
     def truncate(self, size: int) -> None:
-        os.truncate(self.now_at, size)
+        os.truncate(self.current_path, size)
 
     def sync(self) -> None:
         pass
@@ -44,7 +46,7 @@ class UnsyncedFile:
 
 
 class UnsyncedDisk(RealDisk):
-    """Never waits for the disk, so a test is as quick on a slow one."""
+    """A disk that skips every fsync, so that tests are fast even on slow storage."""
 
     def __init__(self) -> None:
         self._files: dict[Path, UnsyncedFile] = {}
@@ -56,14 +58,14 @@ class UnsyncedDisk(RealDisk):
 
     @override
     def open(self, path: Path) -> DiskFile:
-        path.stat()  # raises if it is missing
+        path.stat()  # this raises if the file is missing
         return self._files.setdefault(path, UnsyncedFile(path))
 
     @override
     def rename(self, source: Path, target: Path) -> None:
         source.replace(target)
         if file := self._files.pop(source, None):
-            file.now_at = target
+            file.current_path = target
 
     @override
     def sync_folder(self, folder: Path) -> None:
@@ -71,7 +73,7 @@ class UnsyncedDisk(RealDisk):
 
 
 class NoNetwork(Network):
-    """Opens no port."""
+    """A Raft network that listens on no port and connects to no peer."""
 
     @override
     async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
