@@ -1,1 +1,4 @@
-"""The pure lease state machine: operations in, outcomes out; no clock, no randomness, no I/O."""
+"""The replicated state machine. It applies operations and returns their outcomes.
+
+It is deterministic: it reads no clock, uses no randomness and performs no I/O.
+"""

@@ -1,11 +1,12 @@
-"""Hosts whose worker stays away, and the resources that `when_absent = "discard"` gives up for them.
+"""Tracks hosts that have no connected worker, and discards their resources under `when_absent = "discard"`.
 
-The state records since when each such host is absent, so that neither an election nor a restart begins its wait again.
-The leader keeps these records, and proposes each discard: see `cleanup/workers/absences.py`.
+The state records when each host became absent, so that neither an election nor a restart resets the wait. The leader
+maintains these records and proposes each discard: see `cleanup/workers/absences.py`.
 
-A discard deletes nothing, and ends as *abandoned* (I13). Like `cleanup discard --host`, it ends timers and tickets, and
-spares what is held, is still renewed, or has a cleanup elsewhere. No operator has looked at the host, so it also waits
-for whatever would stop a cleanup: a pause, a brake, or the doubt after a restore.
+A discard deletes nothing, and the cleanup ends as *abandoned* (I13). Like `cleanup discard --host`, it ends timer and
+ticket leases. It skips resources that have a hold, are still being renewed, or also have a cleanup elsewhere. Because
+no operator has checked the host, a discard is also delayed by anything that would stop a cleanup: a pause, a brake, or
+being in doubt after a restore.
 """
 
 from garbagetruck.base.kinds import HEARTBEAT
@@ -17,11 +18,11 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused,
 from garbagetruck.cluster.machine.state import State
 
 ACTOR = "when_absent"
-"""FORMAT: stands in place of an operator's name, in events and in the history."""
+"""FORMAT: the name that events and the history record, in place of an operator's name, for an automatic discard."""
 
 
 def note(state: State, operation: NoteAbsentHost) -> Acknowledged:
-    """Begin or end a host's absence. One that has already begun keeps its time."""
+    """Record that a host is absent, or remove that record. A host that is already absent keeps its start time."""
     key = (operation.handler, operation.host)
     if not operation.is_absent:
         state.absent_hosts.discard(key)
@@ -31,10 +32,13 @@ def note(state: State, operation: NoteAbsentHost) -> Acknowledged:
 
 
 def discard(state: State, operation: DiscardAbsent, resource: Resource) -> ResourceChanged | Refused:
-    """Forget a resource without cleaning it, unless something has come in the way since the leader looked."""
+    """Forget a resource of an absent host without cleaning it.
+
+    The conditions are checked again, because they may have changed since the leader proposed the discard.
+    """
     if not may_discard(state, resource, operation.absent_ms_max, state.clock_ms):
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} cannot be given up for its host's absence")
-    forgetting = ForgetResource(
+    forget_operation = ForgetResource(
         entered_ms=state.clock_ms,
         namespace=resource.namespace,
         request_id="",
@@ -44,11 +48,15 @@ def discard(state: State, operation: DiscardAbsent, resource: Resource) -> Resou
         reason=operation.reason,
         force=True,
     )
-    return cleanups.forget(state, forgetting, resource)
+    return cleanups.forget(state, forget_operation, resource)
 
 
 def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: int) -> bool:
-    """Whether the resource's host has been absent for `absent_ms_max`, and nothing speaks against giving it up."""
+    """Return True if the resource may be discarded because its host has no worker.
+
+    The host must have been absent, and the resource unused, for more than `absent_ms_max`. A hold, a running cleanup, a
+    lease that is being renewed, or anything that pauses the resource's cleanup prevents the discard.
+    """
     host = only_host(resource)
     if host is None or host not in state.absent_hosts:
         return False
@@ -56,24 +64,25 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
         return False
     if any(kinds.of(state, state.leases[each]) is HEARTBEAT for each in resource.leases):
         return False
-    quiet_since_ms = max(state.absent_hosts[host].since_ms, _last_used_ms(state, resource))
-    has_waited = clock_ms - quiet_since_ms > absent_ms_max
+    unused_since_ms = max(state.absent_hosts[host].since_ms, _last_used_ms(state, resource))
+    has_waited = clock_ms - unused_since_ms > absent_ms_max
     return has_waited and not obstacles.stops_of(state, resource)
 
 
 def only_host(resource: Resource) -> HostKey | None:
-    """The handler and the host of the resource's remaining cleanups. None unless all of them have the same."""
-    places = {(each.handler, each.host) for each in resource.cleanups_left}
-    if len(places) != 1:
+    """Return the (handler, host) that all of the resource's remaining cleanups share, or None if there is none."""
+    host_keys = {(each.handler, each.host) for each in resource.cleanups_left}
+    if len(host_keys) != 1:
         return None
-    handler, host = places.pop()
+    handler, host = host_keys.pop()
     return (handler, host) if host else None
 
 
 def _last_used_ms(state: State, resource: Resource) -> int:
-    """When a program last created, leased or released a resource that has no heartbeat.
+    """Return when a program last created, leased or released the resource, which must have no heartbeat lease.
 
-    Programs may run on a host whose worker is down. A ticket that one of them has just made must not end at once.
+    Programs may still run on a host whose worker is down. A ticket that such a program has just created must not be
+    discarded immediately.
     """
     times_ms = [resource.created_ms]
     for lease_id in resource.leases:

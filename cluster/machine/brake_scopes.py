@@ -1,6 +1,7 @@
-"""One way to read and store a brake, whether it is a namespace's or the fleet's.
+"""Common accessors for the two kinds of brake: a namespace's brake, and the cluster-wide *fleet* brake.
 
-A brake's *scope* is the name of its namespace, or `FLEET`. The two kinds have different records in the state.
+A brake pauses cleanups while many holders are missing. Its *scope* is the name of its namespace, or `FLEET`. The state
+stores the two kinds in different records, and this module hides that difference.
 """
 
 from collections.abc import Iterable
@@ -12,10 +13,17 @@ from garbagetruck.cluster.machine.model import BrakeSettings, FleetBrake, FleetS
 from garbagetruck.cluster.machine.state import State
 
 FLEET = ""
+"""The scope of the fleet brake, which covers all namespaces."""
 FLEET_WINDOW_MS = 60_000
-"""Losses this long after the fleet's brake engaged count as new, and may restart its time limit."""
+"""How long after the fleet brake engages further lease expiries count as part of the same incident.
+
+Later expiries count as a new incident, and may restart the brake's time limit.
+"""
 AWAITED_MAX = 1_000_000
-"""Missing holders that an engaged brake records. Holders that take a new name at each start would pile up."""
+"""The maximum number of missing holders that an engaged brake records.
+
+Without a limit, holders that use a new name at each start would accumulate forever.
+"""
 
 Settings = BrakeSettings | FleetSettings
 
@@ -24,43 +32,51 @@ Settings = BrakeSettings | FleetSettings
 
 
 def settings(state: State, scope: str) -> Settings:
+    """Return the brake settings of a namespace, or of the whole cluster if `scope` is `FLEET`."""
     if scope == FLEET:
         return (state.fleet or FleetBrake()).settings
     return state.namespaces[scope].brake
 
 
 def window_ms(state: State, scope: str) -> int:
-    """The time within which losses belong to one mass loss."""
+    """Return the length of the time window within which the brake counts lease expiries as one incident."""
     if scope == FLEET:
         return FLEET_WINDOW_MS
     return state.namespaces[scope].brake.window_ms
 
 
 def too_many(thresholds: Settings, missing: int, known: int) -> bool:
-    """Whether so many of the known holders are missing that a brake is needed."""
+    """Return True if `missing` out of `known` holders is enough to engage a brake with these thresholds."""
     return missing >= thresholds.holders_min and missing > thresholds.share * known
 
 
 def count_sources(holders: Iterable[HolderKey]) -> int:
-    """Count holders for `holders_min`. Under grants, a host has several holders of temporary things: they are one."""
-    return len({_source(each) for each in holders})
+    """Count distinct holders, for comparison with the brake's `holders_min` threshold.
+
+    With access control, one host uses several holder names for its temporary files. Those names count as one holder.
+    """
+    return len({_source_key(each) for each in holders})
 
 
-def _source(key: HolderKey) -> HolderKey:
+def _source_key(key: HolderKey) -> HolderKey:
+    """Return the key under which a holder is counted: its host if it holds temporary files, otherwise its own key."""
     _, holder = key
     _, is_temporary, host = holder.partition(TEMPORARY_HOLDER)
     return ("", host) if is_temporary else key
 
 
 def counted_namespaces(state: State, scope: str) -> list[Namespace]:
-    """The namespaces whose holders the brake counts."""
+    """Return the namespaces whose holders this scope's brake counts."""
     if scope == FLEET:
         return [each for each in state.namespaces.values() if is_armed(each)]
     return [state.namespaces[scope]]
 
 
 def is_armed(namespace: Namespace) -> bool:
-    """Whether the namespace's brake is enabled and not engaged. The fleet's brake counts only such namespaces."""
+    """Return True if the namespace's brake is enabled and not engaged.
+
+    The fleet brake counts the holders of such namespaces only.
+    """
     return namespace.brake.enabled and not namespace.brake_engaged
 
 
@@ -68,7 +84,7 @@ def is_armed(namespace: Namespace) -> bool:
 
 
 def engaged_since_ms(state: State, scope: str) -> int | None:
-    """When the brake last engaged, or None if it is not engaged."""
+    """Return when the brake last engaged, or None if it is not engaged."""
     if scope == FLEET:
         fleet = state.fleet
         return fleet.since_ms if fleet is not None and fleet.engaged else None
@@ -77,20 +93,24 @@ def engaged_since_ms(state: State, scope: str) -> int | None:
 
 
 def known_holders(state: State, scope: str) -> int:
-    """How many holders there were when the brake engaged. 0: it waits for every missing one."""
+    """Return the total number of holders at the time when the brake engaged.
+
+    0 means that no total was recorded, so the brake waits for every missing holder to return.
+    """
     if scope == FLEET:
-        return _fleet(state).known_holders
+        return _require_fleet_brake(state).known_holders
     return state.namespaces[scope].brake_known_holders
 
 
 def awaited(state: State, scope: str) -> Iterable[HolderKey]:
-    """The missing holders that the engaged brake waits for."""
+    """Return the missing holders that the engaged brake is waiting for."""
     if scope == FLEET:
         return state.fleet_missing
     return ((scope, holder) for holder in state.brake_missing.get(scope, ()))
 
 
 def awaits(state: State, scope: str, key: HolderKey) -> bool:
+    """Return True if the scope's brake is waiting for this holder to return."""
     if scope == FLEET:
         return key in state.fleet_missing
     _, holder = key
@@ -98,16 +118,23 @@ def awaits(state: State, scope: str, key: HolderKey) -> bool:
 
 
 def count_awaited(state: State, scope: str) -> int:
+    """Return the number of missing holders that the scope's brake is waiting for."""
     if scope == FLEET:
         return len(state.fleet_missing)
     return len(state.brake_missing.get(scope, ()))
 
 
 def store_engaged(state: State, scope: str, reason: str, known: int) -> None:
+    """Mark the brake as engaged from now on. `known` is the total number of holders, including the missing ones."""
     now_ms = state.clock_ms
     if scope == FLEET:
         state.fleet = replace(
-            _fleet(state), engaged=True, since_ms=now_ms, checked_ms=now_ms, reason=reason, known_holders=known
+            _require_fleet_brake(state),
+            engaged=True,
+            since_ms=now_ms,
+            checked_ms=now_ms,
+            reason=reason,
+            known_holders=known,
         )
         return
     engaged = replace(
@@ -121,8 +148,9 @@ def store_engaged(state: State, scope: str, reason: str, known: int) -> None:
 
 
 def store_released(state: State, scope: str, cleanups_not_before_ms: int) -> None:
+    """Mark the brake as released. It keeps delaying cleanups until `cleanups_not_before_ms`."""
     if scope == FLEET:
-        fleet = _fleet(state)
+        fleet = _require_fleet_brake(state)
         state.fleet = FleetBrake(fleet.settings, fleet.revision, cleanups_not_before_ms=cleanups_not_before_ms)
         return
     released = replace(
@@ -136,6 +164,6 @@ def store_released(state: State, scope: str, cleanups_not_before_ms: int) -> Non
     state.namespaces.put(scope, released)
 
 
-def _fleet(state: State) -> FleetBrake:
+def _require_fleet_brake(state: State) -> FleetBrake:
     assert state.fleet is not None, "only an existing brake engages"
     return state.fleet

@@ -1,6 +1,7 @@
-"""What an engaged brake means for an operator: whom it waits for, and whether somebody must act.
+"""Describes engaged brakes for operators: which holders a brake is waiting for, and whether an operator must act.
 
-Nothing here changes the state, or decides what a brake holds.
+A missing holder has either *exited*, or is *silent*: it stopped renewing, and may still be running. This module only
+reads the state, and has no effect on which cleanups a brake delays.
 """
 
 from typing import NamedTuple
@@ -13,19 +14,22 @@ from garbagetruck.cluster.machine.model import BrakeReview, BrakeSettings
 from garbagetruck.cluster.machine.state import State
 
 DEPLOYMENT_MS = 2 * MINUTE_MS
-"""How long a deployment may take to start its new holders before an operator hears of their absence."""
+"""How long a deployment may take to start replacement holders before an operator is alerted."""
 
 
 class Missing(NamedTuple):
-    """The holders that an engaged brake waits for."""
+    """The number of missing holders that an engaged brake is waiting for, split into silent and exited holders."""
 
     silent: int = 0
-    """They may be cut off and still at work."""
+    """The number of holders that stopped renewing without a sign of exit.
+
+    They may be disconnected but still running.
+    """
     exited: int = 0
 
     @property
     def clause(self) -> str:
-        """The words that follow the brake's reason. They are never stored."""
+        """The text that is appended to the brake's reason for display. It is never stored in the replicated state."""
         if self.silent:
             others = f", and {self.exited} more exited" if self.exited else ""
             return f"; it waits for {counted(self.silent, 'silent holder')} that may be cut off{others}"
@@ -34,12 +38,18 @@ class Missing(NamedTuple):
         return ""
 
     @property
-    def suggests_cut(self) -> bool:
-        """Whether more are silent than a deployment or a scale-in explains. A kill in a native call shows no exit."""
+    def suggests_network_cut(self) -> bool:
+        """True if more holders are silent than a deployment or scale-in would explain, which suggests a network
+        failure.
+
+        A few silent holders are normal, because a process that is killed during a native call gives no sign of its
+        exit.
+        """
         return self.silent > self.exited or self.silent >= BrakeSettings().holders_min
 
 
 def count_missing(state: State, scope: str) -> Missing:
+    """Count the silent and the exited holders that the scope's brake is waiting for."""
     exited = 0
     if state.exits.rows:
         exited = sum(departures.has_exited(state, key) for key in brake_scopes.awaited(state, scope))
@@ -47,30 +57,39 @@ def count_missing(state: State, scope: str) -> Missing:
 
 
 def needs_operator(state: State, scope: str) -> bool:
-    """Whether the brake is engaged, and holders may be unable to reach the cluster. Any other ends without harm."""
+    """Return True if the brake is engaged and its holders may be unable to reach the cluster.
+
+    A brake that engaged for any other reason, such as a deployment, ends by itself without harm.
+    """
     review = scale_ins.review_of(state, scope)
     if review is None:
         return False
-    if not state.features.scale_ins or _suspects_cut(state, review):
+    if not state.features.scale_ins or _suspects_network_cut(state, review):
         return True
     if review.unconfirmed:
         return not _is_about_to_be_confirmed(state, review)
     return state.clock_ms >= review.renewed_ms + DEPLOYMENT_MS
 
 
-def _suspects_cut(state: State, review: BrakeReview) -> bool:
-    """Whether the holders that engaged the brake may be cut off. One whose stream is open is not."""
+def _suspects_network_cut(state: State, review: BrakeReview) -> bool:
+    """Return True if the holders that caused the brake to engage may have lost their network connection.
+
+    A holder whose session stream is still open counts as connected.
+    """
     suspects = scale_ins.suspects_of(state, review)
     if suspects is None:
         return True
     overdue = (state.sessions[each] for each in state.overdue)
     connected = {(each.namespace, each.holder) for each in overdue if departures.is_connected(state, each)}
     silent = len(set(suspects) - connected)
-    return silent > 0 and Missing(silent, count_missing(state, review.scope).exited).suggests_cut
+    return silent > 0 and Missing(silent, count_missing(state, review.scope).exited).suggests_network_cut
 
 
 def _is_about_to_be_confirmed(state: State, review: BrakeReview) -> bool:
-    """Whether the brake has only just engaged, and somebody has renewed since the loss in each of its namespaces."""
+    """Return True if the brake engaged recently, and `scale_ins` is likely to confirm that the cluster is reachable.
+
+    This requires that in each unconfirmed namespace some holder has renewed since the others went missing.
+    """
     since_ms = brake_scopes.engaged_since_ms(state, review.scope) or 0
     if state.clock_ms >= since_ms + DEPLOYMENT_MS:
         return False
@@ -79,18 +98,19 @@ def _is_about_to_be_confirmed(state: State, review: BrakeReview) -> bool:
 
 
 def count_cut_off(state: State) -> dict[str, int]:
-    """Count the silent holders of each engaged brake that suspects a network cut.
+    """Return the number of silent holders for each engaged brake that suspects a network failure, keyed by scope.
 
-    A holder without a stream is silent after a kill, too. So such holders count only if no other renews any more.
+    A holder without a session stream also appears silent when it was simply killed. Such holders therefore count only
+    if no holder in the cluster is renewing any more.
     """
     scopes = {name: {name} for name in state.brake_missing}
     if state.fleet_missing:
         scopes[FLEET] = {name for name, _ in state.fleet_missing}
-    is_deserted = not state.sessions.rows and not any(state.renewers_with_leases.values())
-    found = {}
+    nobody_renews = not state.sessions.rows and not any(state.renewers_with_leases.values())
+    silent_counts = {}
     for scope, names in scopes.items():
-        is_silence_telling = is_deserted or any(departures.losses(state, name).had_stream for name in names)
+        is_silence_meaningful = nobody_renews or any(departures.losses(state, name).had_stream for name in names)
         review = scale_ins.review_of(state, scope)
-        if is_silence_telling and review is not None and _suspects_cut(state, review):
-            found[scope] = count_missing(state, scope).silent
-    return found
+        if is_silence_meaningful and review is not None and _suspects_network_cut(state, review):
+            silent_counts[scope] = count_missing(state, scope).silent
+    return silent_counts

@@ -1,17 +1,20 @@
-"""Brakes, which hold back cleanups while many holders are missing.
+"""Engages and releases brakes, which pause cleanups while many holders are missing.
 
-When most holders seem to die at once, the cause is probably the cluster or the network. `mass_losses` counts them. A
-brake then waits for the holders to return, for an operator, or until its time limit. If they have all exited (see
-`departures`), it waits only for their replacements, and may hold only their own things (see `scale_ins`).
+When most holders seem to die at the same time, the cause is probably the cluster or the network, and the holders may
+still be using their resources. `mass_losses` counts the missing holders. An engaged brake waits until they return, an
+operator releases it, or its time limit passes. If all of them are known to have exited (see `departures`), it waits
+only for their replacements, and may delay only the cleanups of their resources (see `scale_ins`).
 
-Each namespace has a brake. The fleet has one more, which detects a few losses in each of many namespaces, and holders
-that have lost nothing yet because their TTLs are long. It holds back the namespaces that lost holders.
+Each namespace has a brake. There is also a cluster-wide *fleet* brake. It detects a few losses in each of many
+namespaces, and missing holders whose leases have not expired yet because their TTLs are long. It pauses cleanups in the
+namespaces that lost holders. A *loss* is the expiry of a lease that its holder was expected to renew.
 
 Invariants:
-- A brake is evaluated at each expiry, the fleet's also at the end of each grace, and so before that orphan's claim.
-- A late loss that `cuts` found to be no part of a cut does not count.
-- Replacements never end a brake that waits for a silent holder.
-- A brake holds only orphans that lost a lease by expiry. A released lease has no holder that could be cut off.
+- A brake is evaluated at each expiry, and the fleet brake also at the end of each grace. So the evaluation always
+  precedes the claim of the orphan's cleanup.
+- A loss after a long silence does not count if `cuts` found that the silence was not part of a network failure.
+- Replacement holders never release a brake that is waiting for a silent holder (one that may still be running).
+- A brake applies only to orphans on which a lease expired. A holder that released its lease no longer needs it.
 """
 
 from collections.abc import Container
@@ -51,18 +54,27 @@ from garbagetruck.cluster.machine.state import State
 K = TypeVar("K")
 
 RETURN_MS_MAX = 60_000
-"""After a release, orphans wait again, but at most this long: a grace may be a month."""
+"""The longest time for which cleanups stay delayed after a brake is released, so that holders can return.
+
+The delay is based on the grace period, which could be as long as a month.
+"""
 REPLACED_CHECK_MS = 5_000
-"""How often an engaged brake looks for replacements, in cluster time. It may have to read every session."""
+"""How often an engaged brake checks whether its missing holders were replaced, in cluster time.
+
+The check is rate-limited because it may have to read every session.
+"""
 FLEET_CHECK_MS = 1_000
-"""How often the fleet's engaged brake looks whether its holders are back, in cluster time."""
+"""How often the engaged fleet brake checks whether its missing holders have returned, in cluster time."""
 
 
-# -- What a brake holds ------------------------------------------------------------------------------------------------
+# -- Which cleanups a brake delays -------------------------------------------------------------------------------------
 
 
 def concerns(state: State, orphan: Resource) -> bool:
-    """Whether a brake that is engaged, or was just released, holds this orphan."""
+    """Return True if brakes apply to this orphan: one of its leases expired, and its time limit has not passed.
+
+    This does not check whether any brake is currently engaged.
+    """
     if not orphan.lost_a_lease:
         return False
     is_past_limit = 0 < limit_ms(state, orphan) <= state.clock_ms
@@ -70,16 +82,20 @@ def concerns(state: State, orphan: Resource) -> bool:
 
 
 def limit_ms(state: State, resource: Resource) -> int:
-    """When brakes stop holding this orphan, however often they engage again; 0: there is no such time yet."""
+    """Return the time after which no brake may delay this orphan's cleanup, even if a brake engages again.
+
+    Return 0 if there is no such time yet, for example because the resource still has leases.
+    """
     if resource.ends is None or resource.leases:
         return 0
     return resource.orphaned_ms + state.grace_ms(resource) + state.namespaces[resource.namespace].brake_wait_ms_max
 
 
 def holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
-    """Whether the namespace's own brake holds those of its orphans for which `concerns` is true.
+    """Return True if the namespace's brake currently delays the cleanups of the orphans that brakes apply to.
 
-    `with_scale_ins` is false for orphans that no missing holder has leased.
+    Pass `with_scale_ins=False` for orphans that no missing holder has leased. A brake that was caused by a scale-in
+    does not delay those.
     """
     if namespace.cleanups_not_before_ms > state.clock_ms:
         return True
@@ -89,8 +105,11 @@ def holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
 
 
 def fleet_holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
-    """Whether the fleet's brake holds them."""
-    if not _fleet_is_on(state) or not namespace.brake.enabled:
+    """Return True if the cluster-wide brake currently delays cleanups in this namespace.
+
+    `with_scale_ins` has the same meaning as in `brakes.holds`.
+    """
+    if not _is_fleet_brake_active(state) or not namespace.brake.enabled:
         return False
     if state.features.departures and not departures.losses(state, namespace.name).is_held:
         return False
@@ -100,32 +119,35 @@ def fleet_holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> 
     return with_scale_ins or not scale_ins.is_scaled_in(state, FLEET, namespace.name)
 
 
-def _fleet_is_on(state: State) -> bool:
-    """Whether the fleet's brake is engaged, or was released and still waits for late holders."""
+def _is_fleet_brake_active(state: State) -> bool:
+    """Return True if the fleet brake is engaged, or was released so recently that it still delays cleanups."""
     fleet = state.fleet
     return fleet is not None and (fleet.engaged or fleet.cleanups_not_before_ms > state.clock_ms)
 
 
 def may_engage(state: State, namespace: Namespace) -> bool:
-    """Whether expiries that are due, but not swept yet, could engage a brake that holds the namespace's orphans.
+    """Return True if expiries that are due but not yet processed could engage a brake on this namespace.
 
-    The fleet's brake also counts silent holders, so one more loss in any namespace that it counts may be enough.
+    The fleet brake also counts holders that have only stopped renewing, so a single further expiry in any namespace
+    that it covers may be enough to engage it.
     """
     if not namespace.brake.enabled:
         return False
     name = namespace.name
     if state.fleet is not None and state.fleet.settings.enabled:
-        busy = {each for each, _ in state.timers.lanes(state.clock_ms)}.union(state.draining.ids)
-        return any(_may_lose_holder(state, each) for each in busy)
+        unswept_names = {each for each, _ in state.timers.lanes(state.clock_ms)}.union(state.draining.ids)
+        return any(_may_lose_holder(state, each) for each in unswept_names)
     losses_max = len(state.expired_holders.get(name, ())) + state.renewers_with_leases.get(name, 0)
     losses_max += len(state.idle_losses)
     return losses_max >= namespace.brake.holders_min and _may_lose_holder(state, name)
 
 
 def _may_lose_holder(state: State, name: str) -> bool:
+    """Return True if the namespace has an unprocessed lease or session expiry that a brake could count."""
     if not state.renewers_with_leases.get(name) or not brake_scopes.is_armed(state.namespaces[name]):
         return False
-    ended = state.draining.oldest(name)  # a session expires only once all that ended before it are swept
+    # The oldest ended session is enough to check, because no session expires until the earlier ones are swept.
+    ended = state.draining.oldest(name)
     has_expired = ended is not None and ended.reason is EndReason.EXPIRED
     return has_expired or state.timers.next_due((name, True), state.clock_ms) is not None
 
@@ -134,17 +156,23 @@ def _may_lose_holder(state: State, name: str) -> bool:
 
 
 def is_timer(state: State, lease: Lease) -> bool:
-    """Whether the lease's expiry is intended, and so is no missed heartbeat."""
+    """Return True if the lease is meant to expire, so that its expiry does not indicate a missing holder."""
     return kinds.is_unrenewed(state, lease)
 
 
 def renewers(state: State, namespace_name: str) -> Container[str] | None:
-    """The namespace's holders that are known to renew; None at feature levels that do not record them."""
+    """Return the namespace's holders that are known to renew their leases.
+
+    Return None if the cluster's feature level is too old to record them.
+    """
     return state.renewers.get(namespace_name, ()) if state.features.renewers else None
 
 
 def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
-    """Record that a holder just lost a lease by expiry. `judge` follows at the end of the sweep."""
+    """Record that one of a holder's leases just expired, so that the brakes count the holder as missing.
+
+    The sweep calls `brakes.judge` afterwards, once for all of its expiries.
+    """
     if state.doubts.rows and _is_covered_by_doubt(state, lease):
         return
     silent_since_ms = departures.note_loss(state, lease) if state.features.departures else None
@@ -154,13 +182,17 @@ def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
         if departures.went_silent_alone(state, lease):
             return
     recent = state.expired_holders.setdefault(lease.namespace, {})
-    recent.pop(lease.holder, None)  # the latest loss comes last
+    recent.pop(lease.holder, None)  # reinsert the holder, to keep the dict ordered by expiry time
     recent[lease.holder] = state.clock_ms
-    _note_missing(state, lease.namespace, lease.holder)
+    _record_missing_holder(state, lease.namespace, lease.holder)
 
 
 def _is_covered_by_doubt(state: State, lease: Lease) -> bool:
-    """Whether the lease is from a backup, its holder never came back, and its thing waits for an operator anyway."""
+    """Return True if the lease was restored from a backup, and its holder has not renewed since the restore.
+
+    The brakes ignore such an expiry while the restored resources are in doubt, because their cleanups already wait for
+    an operator's approval.
+    """
     doubt = state.doubts.get(lease.namespace)
     if doubt is None or not state.features.doubt_replaces_brakes:
         return False
@@ -169,36 +201,46 @@ def _is_covered_by_doubt(state: State, lease: Lease) -> bool:
 
 
 def note_silence(state: State, session: Session) -> None:
-    """Record that a holder's session just became overdue. `judge` and `judge_fleet` follow."""
+    """Record that a session's heartbeats just became overdue, so that the brakes count its holder as missing.
+
+    The caller must evaluate the brakes afterwards, with `brakes.judge` and `judge_fleet`.
+    """
     departures.note_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
-    _note_missing(state, session.namespace, session.holder)
+    _record_missing_holder(state, session.namespace, session.holder)
 
 
-def _note_missing(state: State, name: str, holder: str) -> None:
-    """Have the engaged brakes wait for this holder, too."""
+def _record_missing_holder(state: State, name: str, holder: str) -> None:
+    """Add this holder to the missing holders that the currently engaged brakes are waiting for."""
     if name in state.brake_missing:
-        _await(state, state.brake_missing[name], holder)
-    if not _fleet_is_on(state):
+        _add_awaited_holder(state, state.brake_missing[name], holder)
+    if not _is_fleet_brake_active(state):
         return
     is_fleet_engaged = brake_scopes.engaged_since_ms(state, FLEET) is not None
     if is_fleet_engaged and state.namespaces[name].brake.enabled:
-        _await(state, state.fleet_missing, (name, holder))
+        _add_awaited_holder(state, state.fleet_missing, (name, holder))
     if state.features.departures:
-        _set_held(state, name, is_held=True)
+        _set_held_by_fleet_brake(state, name, is_held=True)
 
 
-def _await(state: State, missing: dict[K, None], holder: K) -> None:
+def _add_awaited_holder(state: State, missing: dict[K, None], holder: K) -> None:
+    """Add a holder to a brake's set of missing holders, unless the set has reached its size limit."""
     if len(missing) < brake_scopes.AWAITED_MAX or not state.features.missing_holders_bound:
         missing[holder] = None
 
 
 def listens(state: State, namespace_name: str) -> bool:
-    """Whether a brake waits for holders, so that renewals must call `note_return`. Usually they can skip it."""
+    """Return True if a brake is waiting for missing holders, so that renewals must call `note_return`.
+
+    Usually no brake is waiting, and renewals can skip that call.
+    """
     return namespace_name in state.brake_missing or (bool(state.fleet_missing) and state.features.fleet_renewals)
 
 
 def note_return(state: State, name: str, holder: str) -> None:
-    """Record that a holder acquired, renewed or opened a session."""
+    """Record that a holder is alive, because it acquired or renewed a lease, or opened a session.
+
+    The holder no longer counts as missing, which may release the namespace's brake.
+    """
     if recent := state.expired_holders.get(name):
         recent.pop(holder, None)
     if state.fleet_missing:
@@ -212,8 +254,8 @@ def note_return(state: State, name: str, holder: str) -> None:
         _release_if_returned(state, name)
 
 
-def _forget_old(state: State, namespace: Namespace) -> None:
-    """Forget expiries that are older than the namespace's window."""
+def _forget_old_expiries(state: State, namespace: Namespace) -> None:
+    """Forget the lease expiries that are older than the time window of the namespace's brake."""
     recent = state.expired_holders.get(namespace.name, {})
     oldest_ms = state.clock_ms - namespace.brake.window_ms
     for holder in list(takewhile(lambda each: recent[each] <= oldest_ms, recent)):
@@ -222,11 +264,11 @@ def _forget_old(state: State, namespace: Namespace) -> None:
 
 
 def forget_namespace(state: State, name: str) -> None:
-    """Drop what the brakes know about a namespace that is removed."""
+    """Remove all of the brakes' records about a namespace that is being deleted."""
     for holder in state.renewers.get(name, ()):
         state.timer_renewers.discard((name, holder))
-    for known in (state.expired_holders, state.brake_missing, state.renewers, state.renewers_with_leases):
-        known.pop(name, None)
+    for by_namespace in (state.expired_holders, state.brake_missing, state.renewers, state.renewers_with_leases):
+        by_namespace.pop(name, None)
     state.lost_with_leases.pop(name, None)
     state.renewed_leases.pop(name, None)
     state.fleet_missing = {key: None for key in state.fleet_missing if key[0] != name}
@@ -239,84 +281,102 @@ def forget_namespace(state: State, name: str) -> None:
 
 
 def judge(state: State, namespace_name: str) -> None:
-    """Evaluate a namespace's brake. It counts all recent losses, so call it once a sweep."""
+    """Engage the namespace's brake if too many of its holders are missing.
+
+    This counts all recent expiries, so call it once per sweep and not once per expiry.
+    """
     namespace = state.namespaces[namespace_name]
-    _forget_old(state, namespace)
+    _forget_old_expiries(state, namespace)
     if not namespace.brake.enabled:
         return
-    if loss := _new_mass_loss(state, namespace_name):
-        _engage(state, namespace, loss)
+    if loss := _find_new_mass_loss(state, namespace_name):
+        _engage_namespace_brake(state, namespace, loss)
 
 
 def judge_fleet(state: State, *, alarmed: bool) -> None:
-    """Engage or release the fleet's brake, once a sweep. `alarmed`: the sweep expired a lease or ended a grace."""
+    """Engage or release the cluster-wide brake as needed. Call this once per sweep.
+
+    `alarmed` is True if the sweep expired a lease or ended a grace period. Only then can the brake engage.
+    """
     if state.fleet is None or not state.fleet.settings.enabled:
         return
     may_have_mass_loss = alarmed and state.expired_holders
-    if may_have_mass_loss and (loss := _new_mass_loss(state, FLEET)):
-        _engage_fleet(state, loss)
+    if may_have_mass_loss and (loss := _find_new_mass_loss(state, FLEET)):
+        _engage_fleet_brake(state, loss)
     if state.fleet.engaged:
         end_if_over(state, FLEET)
         _release_fleet_if_returned(state, state.fleet)
         scale_ins.review_if_due(state, FLEET)
 
 
-def _new_mass_loss(state: State, scope: str) -> MassLoss | None:
-    """The mass loss that engages the brake, or that restarts its time limit."""
-    if not _counts_losses(state, scope):
+def _find_new_mass_loss(state: State, scope: str) -> MassLoss | None:
+    """Return the group of missing holders that should engage the brake or restart its time limit, or None."""
+    if not _should_check_for_mass_loss(state, scope):
         return None
     for namespace in brake_scopes.counted_namespaces(state, scope):
-        _forget_old(state, namespace)
+        _forget_old_expiries(state, namespace)
     return mass_losses.find(state, scope)
 
 
-def _counts_losses(state: State, scope: str) -> bool:
-    """Whether the brake looks for a mass loss. An engaged one does so only after its window, for new losses."""
+def _should_check_for_mass_loss(state: State, scope: str) -> bool:
+    """Return True if the brake should count its missing holders now.
+
+    An engaged brake counts again only after its time window has passed, so that it reacts only to new losses.
+    """
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None:
         return True
     return state.features.brake_time_limits and state.clock_ms >= since_ms + brake_scopes.window_ms(state, scope)
 
 
-def _engage(state: State, namespace: Namespace, loss: MassLoss) -> None:
+def _engage_namespace_brake(state: State, namespace: Namespace, loss: MassLoss) -> None:
     name = namespace.name
     lost = len(loss.lost)
     if loss.unheard:
         reason = sentences.brake_engaged_by_silence(lost, loss.known, namespace.brake.window_ms, len(loss.unheard))
     else:
         reason = sentences.brake_engaged(lost, loss.known, namespace.brake.window_ms)
-    if name not in state.brake_missing:  # otherwise `_note_missing` has recorded them
+    # If the brake is already engaged, `_record_missing_holder` has recorded the missing holders.
+    if name not in state.brake_missing:
         state.brake_missing[name] = dict.fromkeys(holder for _, holder in loss.holders)
-    _begin_review(state, name, loss)
+    _begin_scale_in_review(state, name, loss)
     brake_scopes.store_engaged(state, name, reason, loss.known)
     state.emit(EventType.BRAKE_ENGAGED, name, detail=reason)
 
 
-def _engage_fleet(state: State, loss: MassLoss) -> None:
+def _engage_fleet_brake(state: State, loss: MassLoss) -> None:
     lost = len(loss.lost)
     reason = sentences.fleet_brake_engaged(lost, loss.known, loss.missing - lost)
-    if brake_scopes.engaged_since_ms(state, FLEET) is None:  # otherwise `_note_missing` has recorded them
+    # If the brake is already engaged, `_record_missing_holder` has recorded the missing holders.
+    if brake_scopes.engaged_since_ms(state, FLEET) is None:
         state.fleet_missing = dict.fromkeys(loss.holders)
-        _choose_held(state)
-    _begin_review(state, FLEET, loss)
+        _choose_held_namespaces(state)
+    _begin_scale_in_review(state, FLEET, loss)
     brake_scopes.store_engaged(state, FLEET, reason, loss.known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED, detail=reason)
 
 
-def _begin_review(state: State, scope: str, loss: MassLoss) -> None:
-    """Have `scale_ins` judge the brake by these holders. It may not wait for all yet, if it was engaged before."""
+def _begin_scale_in_review(state: State, scope: str, loss: MassLoss) -> None:
+    """Start the review in which `scale_ins` decides whether these holders are missing because of a scale-in.
+
+    A brake that was already engaged may not be waiting for all of these holders yet, so they are added first.
+    """
     if not state.features.scale_ins:
         return
     for name, holder in loss.unheard:
         if not brake_scopes.awaits(state, scope, (name, holder)):
-            _note_missing(state, name, holder)
+            _record_missing_holder(state, name, holder)
     for key in loss.idle_exits:
         state.exits.put(key, Marked(*key))
     scale_ins.note_engaging(state, scope, loss.holders)
 
 
 def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
-    """Whether the lease's holder was already silent when replacements ended a brake, and its long TTL hid that."""
+    """Return True if the lease's holder was already silent when a brake was released because of replacement holders.
+
+    The brake did not know about this holder, because its long TTL had not expired yet. `heard_ms` is the time of the
+    holder's last renewal.
+    """
     replaced_ms = max(departures.losses(state, scope).replaced_ms for scope in (lease.namespace, FLEET))
     if not replaced_ms or heard_ms > replaced_ms:
         return False
@@ -325,7 +385,10 @@ def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
 
 
 def _engage_for_straggler(state: State, name: str) -> None:
-    """Engage a namespace's brake again. It has no known holders, and so waits for every missing one."""
+    """Engage a namespace's brake again, because a silent holder was overlooked when a brake was last released.
+
+    No total of holders is recorded, so the brake waits until every missing holder has returned.
+    """
     if not brake_scopes.is_armed(state.namespaces[name]):
         return
     reason = sentences.brake_engaged_again()
@@ -338,16 +401,19 @@ def _engage_for_straggler(state: State, name: str) -> None:
 
 
 def ends_ms(state: State, scope: str) -> int:
-    """When an engaged brake gives up: at the longest limit of the namespaces that it holds. 0: never."""
+    """Return when the engaged brake times out, or 0 if it is not engaged or has no time limit.
+
+    The fleet brake uses the longest time limit among the namespaces whose brake is enabled.
+    """
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None or not state.features.brake_time_limits:
         return 0
-    held = state.namespaces.values() if scope == FLEET else [state.namespaces[scope]]
-    return since_ms + max((each.brake_wait_ms_max for each in held if each.brake.enabled), default=0)
+    namespaces = state.namespaces.values() if scope == FLEET else [state.namespaces[scope]]
+    return since_ms + max((each.brake_wait_ms_max for each in namespaces if each.brake.enabled), default=0)
 
 
 def end_if_over(state: State, scope: str) -> None:
-    """Release a brake if it has reached its time limit, or if its holders have exited and are replaced."""
+    """Release a brake if it has timed out, or if its missing holders have all exited and been replaced."""
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None:
         return
@@ -358,6 +424,7 @@ def end_if_over(state: State, scope: str) -> None:
 
 
 def _release_if_replaced(state: State, scope: str, since_ms: int) -> None:
+    """Release the brake if all of its missing holders have exited, and enough new holders have replaced them."""
     missing = brake_scopes.count_awaited(state, scope)
     all_may_have_exited = 0 < missing <= len(state.exits) and missing < brake_scopes.AWAITED_MAX
     if not all_may_have_exited:
@@ -384,7 +451,10 @@ def _release_if_returned(state: State, name: str) -> None:
 
 
 def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
-    """Do the same for the fleet's brake. That needs a sample, so it is done at intervals."""
+    """Release the fleet brake if the holders that are still missing would be too few to engage it.
+
+    The check has to sample sessions, so it runs at most once every `FLEET_CHECK_MS`.
+    """
     if not fleet.engaged or state.clock_ms < fleet.checked_ms + FLEET_CHECK_MS:
         return
     missing = len(state.fleet_missing)
@@ -396,19 +466,22 @@ def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
 
 
 def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, returning: bool = False) -> None:
-    """Release a brake. With `waits`, holders first get time to adopt their orphans.
+    """Release a brake.
 
-    `returning`: the first holders are back. The others get the brake's window, however short the grace is.
+    If `waits` is set, cleanups stay delayed for the minimum grace, so that holders can lease their orphans again.
+    `returning` means that the first holders have just come back. The delay then lasts at least as long as the brake's
+    time window, so that the other holders can follow. `RETURN_MS_MAX` limits both delays.
     """
-    _forget_missing(state, scope)
+    _forget_missing_holders(state, scope)
     state.brake_reviews.discard(scope)
     wait_ms = _wait_after_release_ms(state, scope, waits=waits, returning=returning)
     brake_scopes.store_released(state, scope, state.passed_ms(wait_ms))
-    state.emit(EventType.FLEET_BRAKE_RELEASED if scope == FLEET else EventType.BRAKE_RELEASED, scope, detail=reason)
+    event_type = EventType.FLEET_BRAKE_RELEASED if scope == FLEET else EventType.BRAKE_RELEASED
+    state.emit(event_type, scope, detail=reason)
 
 
-def _forget_missing(state: State, scope: str) -> None:
-    """Forget the losses that engaged the brake, so that they do not engage it again."""
+def _forget_missing_holders(state: State, scope: str) -> None:
+    """Forget the missing holders that engaged the brake, so that they do not engage it again."""
     for namespace in brake_scopes.counted_namespaces(state, scope):
         state.expired_holders.pop(namespace.name, None)
     if scope == FLEET:
@@ -421,6 +494,7 @@ def _forget_missing(state: State, scope: str) -> None:
 
 
 def _wait_after_release_ms(state: State, scope: str, *, waits: bool, returning: bool) -> int:
+    """Return how long cleanups stay delayed after the brake is released. The flags are those of `release`."""
     namespaces = brake_scopes.counted_namespaces(state, scope)
     wait_ms = 0
     if waits:
@@ -437,13 +511,16 @@ def _wait_after_release_ms(state: State, scope: str, *, waits: bool, returning: 
 
 
 def set_fleet_brake(state: State, operation: SetFleetBrake) -> Acknowledged:
-    """Change the fleet's brake. The first call creates it, with defaults for the settings that are not given."""
-    present = state.fleet
-    fleet = FleetBrake() if present is None else present
+    """Change the settings of the cluster-wide brake.
+
+    The first call creates the brake, with defaults for the settings that are not given.
+    """
+    current = state.fleet
+    fleet = FleetBrake() if current is None else current
     given = {name: getattr(operation.settings, name) for name in operation.given}
-    if present is not None and not given:
-        return Acknowledged(present.revision)
-    revision = 1 if present is None else present.revision + 1
+    if current is not None and not given:
+        return Acknowledged(current.revision)
+    revision = 1 if current is None else current.revision + 1
     state.fleet = replace(fleet, settings=replace(fleet.settings, **given), revision=revision)
     state.emit(EventType.FLEET_BRAKE_SET, holder=operation.actor, detail=sentences.revision(revision))
     if state.fleet.engaged and not state.fleet.settings.enabled:
@@ -451,33 +528,39 @@ def set_fleet_brake(state: State, operation: SetFleetBrake) -> Acknowledged:
     return Acknowledged(revision)
 
 
-def _choose_held(state: State) -> None:
-    """Decide which namespaces the fleet's brake holds, as it engages."""
+def _choose_held_namespaces(state: State) -> None:
+    """Decide in which namespaces the fleet brake pauses cleanups. Call this when the brake engages."""
     if not state.features.departures:
         return
     with_missing_holders = {name for name, _ in state.fleet_missing}
-    # With TTLs of different sizes, the first losses of a cut are long past.
+    # Holders have different TTLs, so the first expiries of one network failure may be up to a maximum TTL old.
     earliest_loss_ms = max(0, state.clock_ms - HEARTBEAT_TTL_MS_MAX)
     for each in state.namespaces.values():
         losses = departures.losses(state, each.name)
         has_losses = each.name in with_missing_holders or losses.silent_ms > earliest_loss_ms
-        is_still_held = losses.is_held and _fleet_is_on(state)
-        _set_held(state, each.name, is_held=has_losses or is_still_held or each.brake_engaged)
+        is_still_held = losses.is_held and _is_fleet_brake_active(state)
+        _set_held_by_fleet_brake(state, each.name, is_held=has_losses or is_still_held or each.brake_engaged)
 
 
-def _set_held(state: State, name: str, *, is_held: bool) -> None:
+def _set_held_by_fleet_brake(state: State, name: str, *, is_held: bool) -> None:
     if (losses := departures.losses(state, name)).is_held != is_held:
         state.losses.put(name, replace(losses, is_held=is_held))
 
 
 def end_fleet_wait(state: State, name: str) -> None:
-    """End a namespace's wait after a release of the fleet's brake, because an operator has released its own."""
+    """Let a namespace skip the delay that follows the release of the fleet brake.
+
+    Call this when an operator releases the namespace's own brake. It does nothing while the fleet brake is engaged.
+    """
     if brake_scopes.engaged_since_ms(state, FLEET) is None:
-        _set_held(state, name, is_held=False)
+        _set_held_by_fleet_brake(state, name, is_held=False)
 
 
 def assume_losses(state: State) -> None:
-    """Mark the namespaces that may have lost holders. Older feature levels did not record which did."""
+    """On upgrade, mark every namespace that may have lost holders as subject to the fleet brake.
+
+    Older feature levels did not record which namespaces had lost holders.
+    """
     for name in state.namespaces:
-        if _fleet_is_on(state) or state.expired_holders.get(name):
+        if _is_fleet_brake_active(state) or state.expired_holders.get(name):
             state.losses.put(name, replace(departures.losses(state, name), silent_ms=state.clock_ms, is_held=True))

@@ -1,10 +1,11 @@
-"""Circuit breakers, which hold back a handler's cleanups while it keeps failing.
+"""Circuit breakers, which pause a handler's cleanups while the handler keeps failing.
 
-The leader opens the breaker. No cleanup of that handler is claimed then, so an outage makes no dead letters. After a
-pause, one trial is admitted. Success closes the breaker, and failure doubles the pause. An operator may close it
-sooner.
+The leader opens a breaker. While it is open, no cleanup of that handler is claimed, so an outage creates no dead
+letters. After a pause, one *trial* cleanup is allowed. If the trial succeeds the breaker closes, and if it fails the
+pause doubles. An operator may close the breaker sooner.
 
-Invariant: an open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
+Invariant: an open breaker allows one claim at a time, the trial. The end of any other claim does not affect the
+breaker.
 """
 
 from msgspec.structs import replace
@@ -18,14 +19,18 @@ from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX, REASON_BYTES_MAX
 
 BREAKERS_MAX = 1_000
-"""Breakers open at once. No configuration has so many handlers; any further handler simply gets no breaker."""
+"""The maximum number of breakers that can be open at the same time.
+
+No real configuration has this many handlers. Beyond the limit, a failing handler simply gets no breaker.
+"""
 PAUSE_MS_MIN = 100
 PAUSE_MS_MAX = 86_400_000
-WORKED = frozenset({ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON})
+SUCCESSFUL_RESULTS = frozenset({ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON})
+"""The results of a trial cleanup that show that its handler works again."""
 
 
 def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused:
-    """Open a handler's breaker. An open breaker stays unchanged."""
+    """Open a handler's circuit breaker. Do nothing if it is already open."""
     handler = operation.handler
     if not 0 < len(handler.encode()) <= HANDLER_BYTES_MAX:
         return Refused(Reason.INVALID_ARGUMENT, f"handler: must have from 1 to {HANDLER_BYTES_MAX} bytes", "handler")
@@ -36,8 +41,8 @@ def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused
     pause_ms = min(max(operation.pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
     pause_ms_max = min(max(operation.pause_ms_max, pause_ms), PAUSE_MS_MAX)
     reason = operation.reason.encode()[:REASON_BYTES_MAX].decode("utf-8", "ignore")
-    made = Breaker(handler, reason, state.clock_ms, state.passed_ms(pause_ms), pause_ms, pause_ms_max)
-    state.breakers.put(handler, made)
+    breaker = Breaker(handler, reason, state.clock_ms, state.passed_ms(pause_ms), pause_ms, pause_ms_max)
+    state.breakers.put(handler, breaker)
     state.emit(EventType.BREAKER_OPENED, detail=sentences.breaker_opened(handler, reason, pause_ms))
     return Acknowledged()
 
@@ -52,13 +57,13 @@ def close_breaker(state: State, operation: CloseBreaker) -> Acknowledged | Refus
 
 
 def breaker_allows(state: State, handler: str) -> bool:
-    """Whether a cleanup of the handler may be claimed now, if only as a trial."""
+    """Return True if the handler's breaker is closed, or is open and ready for a trial cleanup."""
     breaker = state.breakers.get(handler)
     return breaker is None or (not breaker.trial_token and breaker.trial_ms <= state.clock_ms)
 
 
 def breaker_refusal(state: State, handler: str) -> Refused | None:
-    """Why nothing of the handler may be claimed now; None when something may."""
+    """Return a refusal if the handler's open breaker forbids starting a cleanup now, otherwise None."""
     breaker = state.breakers.get(handler)
     if breaker is None or breaker_allows(state, handler):
         return None
@@ -67,25 +72,30 @@ def breaker_refusal(state: State, handler: str) -> Refused | None:
 
 
 def begin_trial(state: State, handler: str, token: int) -> None:
-    """Record a new claim as the trial, if the handler's breaker is open."""
+    """If the handler's breaker is open, record the claim with this token as its trial cleanup."""
     breaker = state.breakers.get(handler)
     if breaker is not None:
         state.breakers.put(handler, replace(breaker, trial_token=token))
 
 
 def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_target: bool = False) -> None:
-    """Update the breaker when a claim ends. A lapsed claim is `FAILED`. `of_target`: only this target is at fault."""
+    """Update the handler's breaker with the result of a cleanup attempt, if that attempt was the breaker's trial.
+
+    Pass `FAILED` for an attempt that timed out. `of_target` means that the failure was specific to this cleanup's
+    target, and so is no evidence against the handler.
+    """
     assert claimed.cleanup is not None and claimed.claim is not None, "what is claimed has a cleanup and a claim"
     handler = claimed.cleanup.handler
     breaker = state.breakers.rows.get(handler)
     if breaker is None or breaker.trial_token != claimed.claim.token:
         return
-    if result in WORKED:
+    if result in SUCCESSFUL_RESULTS:
         _close_breaker(state, handler, sentences.trial_succeeded(handler))
     elif result is ReportResult.FAILED and not of_target:
-        # A cleanup that failed before may be at fault itself, and has its own backoff.
-        again = claimed.failures and state.features.steady_trials
-        pause_ms = breaker.pause_ms if again else min(2 * breaker.pause_ms, breaker.pause_ms_max)
+        # Do not double the pause if this cleanup has failed before: the fault may lie with the cleanup and not with
+        # the handler, and the cleanup has its own backoff.
+        keeps_pause = claimed.failures and state.features.steady_trials
+        pause_ms = breaker.pause_ms if keeps_pause else min(2 * breaker.pause_ms, breaker.pause_ms_max)
         changed = replace(
             breaker,
             trial_ms=state.passed_ms(pause_ms),
@@ -96,7 +106,7 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
         state.breakers.put(handler, changed)
         state.emit(EventType.BREAKER_OPENED, detail=sentences.trial_failed(handler, changed.failed_trials, pause_ms))
     else:
-        # The handler did not run, or its answer concerns this target only.
+        # The trial was inconclusive, for example because the handler did not run, so allow another trial.
         state.breakers.put(handler, replace(breaker, trial_token=0))
 
 

@@ -1,15 +1,24 @@
-"""Cleanups from claim to end: reports, retries, dead letters, and operators' verdicts.
+"""Applies the operations in a cleanup's life: claims, reports, retries, dead letters and operators' verdicts.
+
+A *claim* gives the leader's executor the right to make one attempt at a cleanup, until a deadline. A *report* states
+the attempt's result. A *dead letter* is a cleanup that failed and is no longer retried. A *verdict* is an operator's
+decision about a cleanup, such as "retry", "done" or "abandoned".
 
 Invariants (I1, I4, I5):
-- A claim is granted only if the resource is exactly as the leader saw it, and `obstacles` finds nothing against it.
-- Only the claim's token can report on it. Without a report, no other claim is granted before its deadline has passed.
-- An operator cannot free a name while an attempt may still take effect. A verdict on a claimed resource stays pending
-  until the claim's deadline, unless the executor reports the target gone. Meanwhile it is neither claimed nor leased.
-- Of several cleanups, only the current one is claimed or settled as done. Giving up ends all that are left.
-- A held resource is neither settled nor forgotten: the hold must be removed first.
-- A kept target is never claimed (I14). A resource with a kept step is forgotten in the end, never called cleaned.
-- A target that is found gone ends by what is known of the earlier attempts (I13): see `_note_unknown_effect`.
-- A cleanup's bytes are the sum of its attempts' reports. If one is missing, they are what a claim saw, or unknown.
+- A claim is granted only if the resource has not changed since the leader read it, and `obstacles` finds no obstacle.
+- A report must carry the claim's token. Without a report, no other claim is granted until the deadline has passed.
+- An operator cannot free a resource's name while an attempt may still take effect. A verdict on a claimed resource
+  stays pending until the claim's deadline, unless the executor reports that the target is gone. In the meantime the
+  resource can be neither claimed nor leased.
+- If a resource has several cleanups, only the current one can be claimed or marked as done. Abandoning or discarding
+  it ends all remaining cleanups.
+- A resource with a hold can be neither finished nor forgotten by an operator. The hold must be removed first.
+- A kept (permanent) target is never claimed (I14). If any step of a resource was skipped because of a keep, the
+  resource finally ends as forgotten, and never as cleaned.
+- If a target is found to be gone, the outcome depends on what is known about earlier attempts (I13): see
+  `_note_unknown_effect`.
+- The size of a cleanup is the sum of the bytes that its attempts reported. If a report is missing, it is the size that
+  was observed for a claim, or unknown.
 """
 
 from itertools import chain
@@ -79,12 +88,13 @@ from garbagetruck.cluster.machine.witnesses import PAUSE_MS_PER_LOCK
 
 # -- Claims and reports ------------------------------------------------------------------------------------------------
 
-REVIVED_AT_ONCE_MAX = 8
-"""Dead letters that one successful cleanup makes due again."""
-OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE: CleanupOutcome.ALREADY_GONE}
+REVIVED_PER_SUCCESS_MAX = 8
+"""The maximum number of a handler's dead letters that are retried automatically after one successful cleanup."""
+_GONE_OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE: CleanupOutcome.ALREADY_GONE}
+"""The report results which mean that the target is gone, each with the outcome that is recorded for it."""
 _DELETED_NOTHING = frozenset({CleanupOutcome.ALREADY_GONE, KEPT})
-_OVER = CleanupReported(ResourceState.CLEANED, 0)
-"""Tells the executor that the resource has no cleanup left."""
+_NO_CLEANUP_LEFT = CleanupReported(ResourceState.CLEANED, 0)
+"""The response that tells the executor that the resource has no further cleanup to run."""
 _BETWEEN_BATCHES = (ReportResult.GOES_ON, ReportResult.NOT_ATTEMPTED)
 _PROGRESS = {
     ReportResult.GOES_ON: (AnswerKind.GOES_ON, EventType.CLEANUP_GOES_ON),
@@ -93,13 +103,14 @@ _PROGRESS = {
 
 
 def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> CleanupClaimed | Refused:
+    """Grant an executor the exclusive right to attempt a resource's cleanup until a deadline, or return a refusal."""
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
     if refusal := _may_claim(state, operation, resource, sweep_behind=sweep_behind):
         return refusal
     assert resource is not None, "checked above"
     assert resource.cleanup is not None, "checked above"
-    made = Claim(
+    current_claim = Claim(
         state.next_token(),
         resource.attempts + 1,
         state.epoch,
@@ -107,34 +118,36 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         state.clock_ms + operation.duration_ms,
         operation.identity,
     )
-    claimed = transitions.claim(state, resource, made, operation.size_bytes)
+    claimed = transitions.claim(state, resource, current_claim, operation.size_bytes)
     answer = state.answers.rows.get(key)
     has_begun = answer and answer.begun and state.features.lost_reports
     has_deleted_rows = key in state.batch_progress.rows and row_batches.have_deleted(state, resource)
-    if has_begun or has_deleted_rows:  # these count as a deletion although the identity is unchanged
+    # An earlier attempt has started deleting. That counts as a deletion even if the target's identity is unchanged.
+    if has_begun or has_deleted_rows:
         transitions.mark_touched(state, claimed, CleanupOutcome.DELETED)
     if answer and answer.kind is AnswerKind.NOT_YET:
         state.answers.pop(key)
     if operation.batches:
         row_batches.reserve(state, resource, operation.batches)
     if operation.embargo_ms is not None:
-        token = made.token if state.features.lifted_embargoes else 0
-        resources.extend_embargo(state, resource, made.deadline_ms + 1 + operation.embargo_ms, token)
+        token = current_claim.token if state.features.lifted_embargoes else 0
+        resources.extend_embargo(state, resource, current_claim.deadline_ms + 1 + operation.embargo_ms, token)
     if state.breakers.rows:
-        breakers.begin_trial(state, resource.cleanup.handler, made.token)
+        breakers.begin_trial(state, resource.cleanup.handler, current_claim.token)
     state.emit(
         EventType.CLEANUP_CLAIMED,
         operation.namespace,
         operation.resource,
-        token=made.token,
-        detail=sentences.attempt(made),
+        token=current_claim.token,
+        detail=sentences.attempt(current_claim),
     )
-    return CleanupClaimed(made.token, made.attempt, made.deadline_ms)
+    return CleanupClaimed(current_claim.token, current_claim.attempt, current_claim.deadline_ms)
 
 
 def _may_claim(
     state: State, operation: ClaimCleanup, resource: Resource | None, *, sweep_behind: bool
 ) -> Refused | None:
+    """Return a refusal if the resource is missing, has changed, or may not be cleaned now. Otherwise return None."""
     if resource is None:
         return resources.not_found(operation.namespace, operation.resource)
     if resource.generation != operation.generation or resource.revision != operation.revision:
@@ -143,6 +156,7 @@ def _may_claim(
 
 
 def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
+    """Apply an executor's report on a cleanup attempt. Refuse the report if its claim is no longer current."""
     resource = state.resources.get((operation.namespace, operation.resource))
     if resource is None or resource.claim is None or resource.claim.token != operation.token:
         return Refused(
@@ -150,76 +164,93 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
             f"claim {operation.token} on {operation.resource!r} is over; its report changes nothing",
         )
     assert resource.cleanup is not None, "what is claimed has a cleanup"
-    made = resource.claim
+    current_claim = resource.claim
     result = operation.result
     breakers.end_trial(state, resource, result, of_target=operation.of_target)
     if operation.lifts_embargo:
-        resources.lift_embargo(state, resource, made.token)
-    if state.batch_progress.rows and (reported := _report_batches(state, operation, resource, made)):
+        resources.lift_embargo(state, resource, current_claim.token)
+    if state.batch_progress.rows and (reported := _apply_batch_report(state, operation, resource, current_claim)):
         return reported
-    if result in OUTCOMES:
-        _shorten_embargo(state, resource, made)
-        return _report_gone(state, operation, resource, made)
-    return _report_not_gone(state, operation, resource, made)
+    if result in _GONE_OUTCOMES:
+        _shorten_embargo(state, resource, current_claim)
+        return _apply_gone_report(state, operation, resource, current_claim)
+    return _apply_not_gone_report(state, operation, resource, current_claim)
 
 
-def _report_not_gone(state: State, operation: ReportCleanup, resource: Resource, made: Claim) -> CleanupReported:
+def _apply_not_gone_report(
+    state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
+) -> CleanupReported:
+    """Apply a report that does not confirm the deletion: a failure, partial progress, a skipped attempt, or a keep."""
     result = operation.result
-    error = sentences.given(_cut(operation.error))
-    again_in_ms = _bounded(operation.again_in_ms)
-    untouched = state.features.untouched_claims and _left_untouched(operation)
-    if untouched or (result is ReportResult.KEEP and operation.batches is None):
-        resources.lift_embargo(state, resource, made.token)
+    error = sentences.given(_truncate_error(operation.error))
+    again_in_ms = _clamp_delay_ms(operation.again_in_ms)
+    untouched = state.features.untouched_claims and _attempt_deleted_nothing(operation)
+    is_keep_without_batches = result is ReportResult.KEEP and operation.batches is None
+    if untouched or is_keep_without_batches:
+        resources.lift_embargo(state, resource, current_claim.token)
     elif result in _PROGRESS:
         resource = transitions.mark_removed(state, resource, operation.removed_bytes)
     else:
-        resource = _note_unknown_effect(state, resource, made, operation.removed_bytes, unanswered=operation.unanswered)
+        resource = _note_unknown_effect(
+            state, resource, current_claim, operation.removed_bytes, unanswered=operation.unanswered
+        )
     if result is ReportResult.KEEP:
-        state.pending_verdicts.discard(resource.key)  # the attempt has ended, and its handler knows better
-        return _keep_whole(state, resource, error)
+        # The attempt has ended, and the handler's decision to keep the resource overrides the operator's verdict.
+        state.pending_verdicts.discard(resource.key)
+        return _keep_whole_resource(state, resource, error)
     if untouched and resource.key not in state.pending_verdicts:
         resource = transitions.mark_untouched(state, resource)
     if result in _PROGRESS:
         if not untouched:
-            resources.note_late_attempt(state, resource, made, until_ms=state.passed_ms(again_in_ms))
-        return _go_on(state, resource, result, error, again_in_ms, begun=not operation.put_off)
+            resources.note_late_attempt(state, resource, current_claim, until_ms=state.passed_ms(again_in_ms))
+        return _schedule_continuation(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
-        return _report_under_verdict(state, resource, made, EventType.CLEANUP_FAILED, error)
+        return _record_report_with_pending_verdict(state, resource, current_claim, EventType.CLEANUP_FAILED, error)
     if result is ReportResult.NOT_ATTEMPTED:
-        changed = _wait_again(state, resource, made, error, failed=False)
+        changed = _schedule_retry(state, resource, current_claim, error, failed=False)
         return CleanupReported(changed.state, changed.due_ms)
-    return _report_failure(state, operation, resource, made, error)
+    return _apply_failure_report(state, operation, resource, current_claim, error)
 
 
-def _report_batches(state: State, operation: ReportCleanup, resource: Resource, made: Claim) -> CleanupReported | None:
-    """Count the attempt's batches of rows, if it has any. Return None if the usual rules decide what follows."""
+def _apply_batch_report(
+    state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
+) -> CleanupReported | None:
+    """Record the batches of database rows that the attempt deleted, and schedule the next batch if one should follow.
+
+    Return None if no further batch is scheduled. The caller then handles the report like any other.
+    """
     batches = operation.batches
     if batches is None or not row_batches.are_running(state, resource):
-        row_batches.end_claim(state, resource, BatchReport() if _left_untouched(operation) else None)
+        row_batches.end_claim(state, resource, BatchReport() if _attempt_deleted_nothing(operation) else None)
         return None
     is_first = not row_batches.have_deleted(state, resource)
     row_batches.end_claim(state, resource, batches)
-    # A held resource must not be forgotten, so its handler is asked again when the hold has ended.
+    # Keeping would forget the resource, which a hold forbids. So the handler is called again after the hold ends.
     is_keep_deferred = operation.result is ReportResult.KEEP and bool(resource.holds)
     goes_on = operation.result in _BETWEEN_BATCHES or is_keep_deferred
     if not goes_on or resource.key in state.pending_verdicts:
         return None
     if batches.batches:
         rows = sentences.rows_in_batches(state.batch_progress[resource.key])
-        _tell_progress(state, resource, made, EventType.CLEANUP_GOES_ON, rows, is_first=is_first)
-    return _await_next_batch(state, resource, made, batches)
+        _emit_progress_event(state, resource, current_claim, EventType.CLEANUP_GOES_ON, rows, is_first=is_first)
+    return _schedule_next_batch(state, resource, current_claim, batches)
 
 
-def _await_next_batch(state: State, resource: Resource, made: Claim, batches: BatchReport) -> CleanupReported:
-    """End a claim between two batches. The cleanup is due again at once, and progress resets its failures."""
+def _schedule_next_batch(
+    state: State, resource: Resource, current_claim: Claim, batches: BatchReport
+) -> CleanupReported:
+    """End the current claim between two batches of rows, and make the cleanup due again immediately.
+
+    If the attempt committed at least one batch, the failure count is reset.
+    """
     if batches.is_untouched:
-        resources.lift_embargo(state, resource, made.token)
+        resources.lift_embargo(state, resource, current_claim.token)
         resource = transitions.mark_untouched(state, resource)
     else:
         resource = transitions.mark_removed(state, resource, None)
         resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
     if not batches.is_exact:
-        resources.note_late_attempt(state, resource, made)
+        resources.note_late_attempt(state, resource, current_claim)
     state.answers.discard(resource.key)
     failures = 0 if batches.batches else resource.failures
     changed = transitions.retry_later(
@@ -228,249 +259,301 @@ def _await_next_batch(state: State, resource: Resource, made: Claim, batches: Ba
     return CleanupReported(changed.state, changed.due_ms)
 
 
-def _shorten_embargo(state: State, resource: Resource, made: Claim) -> None:
-    """A long attempt that has succeeded early is over, so its embargo counts from now."""
+def _shorten_embargo(state: State, resource: Resource, current_claim: Claim) -> None:
+    """Shorten the period in which the name cannot be leased again, if a long attempt succeeded well before its
+    deadline.
+
+    That period (the embargo) was counted from the claim's deadline. The attempt is over, so it is counted from now.
+    """
     embargo = state.embargoes.rows.get(resource.key)
-    spare_ms = made.deadline_ms - state.clock_ms
-    if embargo and embargo.token == made.token and state.features.long_claims and spare_ms > state.bounds.claim_ms_max:
-        resources.lift_embargo(state, resource, made.token)
-        resources.extend_embargo(state, resource, embargo.until_ms - spare_ms, made.token)
+    unused_claim_ms = current_claim.deadline_ms - state.clock_ms
+    if not embargo or embargo.token != current_claim.token:
+        return
+    if state.features.long_claims and unused_claim_ms > state.bounds.claim_ms_max:
+        resources.lift_embargo(state, resource, current_claim.token)
+        resources.extend_embargo(state, resource, embargo.until_ms - unused_claim_ms, current_claim.token)
 
 
-def _report_failure(
-    state: State, operation: ReportCleanup, resource: Resource, made: Claim, error: Sentence
+def _apply_failure_report(
+    state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim, error: Sentence
 ) -> CleanupReported:
+    """Apply the report of a failed attempt: schedule a retry, or make the cleanup a dead letter."""
     result = operation.result
-    again_in_ms = _bounded(operation.again_in_ms)
+    again_in_ms = _clamp_delay_ms(operation.again_in_ms)
     are_commits_known = operation.batches is not None and operation.batches.is_exact
     if not (operation.untouched or are_commits_known):
-        resources.note_late_attempt(state, resource, made)
+        resources.note_late_attempt(state, resource, current_claim)
     if result is ReportResult.FAILED_FOR_GOOD:
-        changed = _park(state, resource, error)
+        changed = _make_dead_letter(state, resource, error)
     else:
-        changed = _fail(state, resource, made, error, not_before_ms=state.clock_ms + again_in_ms)
+        changed = _retry_or_dead_letter(
+            state, resource, current_claim, error, not_before_ms=state.clock_ms + again_in_ms
+        )
     if not operation.of_target and (result is ReportResult.FAILED or operation.last):
-        _await_revival(state, changed)
+        _mark_for_auto_retry(state, changed)
     return CleanupReported(changed.state, changed.due_ms)
 
 
-def _report_gone(state: State, operation: ReportCleanup, resource: Resource, made: Claim) -> CleanupReported:
-    outcome = OUTCOMES[operation.result] if operation.detailed else CleanupOutcome.UNREPORTED
+def _apply_gone_report(
+    state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
+) -> CleanupReported:
+    """Apply a report that the target was deleted, moved to a trash, or already gone."""
+    outcome = _GONE_OUTCOMES[operation.result] if operation.detailed else CleanupOutcome.UNREPORTED
     is_trashed = operation.trash_until_ms > 0 and operation.result is ReportResult.DONE
     until_ms = min(operation.trash_until_ms, TRASH_UNTIL_MS_MAX) if is_trashed else 0
-    earlier_ms = resource.trash[-1] if len(resource.trash) > resource.step else 0
-    erases = resource.grace_ended and state.features.waiting_erasures and resource.key not in state.pending_verdicts
-    if erases and until_ms and not earlier_ms:
-        return _erase_from_trash(state, resource, until_ms)
+    earlier_trash_until_ms = resource.trash[-1] if len(resource.trash) > resource.step else 0
+    must_erase = resource.grace_ended and state.features.waiting_erasures and resource.key not in state.pending_verdicts
+    if must_erase and until_ms and not earlier_trash_until_ms:
+        return _schedule_erase_from_trash(state, resource, until_ms)
     if outcome is ALREADY_GONE:
-        reported = _done(state, resource, made, outcome, earlier_ms, None if earlier_ms else 0)
+        removed_bytes = None if earlier_trash_until_ms else 0
+        reported = _record_target_gone(state, resource, current_claim, outcome, earlier_trash_until_ms, removed_bytes)
     else:
-        because = _cut(operation.error) if state.features.trash_bypasses else ""
-        reported = _done(state, resource, made, outcome, until_ms, operation.removed_bytes, because=because)
+        because = _truncate_error(operation.error) if state.features.trash_bypasses else ""
+        reported = _record_target_gone(
+            state, resource, current_claim, outcome, until_ms, operation.removed_bytes, because=because
+        )
     if state.awaiting_revival and resource.cleanup is not None:
-        _revive(state, resource.cleanup.handler)
+        _auto_retry_dead_letters(state, resource.cleanup.handler)
     return reported
 
 
-def _erase_from_trash(state: State, resource: Resource, until_ms: int) -> CleanupReported:
-    """Ask the handler once more: the erasure may have been ordered while its attempt ran."""
+def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) -> CleanupReported:
+    """Schedule another attempt, to permanently delete a target that the handler has just moved to its trash.
+
+    An operator's `cleanup now` must bypass the trash, but it may have arrived while the attempt was already running.
+    """
     resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED, _trash_times(resource, until_ms))
-    return _go_on(state, resource, ReportResult.GOES_ON, sentences.trashed_before_erasure(), 0, begun=True)
+    return _schedule_continuation(
+        state, resource, ReportResult.GOES_ON, sentences.trashed_before_erasure(), 0, begun=True
+    )
 
 
 def _trash_times(resource: Resource, until_ms: int) -> TrashTimes:
-    """Those of the earlier cleanups, and `until_ms` for the current one."""
-    times = (*(resource.trash[: resource.step] or (0,) * resource.step), until_ms)
+    """Return the trash expiry time of each of the resource's cleanups so far, with `until_ms` for the current cleanup.
+
+    Return an empty tuple if none of the targets is in a trash.
+    """
+    earlier_times = resource.trash[: resource.step] or (0,) * resource.step
+    times = (*earlier_times, until_ms)
     return times if any(times) else ()
 
 
 def _note_unknown_effect(
-    state: State, resource: Resource, made: Claim, removed_bytes: int | None = None, *, unanswered: bool
+    state: State, resource: Resource, current_claim: Claim, removed_bytes: int | None = None, *, unanswered: bool
 ) -> Resource:
-    """Record that an attempt may have deleted the target, in case a later one finds it gone.
+    """Record that an attempt may have deleted the target, in case a later attempt finds the target gone.
 
-    It then counts as deleted if the claim saw it and no answer came. If the handler does not look, or answered with a
-    failure, nobody knows. An attempt whose claim found nothing had nothing to delete.
+    If the target existed at the time of the claim and the handler never responded, the later outcome is "deleted". If
+    the handler does not observe its targets, or responded with a failure, the outcome is "unreported". If the target
+    was already missing at the time of the claim, this attempt had nothing to delete.
     """
     if not state.features.lost_reports:
         return resource
-    if made.identity or removed_bytes or resource.if_gone is not ALREADY_GONE:  # a part may be left out of sight
+    # Count the bytes even if the claim found no target: an earlier attempt may have moved a folder aside, and this
+    # attempt may have deleted more of it.
+    if current_claim.identity or removed_bytes or resource.if_gone is not ALREADY_GONE:
         resource = transitions.mark_removed(state, resource, removed_bytes)
-    if unanswered and is_seen(made.identity):
+    if unanswered and is_seen(current_claim.identity):
         return transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
-    if made.identity and resource.if_gone is ALREADY_GONE:
+    if current_claim.identity and resource.if_gone is ALREADY_GONE:
         return transitions.mark_touched(state, resource, CleanupOutcome.UNREPORTED)
     return resource
 
 
-def _left_untouched(report: ReportCleanup) -> bool:
+def _attempt_deleted_nothing(report: ReportCleanup) -> bool:
+    """Return True if the report guarantees that its attempt deleted nothing, and cannot take effect later."""
     if report.batches is not None:
         return report.batches.is_untouched
     if report.result is ReportResult.NOT_ATTEMPTED:
-        return report.detailed  # otherwise it also stands for an attempt that has made progress
-    promises_nothing = report.result is ReportResult.ACCEPTED and report.put_off
-    return report.untouched and (promises_nothing or report.result not in _PROGRESS)
+        # Reports in the old format, without details, also use NOT_ATTEMPTED for an attempt that made progress.
+        return report.detailed
+    only_asked_to_wait = report.result is ReportResult.ACCEPTED and report.put_off
+    return report.untouched and (only_asked_to_wait or report.result not in _PROGRESS)
 
 
-def _await_revival(state: State, resource: Resource) -> None:
-    """Mark a new dead letter for one more attempt once its handler works: an outage may have caused the failures."""
-    first = resource.state is ResourceState.DEAD_LETTER and resource.revival is Revival.NONE
-    if first and state.features.revivals:
+def _mark_for_auto_retry(state: State, resource: Resource) -> None:
+    """Mark a new dead letter to be retried once when its handler works again, since an outage may have caused it."""
+    is_new_dead_letter = resource.state is ResourceState.DEAD_LETTER and resource.revival is Revival.NONE
+    if is_new_dead_letter and state.features.revivals:
         transitions.await_revival(state, resource)
 
 
-def _revive(state: State, handler: str) -> None:
-    """Make some dead letters of a working handler due again. Each one that is cleaned revives more."""
-    for generation in state.awaiting_revival.get(handler, [])[:REVIVED_AT_ONCE_MAX]:
+def _auto_retry_dead_letters(state: State, handler: str) -> None:
+    """Retry a few dead letters of a handler that has just succeeded. Each retry that succeeds triggers more retries."""
+    for generation in state.awaiting_revival.get(handler, [])[:REVIVED_PER_SUCCESS_MAX]:
         dead = state.resources.of_generation(generation)
-        _ask_again(state, transitions.revive(state, dead))
+        _recheck_first_step_if_restored(state, transitions.revive(state, dead))
         state.chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
 
 
-def _go_on(
+def _schedule_continuation(
     state: State, resource: Resource, result: ReportResult, because: str, again_in_ms: int, *, begun: bool
 ) -> CleanupReported:
-    """Schedule the next attempt: nothing failed, but the target is not known to be gone.
+    """Schedule the next attempt of a cleanup that did not fail, but whose target is not known to be gone yet.
 
-    Partial progress resets the failures. An accepted delete may take effect for at least the delay that the backend
-    asked for, whatever an operator decides meanwhile.
+    Partial progress resets the failure count. If the backend accepted the delete request for later, the request may
+    take effect for at least the delay that the backend specified, whatever an operator decides in the meantime.
     """
-    made, kind, event = resource.claim, *_PROGRESS[result]
-    assert made is not None, "only a claim is reported on"
+    current_claim = resource.claim
+    kind, event = _PROGRESS[result]
+    assert current_claim is not None, "only a claim is reported on"
     if resource.key in state.pending_verdicts:
-        return _report_under_verdict(state, resource, made, event, because)
-    begins, due_ms = _store_answer(state, resource, kind, because, again_in_ms, begun=begun)
+        return _record_report_with_pending_verdict(state, resource, current_claim, event, because)
+    is_first_answer, due_ms = _store_handler_answer(state, resource, kind, because, again_in_ms, begun=begun)
     if begun and state.features.lost_reports:
         resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
     failures = 0 if kind is AnswerKind.GOES_ON else resource.failures
     changed = transitions.retry_later(state, resource, due_ms=due_ms, failures=failures, error=sentences.NOTHING)
-    _tell_progress(state, resource, made, event, because, is_first=begins)
+    _emit_progress_event(state, resource, current_claim, event, because, is_first=is_first_answer)
     return CleanupReported(changed.state, changed.due_ms)
 
 
-def _tell_progress(
-    state: State, resource: Resource, made: Claim, event: EventType, text: str, *, is_first: bool
+def _emit_progress_event(
+    state: State, resource: Resource, current_claim: Claim, event: EventType, text: str, *, is_first: bool
 ) -> None:
-    """Only the first of a run of such events enters the resource's story."""
-    detail = sentences.reported(made, text)
+    """Emit an event about a cleanup's progress.
+
+    Only the first of a series of such events is also stored with the resource, for `explain` to show.
+    """
+    detail = sentences.reported(current_claim, text)
     if is_first:
-        state.chronicle(event, resource, detail, token=made.token)
+        state.chronicle(event, resource, detail, token=current_claim.token)
     else:
-        state.emit(event, *resource.key, token=made.token, detail=detail)
+        state.emit(event, *resource.key, token=current_claim.token, detail=detail)
 
 
 def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> CleanupReported | Refused:
-    """Postpone a cleanup whose handler answered "not yet". Nothing was touched, so the resource can still be leased."""
-    if refusal := _changed_since(state, operation, resource):
+    """Postpone a cleanup because its handler responded "not yet".
+
+    Nothing was deleted, so the resource can be leased.
+    """
+    if refusal := _refuse_if_changed(state, operation, resource):
         return refusal
-    because = _cut(operation.because)
+    because = _truncate_error(operation.because)
     if resource.key in state.answers.locked and not operation.is_locked:
-        state.answers.pop(resource.key)  # the wait for a writer begins when the lock ends
-    begins, due_ms = _store_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
+        # The target's lock has been released, so the wait for its last writer is timed from now.
+        state.answers.pop(resource.key)
+    is_first_answer, due_ms = _store_handler_answer(
+        state, resource, AnswerKind.NOT_YET, because, _clamp_delay_ms(operation.again_in_ms)
+    )
     if operation.is_timed:
         state.answers.put(resource.key, replace(state.answers[resource.key], is_timed=True))
     if operation.is_locked:
         state.answers.put(resource.key, replace(state.answers[resource.key], is_locked=True))
         due_ms = max(due_ms, state.clock_ms + len(state.answers.locked) * PAUSE_MS_PER_LOCK)
     transitions.postpone(state, resource, due_ms)
-    if begins:  # the same answer may repeat for years
+    if is_first_answer:  # record only the first response, because the handler may repeat it for years
         state.chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))
     return CleanupReported(ResourceState.DUE, due_ms)
 
 
-def _changed_since(state: State, operation: PostponeCleanup | KeepCleanup, resource: Resource) -> Refused | None:
-    seen = (resource.generation, resource.revision) == (operation.generation, operation.revision)
-    if seen and resource.state is ResourceState.DUE and resource.due_ms <= state.clock_ms:
+def _refuse_if_changed(state: State, operation: PostponeCleanup | KeepCleanup, resource: Resource) -> Refused | None:
+    """Return a refusal if the resource has changed since the leader read it, or its cleanup is not due. Else None."""
+    is_unchanged = (resource.generation, resource.revision) == (operation.generation, operation.revision)
+    if is_unchanged and resource.state is ResourceState.DUE and resource.due_ms <= state.clock_ms:
         return None
     return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since it was looked at")
 
 
-def _store_answer(
+def _store_handler_answer(
     state: State, resource: Resource, kind: AnswerKind, because: str, again_in_ms: int, *, begun: bool = False
 ) -> tuple[bool, int]:
-    """Store an answer. Return whether it begins a run of its kind, and when the cleanup is due again.
+    """Store a handler's response about an unfinished cleanup, and compute when the cleanup is due again.
 
-    Partial progress is due at once. If the backend names no delay, the total wait doubles, within the retry delay's
-    bounds.
+    Return (whether the response is the first of its kind in a row, the due time). After partial progress the cleanup is
+    due immediately. Otherwise, if the backend specified no delay, the total wait doubles each time, within the
+    namespace's limits for retry delays.
     """
     key = resource.key
-    known = state.answers.get(key)
-    begins = known is None or known.kind is not kind
-    since_ms = state.clock_ms if known is None or begins else known.since_ms
-    state.answers.put(key, HandlerAnswer(*key, kind, because, since_ms, begun or (known is not None and known.begun)))
+    previous = state.answers.get(key)
+    is_first_answer = previous is None or previous.kind is not kind
+    since_ms = state.clock_ms if previous is None or is_first_answer else previous.since_ms
+    has_begun = begun or (previous is not None and previous.begun)
+    state.answers.put(key, HandlerAnswer(*key, kind, because, since_ms, has_begun))
     if kind is AnswerKind.GOES_ON:
-        return begins, state.clock_ms
+        return is_first_answer, state.clock_ms
     settings = state.namespaces[resource.namespace].cleanup
     wait_ms = again_in_ms or min(state.clock_ms - since_ms, settings.retry_delay_ms_max)
-    return begins, state.clock_ms + max(wait_ms, settings.retry_delay_ms_min)
+    return is_first_answer, state.clock_ms + max(wait_ms, settings.retry_delay_ms_min)
 
 
-def _cut(text: str) -> str:
+def _truncate_error(text: str) -> str:
     return text.encode()[:ERROR_BYTES_MAX].decode("utf-8", "ignore")
 
 
-def _bounded(again_in_ms: int) -> int:
+def _clamp_delay_ms(again_in_ms: int) -> int:
     return min(max(0, again_in_ms), AGAIN_MS_MAX)
 
 
 def lapse(state: State, resource: Resource) -> None:
-    """End a claim whose deadline passed without a report. Its executor must have stopped by now."""
-    made = resource.claim
-    assert made is not None, "only a claim lapses"
-    # It counts even under a new leader: a handler that crashes its node each time must end as a dead letter, too.
-    error = sentences.lapsed(made, still_leads=made.epoch == state.epoch)
+    """End a claim whose deadline has passed without a report. Its executor must have stopped the attempt by now."""
+    current_claim = resource.claim
+    assert current_claim is not None, "only a claim lapses"
+    # The timeout counts as a failure even if the leader has changed. Otherwise a cleanup that crashes its node on
+    # every attempt would never become a dead letter.
+    error = sentences.lapsed(current_claim, still_leads=current_claim.epoch == state.epoch)
     breakers.end_trial(state, resource, ReportResult.FAILED)
     row_batches.end_claim(state, resource, None)
     if pending := state.pending_verdicts.discard(resource.key):
-        _carry_out(state, resource, pending)
+        _apply_verdict(state, resource, pending)
     else:
-        resource = _note_unknown_effect(state, resource, made, unanswered=True)
-        _await_revival(state, _fail(state, resource, made, error))
+        resource = _note_unknown_effect(state, resource, current_claim, unanswered=True)
+        _mark_for_auto_retry(state, _retry_or_dead_letter(state, resource, current_claim, error))
 
 
 def void(state: State, resource: Resource) -> None:
-    """End a claim at a restore. Its executor belongs to an earlier incarnation, and may run until the deadline.
+    """End a claim that was restored from a backup. The old cluster's executor may still run until the deadline.
 
-    It counts as lapsed, and no new claim is granted before the deadline. A pending verdict must be given again. Until
-    then the resource is a dead letter, so that an abandoned target is not cleaned after all.
+    The attempt counts as failed, and no new claim is granted before its deadline. If an operator's verdict was pending,
+    the operator must give it again. Until then the cleanup is a dead letter, so that a target which the operator
+    abandoned is not deleted after all.
     """
-    made = resource.claim
-    assert made is not None, "only a claim is voided"
+    current_claim = resource.claim
+    assert current_claim is not None, "only a claim is voided"
     breakers.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
     row_batches.end_claim(state, resource, None)
-    resource = _note_unknown_effect(state, resource, made, unanswered=True)
+    resource = _note_unknown_effect(state, resource, current_claim, unanswered=True)
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
-        _fail(state, resource, made, sentences.voided(made), not_before_ms=made.deadline_ms + 1)
+        _retry_or_dead_letter(
+            state, resource, current_claim, sentences.voided(current_claim), not_before_ms=current_claim.deadline_ms + 1
+        )
     else:
-        _park(state, resource, sentences.voided_with_verdict(made, pending.actor, pending.verdict))
+        _make_dead_letter(state, resource, sentences.voided_with_verdict(current_claim, pending.actor, pending.verdict))
 
 
-def _done(
+def _record_target_gone(
     state: State,
     resource: Resource,
-    made: Claim,
+    current_claim: Claim,
     outcome: CleanupOutcome,
     trash_until_ms: int,
     last_bytes: int | None,
     *,
     because: str = "",
 ) -> CleanupReported:
-    """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
+    """Complete the current cleanup because its target is gone, and update the namespace's counters.
+
+    A target that was not found counts as deleted if an earlier attempt removed a part of it, or if the backend accepted
+    an earlier delete request.
+    """
     key = resource.key
-    detail = sentences.reported(made, because) if because else sentences.attempt(made)
+    detail = sentences.reported(current_claim, because) if because else sentences.attempt(current_claim)
     if key in state.batch_progress.rows:
-        detail = sentences.reported(made, sentences.rows_in_batches(state.batch_progress[key]))
+        detail = sentences.reported(current_claim, sentences.rows_in_batches(state.batch_progress[key]))
     pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
     if outcome is ALREADY_GONE:
         answer = state.answers.rows.get(key)
-        outcome = CleanupOutcome.DELETED if answer is not None and answer.begun else resource.if_gone
+        had_begun = answer is not None and answer.begun
+        outcome = CleanupOutcome.DELETED if had_begun else resource.if_gone
     if outcome and resource.interrupted is None:
-        _count(state, resource, outcome)
-        detail = sentences.found_nothing(made) if outcome is ALREADY_GONE else detail
+        _update_outcome_counters(state, resource, outcome)
+        if outcome is ALREADY_GONE:
+            detail = sentences.found_nothing(current_claim)
     if trash_until_ms:
-        known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
-        state.cleaned.put(resource.namespace, replace(known, trashed=known.trashed + 1))
+        previous = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
+        state.cleaned.put(resource.namespace, replace(previous, trashed=previous.trashed + 1))
     size_bytes = _total_bytes(resource, last_bytes) if outcome is CleanupOutcome.DELETED else None
     ending = endings.of_current(
         resource, state.clock_ms, End.of(outcome), endings.why_of(resource), trash_until_ms, size_bytes
@@ -478,64 +561,76 @@ def _done(
     if because and not ending.reason:
         ending = replace(ending, reason=because)
     if outcome is not ALREADY_GONE and state.features.sizes:
-        _count_bytes(state, ending)
-    rest = _complete(state, resource, outcome, ending, detail, token=made.token)
-    if rest is None:
-        return _OVER
+        _update_byte_counters(state, ending)
+    remaining = _complete(state, resource, outcome, ending, detail, token=current_claim.token)
+    if remaining is None:
+        return _NO_CLEANUP_LEFT
     if pending is not None and pending.verdict is OperatorVerdict.ABANDONED:
-        _carry_out(state, rest, pending)
-    return CleanupReported(rest.state, rest.due_ms)
+        _apply_verdict(state, remaining, pending)
+    return CleanupReported(remaining.state, remaining.due_ms)
 
 
 def _total_bytes(resource: Resource, last_bytes: int | None) -> int | None:
+    """Return the bytes that all attempts removed. If any amount is unknown, return the size observed before them."""
     if resource.removed_bytes is None or last_bytes is None:
         return resource.seen_bytes
     return min(resource.removed_bytes + last_bytes, BYTES_MAX)
 
 
-def _count_bytes(state: State, ending: Ending) -> None:
+def _update_byte_counters(state: State, ending: Ending) -> None:
+    """Add a finished cleanup's size to the deleted or trashed bytes of its namespace and handler."""
     key = (ending.namespace, ending.handler)
-    known = state.removed.rows.get(key) or Removed(*key)
+    previous = state.removed.rows.get(key) or Removed(*key)
     if ending.removed_bytes is None:
-        tally = replace(known, unknown_sizes=known.unknown_sizes + 1)
+        updated = replace(previous, unknown_sizes=previous.unknown_sizes + 1)
     elif ending.trash_until_ms:
-        tally = replace(known, trashed_bytes=min(known.trashed_bytes + ending.removed_bytes, BYTES_MAX))
+        updated = replace(previous, trashed_bytes=min(previous.trashed_bytes + ending.removed_bytes, BYTES_MAX))
     else:
-        tally = replace(known, deleted_bytes=min(known.deleted_bytes + ending.removed_bytes, BYTES_MAX))
-    state.removed.put(key, tally)
+        updated = replace(previous, deleted_bytes=min(previous.deleted_bytes + ending.removed_bytes, BYTES_MAX))
+    state.removed.put(key, updated)
 
 
-def _count(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
-    """Count the end of the current cleanup. A resource counts at its first deletion, or else at its end."""
+def _update_outcome_counters(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
+    """Add the outcome of the current cleanup to the namespace's counters.
+
+    A resource with several cleanups is counted once: at its first deletion, or after its last cleanup if none of them
+    found anything. Each cleanup that is skipped because of a keep is counted separately.
+    """
     if state.features.step_outcomes and resource.steps is not None and outcome is not KEPT:
         before = resources.outcomes_so_far(resource)
         found_nothing = not resource.steps.later and overall((*before, outcome)) is CleanupOutcome.ALREADY_GONE
-        if CleanupOutcome.DELETED in before or not (outcome is CleanupOutcome.DELETED or found_nothing):
+        was_counted = CleanupOutcome.DELETED in before
+        if was_counted or not (outcome is CleanupOutcome.DELETED or found_nothing):
             return
-    known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
-    nothing = outcome is ALREADY_GONE
+    previous = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
+    was_gone = outcome is ALREADY_GONE
     if outcome is KEPT:
-        tally = replace(known, kept=known.kept + 1)
-    elif nothing and resource.moved_away:
-        tally = replace(known, already_gone=known.already_gone + 1, moved_away=known.moved_away + 1)
+        updated = replace(previous, kept=previous.kept + 1)
+    elif was_gone and resource.moved_away:
+        updated = replace(previous, already_gone=previous.already_gone + 1, moved_away=previous.moved_away + 1)
     else:
-        tally = replace(
-            known,
-            deleted=known.deleted + (not nothing),
-            already_gone=known.already_gone + nothing,
-            recent=((known.recent << 1) | nothing) & ((1 << RECENT_MAX) - 1),
-            example=resource.name if nothing else known.example,
-        )
-    state.cleaned.put(resource.namespace, tally)
+        # `recent` has one bit for each of the latest cleanups. A set bit means that the target was already gone.
+        recent = (previous.recent << 1) & ((1 << RECENT_MAX) - 1)
+        if was_gone:
+            updated = replace(
+                previous, already_gone=previous.already_gone + 1, recent=recent | 1, example=resource.name
+            )
+        else:
+            updated = replace(previous, deleted=previous.deleted + 1, recent=recent)
+    state.cleaned.put(resource.namespace, updated)
 
 
 def _complete(
     state: State, resource: Resource, outcome: CleanupOutcome, ending: Ending, detail: Sentence, *, token: int = 0
 ) -> Resource | None:
-    """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
+    """Record the resource's current cleanup as done.
+
+    Return the resource with its next cleanup due, or None if this was the last cleanup and the resource was removed.
+    """
     actor = ending.actor if ending.cause is Cause.FINISHED else ""
     trash_until_ms = ending.trash_until_ms
-    is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)  # its keep has the row
+    # A file that `keep_as` renamed is not listed as a deletion, because the history lists the keep of its new name.
+    is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)
     if state.batch_progress.rows and resource.interrupted is None:
         ending = row_batches.with_rows(state, resource, ending)
         state.batch_progress.discard(resource.key)
@@ -551,25 +646,33 @@ def _complete(
     if state.features.step_outcomes and (steps is not None or outcome is KEPT):
         outcomes = (*resources.outcomes_so_far(resource), outcome)
     if steps is not None:
-        claims = max(1, resource.claims)  # a part is gone, if only by hand, so it is never leased again
+        # Count at least one claim, even if the step was done by hand, so that the resource cannot be leased again.
+        claims = max(1, resource.claims)
         steps = replace(steps, done=steps.done + 1, claims_before=claims if later else 0)
         detail = sentences.with_step(detail, steps.done, len(steps.cleanups))
     is_cleaned = not later and KEPT not in outcomes
     if outcome is not KEPT:
         kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
-        of_all = outcomes if is_cleaned else ()
-        told = overall(of_all) if of_all else outcome
+        all_outcomes = outcomes if is_cleaned else ()
+        event_outcome = overall(all_outcomes) if all_outcomes else outcome
         until_ms = max(trash) if is_cleaned and trash else trash_until_ms
-        done = state.chronicle(
-            kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=of_all, trash_until_ms=until_ms
+        done_event = state.chronicle(
+            kind,
+            resource,
+            detail,
+            token=token,
+            holder=actor,
+            outcome=event_outcome,
+            outcomes=all_outcomes,
+            trash_until_ms=until_ms,
         )
-        tombstone = _tombstone(state, resource, done, outcome, steps=steps, outcomes=outcomes, trash=trash)
-        most = state.bounds.tombstones_max
+        tombstone = _build_tombstone(state, resource, done_event, outcome, steps=steps, outcomes=outcomes, trash=trash)
+        tombstones_max = state.bounds.tombstones_max
         if tombstone.number and is_listed:
-            state.deletions.keep(tombstone.number, tombstone, most)
+            state.deletions.keep(tombstone.number, tombstone, tombstones_max)
         if is_cleaned:
             transitions.remove(state, "cleaned", resource)
-            state.tombstones.keep(resource.key, tombstone, most)
+            state.tombstones.keep(resource.key, tombstone, tombstones_max)
             return None
     if steps is None or not later:
         resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes, trash=trash)
@@ -578,10 +681,10 @@ def _complete(
     return transitions.next_step(state, resource, steps, outcomes, trash)
 
 
-def _tombstone(
+def _build_tombstone(
     state: State,
     resource: Resource,
-    done: Event,
+    done_event: Event,
     outcome: CleanupOutcome,
     *,
     steps: Steps | None,
@@ -596,54 +699,68 @@ def _tombstone(
         cleanup=resource.cleanup,
         labels=resource.labels,
         fencing_token=resource.fencing_token,
-        claim_token=done.token,
+        claim_token=done_event.token,
         attempts=resource.attempts,
         cleaned_ms=state.clock_ms,
         outcome=outcome,
         last_holder=resource.last_holder,
-        number=done.index if state.features.deletion_record else 0,
+        number=done_event.index if state.features.deletion_record else 0,
         steps=steps,
         outcomes=outcomes,
         trash=trash,
     )
 
 
-def _report_under_verdict(
-    state: State, resource: Resource, made: Claim, kind: EventType, error: str
+def _record_report_with_pending_verdict(
+    state: State, resource: Resource, current_claim: Claim, kind: EventType, error: str
 ) -> CleanupReported:
-    """Record a report under a pending verdict. The claim stays, since the attempt may still take effect."""
-    state.chronicle(kind, resource, sentences.reported_under_verdict(made, error), token=made.token)
-    return CleanupReported(resource.state, made.deadline_ms + 1)
+    """Record a report that arrives while an operator's verdict on the cleanup is pending.
+
+    The claim stays in place until its deadline, because the attempt may still take effect.
+    """
+    state.chronicle(kind, resource, sentences.reported_under_verdict(current_claim, error), token=current_claim.token)
+    return CleanupReported(resource.state, current_claim.deadline_ms + 1)
 
 
-def _fail(state: State, resource: Resource, made: Claim, error: Sentence, *, not_before_ms: int = 0) -> Resource:
+def _retry_or_dead_letter(
+    state: State, resource: Resource, current_claim: Claim, error: Sentence, *, not_before_ms: int = 0
+) -> Resource:
+    """Count a failed attempt. Schedule a retry, or make the cleanup a dead letter if it has no attempts left."""
     state.answers.discard(resource.key)
     if resource.failures + 1 >= state.namespaces[resource.namespace].cleanup.attempts_max:
-        return _park(state, resource, error)
-    return _wait_again(state, resource, made, error, failed=True, not_before_ms=not_before_ms)
+        return _make_dead_letter(state, resource, error)
+    return _schedule_retry(state, resource, current_claim, error, failed=True, not_before_ms=not_before_ms)
 
 
-def _wait_again(
-    state: State, resource: Resource, made: Claim, error: Sentence, *, failed: bool, not_before_ms: int = 0
+def _schedule_retry(
+    state: State, resource: Resource, current_claim: Claim, error: Sentence, *, failed: bool, not_before_ms: int = 0
 ) -> Resource:
+    """End the claim, and make the cleanup due again after a backoff delay. `failed` counts the attempt as a failure."""
     failures = resource.failures + (1 if failed else 0)
-    delay_ms = retry_delay_ms(state, resource.namespace, max(1, failures), made.token)
+    delay_ms = retry_delay_ms(state, resource.namespace, max(1, failures), current_claim.token)
     delay_ms = max(delay_ms, not_before_ms - state.clock_ms)
     changed = transitions.retry_later(state, resource, due_ms=state.clock_ms + delay_ms, failures=failures, error=error)
-    detail = sentences.reported_with_retry(made, error, delay_ms)
-    state.chronicle(EventType.CLEANUP_FAILED, resource, detail, token=made.token)
+    detail = sentences.reported_with_retry(current_claim, error, delay_ms)
+    state.chronicle(EventType.CLEANUP_FAILED, resource, detail, token=current_claim.token)
     return changed
 
 
 def retry_delay_ms(state: State, namespace: str, failures: int, token: int) -> int:
-    """Exponential, capped, with a jitter of half its length drawn from the token: the same on every node."""
+    """Return the delay before the next attempt: capped exponential backoff, reduced by a jitter of up to 50%.
+
+    The jitter is derived from the claim's token, so that every node computes the same delay.
+    """
     settings = state.namespaces[namespace].cleanup
-    delay_ms = min(settings.retry_delay_ms_max, settings.retry_delay_ms_min << min(failures - 1, 40))
-    spread = xxhash.xxh3_64_intdigest(token.to_bytes(8, "big")) % 1_024
-    return delay_ms // 2 + (delay_ms - delay_ms // 2) * spread // 1_023
+    doublings = min(failures - 1, 40)
+    delay_ms = min(settings.retry_delay_ms_max, settings.retry_delay_ms_min << doublings)
+    fixed_ms = delay_ms // 2
+    jitter_ms_max = delay_ms - fixed_ms
+    jitter = xxhash.xxh3_64_intdigest(token.to_bytes(8, "big")) % 1_024
+    return fixed_ms + jitter_ms_max * jitter // 1_023
 
 
-def _park(state: State, resource: Resource, error: Sentence) -> Resource:
+def _make_dead_letter(state: State, resource: Resource, error: Sentence) -> Resource:
+    """Stop retrying the resource's cleanup, and record `error` as the reason."""
     state.answers.discard(resource.key)
     changed = transitions.give_up(state, resource, error)
     state.chronicle(EventType.CLEANUP_DEAD_LETTER, resource, error)
@@ -654,58 +771,75 @@ def _park(state: State, resource: Resource, error: Sentence) -> Resource:
 
 
 def keep(state: State, operation: KeepCleanup, resource: Resource) -> CleanupReported | Refused:
-    """End a due cleanup without a claim, because its target is kept, its handler says so, or it was done before."""
-    if refusal := _changed_since(state, operation, resource) or _held(resource):
+    """End a due cleanup without deleting anything.
+
+    This happens if the target was made permanent, if the handler asks to keep the whole resource, or if the cleanup had
+    already been done before a restore.
+    """
+    if refusal := _refuse_if_changed(state, operation, resource) or _refuse_if_held(resource):
         return refusal
     assert resource.cleanup is not None, "what is due has a cleanup"
     if operation.whole:
-        return _keep_whole(state, resource, _cut(operation.because))
+        return _keep_whole_resource(state, resource, _truncate_error(operation.because))
     if resource.interrupted is None:
         if not keeps.is_kept(state, resource.cleanup.target):
             return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept")
-        _count(state, resource, KEPT)
+        _update_outcome_counters(state, resource, KEPT)
     ending = endings.of_current(resource, state.clock_ms, End.KEPT, endings.KEPT)
-    rest = _complete(state, resource, KEPT, ending, sentences.NOTHING)
-    return _OVER if rest is None else CleanupReported(rest.state, rest.due_ms)
+    remaining = _complete(state, resource, KEPT, ending, sentences.NOTHING)
+    return _NO_CLEANUP_LEFT if remaining is None else CleanupReported(remaining.state, remaining.due_ms)
 
 
-def _keep_whole(state: State, resource: Resource, because: str) -> CleanupReported:
-    """Keep the resource, unless a part of it is deleted. Then an operator has to decide about the rest."""
+def _keep_whole_resource(state: State, resource: Resource, because: str) -> CleanupReported:
+    """Make the resource permanent at its handler's request, and skip all of its remaining cleanups.
+
+    If a part of the resource was already deleted, make the cleanup a dead letter instead, for an operator to decide.
+    """
     assert resource.cleanup is not None, "a handler has answered"
     answer = state.answers.get(resource.key)
     has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
     if has_begun or not set(resources.outcomes_so_far(resource)) <= _DELETED_NOTHING:
-        return CleanupReported(_park(state, resource, sentences.kept_too_late(because)).state, 0)
+        dead_letter = _make_dead_letter(state, resource, sentences.kept_too_late(because))
+        return CleanupReported(dead_letter.state, 0)
     keeps.remember(state, resource)
     for _ in resource.cleanups_left:
-        _count(state, resource, KEPT)
+        _update_outcome_counters(state, resource, KEPT)
     detail = sentences.kept_by_handler(resource.cleanup.handler, because)
     resources.forget_kept(state, resource, detail, Why(Cause.KEPT, reason=because))
-    return _OVER
+    return _NO_CLEANUP_LEFT
 
 
 # -- After a restore (I9) ----------------------------------------------------------------------------------------------
-# The old cluster may have finished a resource after the backup, and its name may have been used again. Once a cleanup
-# has begun, the holders of that later generation cannot lease the restored one, so it needs other protection:
+# After the backup was taken, the old cluster may have finished cleaning a resource, and a holder may have created a
+# new resource with the same name. If the restored resource's cleanup had already begun, that holder cannot lease it. So
+# the holder's data is protected in two other ways:
 #
-# - The first cleanup is asked again before a later one runs, because it may keep or postpone the whole resource.
-# - If the executor finds something else than the cleanups had left, it makes a dead letter. To retry that is consent.
+# - Before a later cleanup runs, the first cleanup's handler is consulted again, because it may keep or postpone the
+#   whole resource.
+# - If the executor finds a target that differs from what the earlier attempts left, the cleanup becomes a dead letter.
+#   An operator who retries that dead letter consents to the deletion.
 
 
 def mark_restored(state: State) -> None:
-    """Mark the resources whose cleanups have begun. It does nothing outside the quarantine after a restore."""
+    """Flag the restored resources whose cleanups had already begun, so that their targets are checked again.
+
+    This does nothing unless cleanups are still suspended after a restore (the quarantine).
+    """
     if not state.features.restored_steps or quarantine.left_ms(state) is None:
         return
     states = (ResourceState.DUE, ResourceState.DEAD_LETTER)
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
     for resource in map(state.resources.of_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
-            row_batches.end_claim(state, resource, None)  # the reports since the backup are lost
-            _ask_again(state, transitions.mark_restored(state, resource, restored=True))
+            row_batches.end_claim(state, resource, None)  # any batches reported after the backup are unknown
+            _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
 
 
-def _ask_again(state: State, resource: Resource) -> Resource:
-    """A dead letter stays at its failed cleanup until it is due again."""
+def _recheck_first_step_if_restored(state: State, resource: Resource) -> Resource:
+    """Rewind a restored resource to its first cleanup, so that the handler can still keep or postpone the resource.
+
+    This applies only while the resource is due. A dead letter stays at its failed cleanup until it is retried.
+    """
     if not (resource.restored and resource.step and resource.state is ResourceState.DUE):
         return resource
     state.answers.discard(resource.key)
@@ -716,7 +850,10 @@ def _ask_again(state: State, resource: Resource) -> Resource:
 
 
 def settle(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
-    """Apply an operator's verdict, unless the resource has changed since the operator saw it."""
+    """Apply an operator's decision about a cleanup.
+
+    Refuse it if the resource has changed since the operator read it.
+    """
     if operation.generation not in (0, resource.generation) or operation.revision not in (0, resource.revision):
         return Refused(
             Reason.RESOURCE_CHANGED,
@@ -728,19 +865,20 @@ def settle(state: State, operation: SettleCleanup, resource: Resource) -> Resour
         return _retarget(state, operation, resource, operation.target)
     match operation.verdict:
         case OperatorVerdict.RETRY:
-            return _try_again(state, resource, operation.actor, operation.reason)
+            return _retry_now(state, resource, operation.actor, operation.reason)
         case OperatorVerdict.NOW:
             return resources.end_grace(state, operation, resource)
         case OperatorVerdict.DISCARD:
-            return _discard(state, operation, resource)
+            return _discard_dead_letter(state, operation, resource)
         case OperatorVerdict.DONE | OperatorVerdict.ABANDONED:
-            return _finish(state, operation, resource)
+            return _finish_by_operator(state, operation, resource)
 
 
-def _discard(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
+def _discard_dead_letter(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
+    """Give up a failed cleanup, and forget its resource without deleting anything."""
     if resource.state is not ResourceState.DEAD_LETTER:
-        return _not_dead_letter(resource)
-    if refusal := _may_drop(state, resource):
+        return _refuse_not_dead_letter(resource)
+    if refusal := _check_removal(state, resource):
         return refusal
     state.chronicle(EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor)
     resources.note_abandoned(state, resource, Why(Cause.DISCARDED, operation.actor, operation.reason))
@@ -749,42 +887,51 @@ def _discard(state: State, operation: SettleCleanup, resource: Resource) -> Reso
 
 
 def _retarget(state: State, operation: SettleCleanup, resource: Resource, target: str) -> ResourceChanged | Refused:
-    """Move the cleanup to a new target and retry it, once no attempt can reach the old target."""
+    """Point the cleanup at a new target and retry it.
+
+    Refuse while an earlier attempt may still affect the old target.
+    """
     old = resource.cleanup
-    if old is None or old.target == target or not _may_try_again(state, resource):
-        return _try_again(state, resource, operation.actor, operation.reason)
+    if old is None or old.target == target or not _can_retry(state, resource):
+        return _retry_now(state, resource, operation.actor, operation.reason)
     embargo = state.embargoes.get(resource.key)
-    late_until_ms = max(resources.late_attempts_end_ms(state, resource), 0 if embargo is None else embargo.until_ms)
+    embargo_until_ms = 0 if embargo is None else embargo.until_ms
+    late_until_ms = max(resources.late_attempts_end_ms(state, resource), embargo_until_ms)
     if late_until_ms:
         why = f"an earlier attempt may still reach {old.target!r}; give it another target when that is over"
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
-    if refusal := _may_drop(state, resource) or resources.may_own(state, target):
+    if refusal := _check_removal(state, resource) or resources.may_own(state, target):
         return refusal
     if keeps.contains_kept(state, target):
         why = f"the new target {target!r} contains something that was kept; discard the cleanup instead"
         return Refused(Reason.CLEANUP_CONFLICT, why, "resource")
     moved = transitions.retarget(state, resource, replace(old, target=target))
     state.answers.discard(resource.key)
-    return _try_again(state, moved, operation.actor, _cut(sentences.retargeted(old.target, target, operation.reason)))
+    reason = _truncate_error(sentences.retargeted(old.target, target, operation.reason))
+    return _retry_now(state, moved, operation.actor, reason)
 
 
-def _may_try_again(state: State, resource: Resource) -> bool:
-    waits = resource.state is ResourceState.DUE and (resource.claims > 0 or resource.due_ms > state.clock_ms)
-    return waits or resource.state is ResourceState.DEAD_LETTER
+def _can_retry(state: State, resource: Resource) -> bool:
+    """Return True if the cleanup is a dead letter, or is waiting after an earlier attempt or a postponement."""
+    is_waiting = resource.state is ResourceState.DUE and (resource.claims > 0 or resource.due_ms > state.clock_ms)
+    return is_waiting or resource.state is ResourceState.DEAD_LETTER
 
 
-def _try_again(state: State, resource: Resource, actor: str, reason: str) -> ResourceChanged | Refused:
-    """Give a dead letter all its attempts again, or end the wait of a failed or postponed cleanup."""
-    if not _may_try_again(state, resource):
-        return _not_dead_letter(resource)
+def _retry_now(state: State, resource: Resource, actor: str, reason: str) -> ResourceChanged | Refused:
+    """Retry a cleanup at an operator's request.
+
+    A dead letter gets its full number of attempts again. A failed or postponed cleanup skips its remaining delay.
+    """
+    if not _can_retry(state, resource):
+        return _refuse_not_dead_letter(resource)
     if resource.restored and sentences.read_made_again(resource.last_error):
         resource = transitions.mark_restored(state, resource, restored=False)
-    changed = _ask_again(state, transitions.retry_now(state, resource))
+    changed = _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
     state.chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
-def _not_dead_letter(resource: Resource) -> Refused:
+def _refuse_not_dead_letter(resource: Resource) -> Refused:
     return Refused(
         Reason.NOT_DEAD_LETTER,
         f"the cleanup of {resource.name!r} is {resource.state}; only a dead letter can be retried or discarded",
@@ -793,22 +940,25 @@ def _not_dead_letter(resource: Resource) -> Refused:
     )
 
 
-def _finish(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
-    """Settle a cleanup as DONE or ABANDONED, now or when its claim ends.
+def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
+    """Mark a cleanup as DONE or ABANDONED. If an attempt is running, defer this until the attempt's claim ends.
 
-    The outcome's state is CLAIMED while an attempt may still take effect, even one that was reported as failed.
+    The response reports the state CLAIMED as long as any attempt may still take effect, even an attempt that was
+    reported as failed.
     """
-    if refusal := _may_finish(state, resource):
+    if refusal := _check_finish(state, resource):
         return refusal
     pending = PendingVerdict(resource.namespace, resource.name, operation.verdict, operation.actor, operation.reason)
     if resource.claim is None:
-        settled = ResourceState.CLEANED if pending.verdict is OperatorVerdict.DONE else resource.state
+        reported_state = ResourceState.CLEANED if pending.verdict is OperatorVerdict.DONE else resource.state
         if resources.late_attempts_end_ms(state, resource):
-            settled = ResourceState.CLAIMED
+            reported_state = ResourceState.CLAIMED
         detail = sentences.verdict_given(pending.verdict, pending.reason)
         state.chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
-        _carry_out(state, resource, pending)
-        return ResourceChanged(resource.revision + 1, ResourceState.DUE if resource.key in state.resources else settled)
+        _apply_verdict(state, resource, pending)
+        if resource.key in state.resources:  # the resource has a further cleanup, which is due now
+            reported_state = ResourceState.DUE
+        return ResourceChanged(resource.revision + 1, reported_state)
     key = resource.key
     if state.pending_verdicts.get(key) == pending:
         return ResourceChanged(resource.revision, resource.state)  # a repeated verdict changes nothing
@@ -819,7 +969,8 @@ def _finish(state: State, operation: SettleCleanup, resource: Resource) -> Resou
     return ResourceChanged(changed.revision, changed.state)
 
 
-def _may_finish(state: State, resource: Resource) -> Refused | None:
+def _check_finish(state: State, resource: Resource) -> Refused | None:
+    """Return a refusal if an operator may not mark this resource's cleanup as done or abandoned, otherwise None."""
     if resource.state is ResourceState.LIVE:
         return Refused(
             Reason.RESOURCE_IN_USE,
@@ -834,15 +985,17 @@ def _may_finish(state: State, resource: Resource) -> Refused | None:
             "resource",
             metadata=(("state", resource.state.value),),
         )
-    return _held(resource) or _attempted_before(state, resource)
+    return _refuse_if_held(resource) or _refuse_if_attempted_before_restore(state, resource)
 
 
-def _may_drop(state: State, resource: Resource) -> Refused | None:
-    """Why an operator may not remove this unclaimed resource yet, or None."""
-    return _held(resource) or _attempted_before(state, resource) if state.features.guarded_drops else None
+def _check_removal(state: State, resource: Resource) -> Refused | None:
+    """Return a refusal if an operator may not remove this unclaimed resource yet, otherwise None."""
+    if not state.features.guarded_drops:
+        return None
+    return _refuse_if_held(resource) or _refuse_if_attempted_before_restore(state, resource)
 
 
-def _held(resource: Resource, action: str = "finishing its cleanup") -> Refused | None:
+def _refuse_if_held(resource: Resource, action: str = "finishing its cleanup") -> Refused | None:
     if not resource.holds:
         return None
     return Refused(
@@ -852,8 +1005,12 @@ def _held(resource: Resource, action: str = "finishing its cleanup") -> Refused 
     )
 
 
-def _attempted_before(state: State, resource: Resource) -> Refused | None:
-    """Refuse during a quarantine: the restore voided the claims, but could not stop their executors."""
+def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Refused | None:
+    """Return a refusal if a cleanup attempt from before a recent restore may still be running, otherwise None.
+
+    A restore cancels the claims, but cannot stop the old cluster's executors. So the refusal lasts until the wait after
+    the restore (the quarantine) has ended.
+    """
     left_ms = quarantine.left_ms(state)
     if left_ms is None or not resource.claims or resource.drawn_in == state.incarnation:
         return None
@@ -867,7 +1024,8 @@ def _attempted_before(state: State, resource: Resource) -> Refused | None:
     )
 
 
-def _carry_out(state: State, resource: Resource, pending: PendingVerdict) -> None:
+def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) -> None:
+    """Apply an operator's verdict: forget the resource if it was abandoned, or else complete its current cleanup."""
     detail = sentences.verdict_carried_out(pending.verdict, pending.reason, pending.actor)
     why = Why(Cause.FINISHED, pending.actor, pending.reason)
     if pending.verdict is OperatorVerdict.ABANDONED:
@@ -876,31 +1034,34 @@ def _carry_out(state: State, resource: Resource, pending: PendingVerdict) -> Non
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
     resources.cover_late_attempts(state, resource)
-    _complete(state, resource, outcome, endings.of_current(resource, state.clock_ms, End.of(outcome), why), detail)
+    ending = endings.of_current(resource, state.clock_ms, End.of(outcome), why)
+    _complete(state, resource, outcome, ending, detail)
 
 
 # -- Forgetting --------------------------------------------------------------------------------------------------------
-# An operator removes a resource without cleaning it. Ending its leases takes `force`, because their holders find out
-# only at the next renewal. A claim must end first, even one that a restore voided: its attempt could delete the next
-# resource of this name.
+# An operator can remove a resource without cleaning it. If it has leases, this requires `force`, because the holders
+# find out only at their next renewal. Any claim must end first, even a claim that a restore cancelled, because its
+# attempt could delete the target of the next resource with this name.
 
 
 def forget(state: State, operation: ForgetResource, resource: Resource) -> ResourceChanged | Refused:
-    if refusal := _may_forget(state, operation, resource):
+    """Remove a resource from the cluster's records and end its leases, without deleting its target."""
+    if refusal := _check_forget(state, operation, resource):
         return refusal
     holder = state.leases[resource.leases[-1]].holder if resource.leases else ""
     resources.note_abandoned(state, resource, Why(Cause.FORGOTTEN, operation.actor, operation.reason), holder=holder)
     for lease in [state.leases[lease_id] for lease_id in resource.leases]:
         if leases.is_over(state, lease):
-            over = leases.end_of(state, lease)
-            leases.close(state, lease, over.reason, ended_ms=over.ended_ms)
+            ended = leases.end_of(state, lease)
+            leases.close(state, lease, ended.reason, ended_ms=ended.ended_ms)
         else:
             leases.close(state, lease, EndReason.RESOURCE_FORGOTTEN)
     resources.forget(state, resource, sentences.forgotten(operation.actor, operation.reason), actor=operation.actor)
     return ResourceChanged(resource.revision + 1, resource.state)
 
 
-def _may_forget(state: State, operation: ForgetResource, resource: Resource) -> Refused | None:
+def _check_forget(state: State, operation: ForgetResource, resource: Resource) -> Refused | None:
+    """Return a refusal if the resource may not be forgotten now, otherwise None."""
     if operation.generation not in (0, resource.generation):
         return Refused(
             Reason.RESOURCE_NOT_FOUND,
@@ -911,13 +1072,13 @@ def _may_forget(state: State, operation: ForgetResource, resource: Resource) -> 
     if resource.claim is not None:
         return Refused(
             Reason.RESOURCE_BEING_CLEANED,
-            f"resource {resource.name!r} is being cleaned by {resource.claim.executor} (attempt {resource.claim.attempt}); "
-            "forget it when that has ended",
+            f"resource {resource.name!r} is being cleaned by {resource.claim.executor} "
+            f"(attempt {resource.claim.attempt}); forget it when that has ended",
             "resource",
             max(resources.BEING_CLEANED_RETRY_MS_MIN, resource.claim.deadline_ms - state.clock_ms),
             metadata=(("state", ResourceState.CLAIMED.value),),
         )
-    if refusal := _held(resource, "forgetting it"):
+    if refusal := _refuse_if_held(resource, "forgetting it"):
         return refusal
     if resource.leases and not operation.force:
         return Refused(
@@ -926,4 +1087,4 @@ def _may_forget(state: State, operation: ForgetResource, resource: Resource) -> 
             "force",
             metadata=(("leases", str(len(resource.leases))),),
         )
-    return _may_drop(state, resource)
+    return _check_removal(state, resource)

@@ -1,6 +1,6 @@
-"""Bytes to and from values: the log's batches, and what nodes forward to each other.
+"""Encodes and decodes the log's batches, and the operations and outcomes that nodes forward to each other.
 
-Strict in both directions: unknown tags, wrong types and missing fields are errors, never guesses.
+Decoding is strict: an unknown tag, a wrong type or a missing field is an error.
 """
 
 from collections.abc import Sequence
@@ -15,16 +15,19 @@ from garbagetruck.cluster.machine.operations import Batch, CreateCluster, Forwar
 from garbagetruck.cluster.machine.outcomes import Outcome
 
 STAMP_MS_MAX = 1 << 53
-"""285,000 years. Below this, no sum of a stamp and a bound exceeds 64 bits."""
+"""The largest valid timestamp of a batch, about 285,000 years.
+
+Adding any permitted duration to a timestamp up to this value cannot overflow 64 bits.
+"""
 
 TAG_BYTES_MAX = 4
-"""With it, the header of its array may grow."""
+"""The most bytes that a type tag adds to an encoded operation, including the growth of its array header."""
 
 A = TypeVar("A")
 
 
 class _WrittenBatch(Entry, Generic[A], frozen=True):
-    """A `Batch` whose operations are still in their forms."""
+    """A `Batch` as it is stored in the log, with its operations still in their wire formats (see `forms`)."""
 
     format: int
     epoch: int
@@ -45,11 +48,11 @@ _format_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 class Unreadable(Exception):
-    """The bytes are damaged, or of the wrong kind."""
+    """Raised when bytes cannot be decoded, because they are corrupt or contain a different kind of value."""
 
 
 class FormatTooNew(Exception):
-    """The bytes need a higher feature level than this node has."""
+    """Raised when data was written at a higher feature level than this node can read."""
 
     def __init__(self, what: str, found: int, level: int) -> None:
         super().__init__(f"{what} of format {found}, this node reads up to {level}")
@@ -58,24 +61,32 @@ class FormatTooNew(Exception):
 
     @property
     def remedy(self) -> str:
-        """What an operator can do, as a clause."""
+        """Advice on how an operator can fix the error, for use in a message."""
         if self.found <= LEVEL_NEWEST:
             return f"set node.feature_level to {self.found}, or more"
         return "start the version that wrote it, or a newer one"
 
 
 def encode_batch(batch: Batch, *, lowest_format: bool = False) -> bytes:
-    """`lowest_format`: write the lowest format that the batch needs, in place of its own."""
-    arrays = list(map(_written, batch.operations))
-    needed = batch.format
+    """Encode a batch for the log.
+
+    If `lowest_format` is set, ignore `batch.format` and write the lowest format number that the batch's content allows.
+    """
+    arrays = list(map(_operation_to_array, batch.operations))
+    batch_format = batch.format
     if lowest_format:
-        needed = _needed([forms.OF_TAG[tag] for tag in {each[0] for each in arrays}], batch.operations, batch.unix_ms)
-    fields = (needed, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, arrays)
+        used_forms = [forms.OF_TAG[tag] for tag in {each[0] for each in arrays}]
+        batch_format = _required_format(used_forms, batch.operations, batch.unix_ms)
+    fields = (batch_format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, arrays)
     return _encoder.encode((*fields, batch.unix_ms) if batch.unix_ms else fields)
 
 
-def _written(operation: Any) -> forms.Values:
-    """The two operations that hold members at level 1 omit a member's unset later fields. `AddMember` never does."""
+def _operation_to_array(operation: Any) -> forms.Values:
+    """Convert an operation to the array that is written to the log.
+
+    `RegisterMember` and `CreateCluster` must stay readable at feature level 1, so their member records omit newer
+    fields that are unset. `AddMember` always writes all fields.
+    """
     written = forms.write(operation)
     if type(operation) is RegisterMember:
         return (*written[:-1], operation.member.written())
@@ -85,46 +96,54 @@ def _written(operation: Any) -> forms.Values:
 
 
 def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
-    """Raise `Unreadable` for anything but a batch, `FormatTooNew` for one of a later format than `level`.
+    """Decode a batch from the log.
 
-    A batch whose format is below what its operations need is unreadable: a node of a lower level would misread it.
+    Raise `FormatTooNew` if the batch's format is newer than `level`, and `Unreadable` if the bytes are not a valid
+    batch. A batch that declares a lower format than its operations need is invalid, because an older node would misread
+    it.
     """
     try:
         batch = _batch_decoder.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        newer = _format_of(payload)
-        if newer is not None and newer > level:
-            raise FormatTooNew("batch", newer, level) from error
+        found_format = _peek_format(payload)
+        if found_format is not None and found_format > level:
+            raise FormatTooNew("batch", found_format, level) from error
         raise Unreadable(f"not a batch: {error}") from error
     if batch.format > level:
         raise FormatTooNew("batch", batch.format, level)
     operations = forms.read(batch.operations)
-    used = [forms.OF_ARRAY[array] for array in set(map(type, batch.operations))]
-    if batch.format < _needed(used, operations, batch.unix_ms):
-        raise Unreadable(f"not a batch: format {batch.format} is below what is in it")
+    used_forms = [forms.OF_ARRAY[array] for array in set(map(type, batch.operations))]
+    if batch.format < _required_format(used_forms, operations, batch.unix_ms):
+        raise Unreadable(f"not a batch: format {batch.format} is lower than its content requires")
     if not 0 <= batch.at_ms <= STAMP_MS_MAX or not 0 <= batch.unix_ms <= STAMP_MS_MAX:
-        raise Unreadable(f"not a batch: its stamp {batch.at_ms} or its time of day {batch.unix_ms} is out of range")
+        raise Unreadable(f"not a batch: its timestamp {batch.at_ms} or its time of day {batch.unix_ms} is out of range")
     return Batch(batch.format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, operations, batch.unix_ms)
 
 
-def _needed(used: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
-    """`features.format_of`, from the forms where they suffice. That spares a look at each operation."""
-    needed = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
-    for form in used:
+def _required_format(used_forms: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
+    """Return the lowest batch format that can hold these operations.
+
+    The result equals `features.format_of`. This is faster, because most operations need no inspection: their wire
+    format alone determines their level.
+    """
+    batch_format = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
+    for form in used_forms:
         if form.kind in features.LEVEL_BY_VALUE:
-            needed = max(needed, *[features.level_of_values(each) for each in operations if type(each) is form.kind])
-        needed = max(needed, form.level)
-    return needed
+            levels = [features.level_of_values(each) for each in operations if type(each) is form.kind]
+            batch_format = max(batch_format, *levels)
+        batch_format = max(batch_format, form.level)
+    return batch_format
 
 
 def require_readable(payload: bytes, level: int) -> None:
-    """Raise `FormatTooNew` for a batch of a later format than `level`. Many times faster than decoding it."""
-    found = _format_of(payload)
-    if found is not None and found > level:
-        raise FormatTooNew("batch", found, level)
+    """Raise `FormatTooNew` if the encoded batch has a newer format than `level`. This is much faster than decoding."""
+    found_format = _peek_format(payload)
+    if found_format is not None and found_format > level:
+        raise FormatTooNew("batch", found_format, level)
 
 
-def _format_of(payload: bytes) -> int | None:
+def _peek_format(payload: bytes) -> int | None:
+    """Return the format number of an encoded batch without decoding its operations, or None if it is unreadable."""
     try:
         return msgspec.msgpack.decode(_format_decoder.decode(payload)[0], type=int)
     except (msgspec.MsgspecError, IndexError, RecursionError):
@@ -132,16 +151,19 @@ def _format_of(payload: bytes) -> int | None:
 
 
 def encode_operations(operations: Sequence[Operation]) -> bytes:
-    return _encoder.encode(list(map(_written, operations)))
+    return _encoder.encode(list(map(_operation_to_array, operations)))
 
 
 def size_bytes_max(operations: Sequence[Operation]) -> int:
-    """No less than `encode_operations` takes, and found far sooner: all fields count, and the longest tag."""
+    """Return an upper bound on the size of `encode_operations(operations)`, much faster than calling it.
+
+    The bound assumes that every field is written, and that every tag has the maximum length.
+    """
     return len(_encoder.encode(operations)) + TAG_BYTES_MAX * len(operations)
 
 
 def decode_operations(payload: bytes) -> tuple[ForwardedOperation, ...]:
-    """Raise `Unreadable` for anything else."""
+    """Decode operations that another node forwarded. Raise `Unreadable` if the bytes are invalid."""
     try:
         return forms.read(_operations_decoder.decode(payload))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -153,7 +175,7 @@ def encode_outcomes(outcomes: Sequence[Outcome]) -> bytes:
 
 
 def decode_outcomes(payload: bytes) -> tuple[Outcome, ...]:
-    """Raise `Unreadable` for anything else."""
+    """Decode the outcomes of forwarded operations. Raise `Unreadable` if the bytes are invalid."""
     try:
         return _outcomes_decoder.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -1,4 +1,7 @@
-"""FORMAT: the tables of holders that may come back. They decide nothing: see `comebacks`. Feature level 9."""
+"""FORMAT: the tables that record which holders may reacquire a resource after losing a lease (feature level 9).
+
+This module only stores the records. The rules are in `comebacks`.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -11,7 +14,7 @@ from garbagetruck.cluster.machine.tables import DigestSum, PlainTable, Table
 
 
 class Absence(Record, frozen=True):
-    """A lease that ended without its holder's doing."""
+    """The record of a lease that ended although its holder did not release it, for example because it expired."""
 
     id: str
     namespace: str
@@ -21,11 +24,14 @@ class Absence(Record, frozen=True):
     ended_ms: int
     reason: EndReason
     may_return: bool
-    """False if somebody ended it on purpose. Then the record only tells its holder so."""
+    """Whether the holder may bypass limits to lease the resource again.
+
+    False if somebody else ended the lease on purpose. The record then only serves to explain the end to the holder.
+    """
 
 
 class Returning(Record, frozen=True):
-    """A session that was opened to take resources back, and has taken none yet."""
+    """A session that a holder opened to reacquire its lost leases, and that has not reacquired any yet."""
 
     id: str
     namespace: str
@@ -33,29 +39,36 @@ class Returning(Record, frozen=True):
 
 
 class Admission(Record, frozen=True):
-    """What an open ticket has let past the limits. These may have ended since. Feature level 10."""
+    """The lease, sessions and copies that were allowed to exceed the limits because of a ticket (feature level 10).
+
+    Some of them may have ended since they were recorded.
+    """
 
     id: str
-    """Of the ticket's lease."""
+    """The id of the ticket's lease."""
     lease_id: str = ""
     session_ids: tuple[str, ...] = ()
     copies: tuple[str, ...] = ()
-    """The names of the resources into which its receiver has copied the thing."""
+    """The names of the resources that the ticket's receiver created as copies of the ticket's file."""
 
 
 class AbsenceTable(PlainTable[str, Absence]):
+    """The `Absence` records by lease id, with an index by resource."""
+
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Absence, lambda each: each.id)
         self._by_resource: Multimap[ResourceKey, str] = Multimap()
         self.from_sessions: Counter[HolderKey] = Counter()
-        """How many of each holder's had a session, and may return."""
+        """For each holder, the number of its lost leases that belonged to a session and may be reacquired."""
 
     def of_resource(self, key: ResourceKey) -> Iterator[Absence]:
-        """The oldest first. Read before anything changes."""
+        """Iterate over the resource's records, oldest first. Do not change the table while iterating."""
         return map(self.rows.__getitem__, self._by_resource.values(key))
 
     def oldest(self, key: ResourceKey) -> Absence | None:
-        return None if (first := self._by_resource.first(key)) is None else self.rows[first]
+        """Return the resource's oldest record, or None if it has none."""
+        lease_id = self._by_resource.first(key)
+        return None if lease_id is None else self.rows[lease_id]
 
     @override
     def put(self, key: str, record: Absence) -> None:
@@ -73,17 +86,21 @@ class AbsenceTable(PlainTable[str, Absence]):
         return record
 
     def drop_all_of(self, key: ResourceKey) -> None:
+        """Remove all records of the resource."""
         for each in self._by_resource.pop(key):
             self._remove(each)
 
     def _remove(self, key: str) -> Absence:
+        """Remove and return a record. The caller must update the index by resource."""
         record = PlainTable.pop(self, key)
         if record.session_id and record.may_return:
-            _count_down(self.from_sessions, (record.namespace, record.holder))
+            _decrement_count(self.from_sessions, (record.namespace, record.holder))
         return record
 
 
 class ReturningTable(Table[str, Returning]):
+    """The `Returning` records by session id, with a count for each holder."""
+
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Returning, lambda each: each.id)
         self.counts: Counter[HolderKey] = Counter()
@@ -96,11 +113,11 @@ class ReturningTable(Table[str, Returning]):
     @override
     def pop(self, key: str) -> Returning:
         record = super().pop(key)
-        _count_down(self.counts, (record.namespace, record.holder))
+        _decrement_count(self.counts, (record.namespace, record.holder))
         return record
 
 
-def _count_down(counts: Counter[HolderKey], key: HolderKey) -> None:
+def _decrement_count(counts: Counter[HolderKey], key: HolderKey) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]

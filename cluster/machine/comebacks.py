@@ -1,15 +1,21 @@
-"""Holders that come back. Once for each lease that expired, no limit refuses its holder or that one's session (I12).
+"""Lets a holder whose lease expired lease the resource again, regardless of quotas and other limits (I12).
 
-- A lease that ends without its holder's doing leaves an `Absence`, which lasts as long as the resource's generation.
-  So a comeback does not depend on the bounded records of ended leases and sessions.
-- An acquire of the same holder that names the generation uses the absence up. Nobody else gains by it.
-- A holder may have as many new sessions that have taken nothing back yet as it has absences from sessions.
-- A restore leaves no record of the leases and sessions that it has lost. While its quarantine lasts, every session may
-  be replaced, and a holder that names a lost lease may have one on a resource that the restored cluster would clean.
+This is called a *comeback*. Each expired lease allows one comeback, and a new session for it.
 
-The receiver of an open ticket passes the limits, too: its thing would otherwise go when the ticket expires. Each ticket
-admits one lease at a time. While that place is free, it also admits the session for such a lease. While it is
-taken, it admits that session's copies: `keep_as` needs one, and a full queue could otherwise never drain.
+- A lease that ends although its holder did not release it leaves an `Absence` record, which can last as long as the
+  resource's generation. So a comeback does not depend on the size-limited records of ended leases and sessions.
+- When the same holder acquires the resource and names its generation, the record is consumed. No other holder can use
+  the record.
+- A holder may open one session beyond the limits for each lease that it lost with a session. Such a session counts
+  against that allowance until it has reacquired a lease.
+- A restore leaves no record of the leases and sessions that it lost. So during the quarantine after a restore, any
+  session may be replaced, and a holder that names a lost lease may lease a resource that the restored cluster would
+  otherwise clean.
+
+The receiver of an open ticket also bypasses the limits, because its file would otherwise be deleted when the ticket
+expires. This is called an *admission*. Each ticket admits one lease at a time. While there is no such lease, the ticket
+also admits sessions in which to take it. While there is one, the ticket admits new resources in the same session as
+copies: `keep_as` needs a copy, and without it a full queue could never drain.
 """
 
 from msgspec.structs import replace
@@ -24,18 +30,28 @@ from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 ABSENT_MS_MAX = 7 * DAY_MS
-"""Others may use a resource for years. So each new absence drops the oldest, once that outlasts the grace by this."""
+"""How long the record of a lost lease is kept at least, in addition to the resource's grace period.
+
+Other holders may keep a resource alive for years, so each new record removes the resource's oldest record if that is
+older than this.
+"""
 SESSIONS_PER_TICKET_MAX = 16
-"""At a time. A receiver that fails keeps its session, and the ticket may go to another."""
+"""The maximum number of open sessions that may exceed the limits because of one ticket.
+
+One is not enough, because a receiver that fails keeps its session, and the ticket may pass to another receiver.
+"""
 COPIES_PER_TICKET_MAX = 4
-"""At a time."""
+"""The maximum number of concurrently leased copies that may exceed the limits because of one ticket."""
 NO_ROOM = Refused(
     Reason.OVERLOADED, "the cluster has room only for holders that come back; try again later", retry_after_ms=1_000
 )
 
 
 def note_absence(state: State, lease: Lease, reason: EndReason, ended_ms: int, *, may_return: bool) -> None:
-    """Call it after the lease has left its resource."""
+    """Record that a lease ended although its holder did not release it.
+
+    Call this after the lease has been detached from its resource.
+    """
     key = (lease.namespace, lease.resource)
     if not state.features.comebacks or key not in state.resources:
         return
@@ -46,7 +62,7 @@ def note_absence(state: State, lease: Lease, reason: EndReason, ended_ms: int, *
 
 
 def is_too_late(state: State, key: ResourceKey, generation: int) -> bool:
-    """Whether this generation is gone, or a cleanup may have touched it."""
+    """Return True if this generation of the resource no longer exists, or a cleanup may have deleted some of it."""
     if not generation or not state.features.comebacks:
         return False
     resource = state.resources.get(key)
@@ -54,40 +70,44 @@ def is_too_late(state: State, key: ResourceKey, generation: int) -> bool:
 
 
 def expired_lease(state: State, key: ResourceKey, generation: int, holder: str) -> str:
-    """The id of a lease for which the holder may take this generation back; empty if there is none."""
+    """Return the id of an expired lease that entitles the holder to reacquire this resource, or "" if there is none."""
     if not generation or not state.features.comebacks or is_too_late(state, key, generation):
         return ""
     for absence in state.absences.of_resource(key):
         if absence.holder == holder and absence.may_return:
             return absence.id
-    unswept = _unswept_sessions(state, key[0], holder)
-    return next((each for each in state.resources[key].leases if state.leases[each].session_id in unswept), "")
+    unswept_session_ids = _unswept_sessions(state, key[0], holder)
+    return next(
+        (each for each in state.resources[key].leases if state.leases[each].session_id in unswept_session_ids), ""
+    )
 
 
 def _unswept_sessions(state: State, namespace: str, holder: str) -> set[str]:
-    """The holder's expired sessions, as long as the sweep has not ended all their leases."""
+    """Return the ids of the holder's expired sessions whose leases the sweep has not finished ending."""
     expired = (each for each in state.draining.values() if each.reason is EndReason.EXPIRED)
     return {each.id for each in expired if (each.namespace, each.holder) == (namespace, holder)}
 
 
 def awaits_session(state: State, namespace: str, holder: str) -> bool:
-    """Whether the holder needs one more session to take its resources back."""
-    absent = state.absences.from_sessions[namespace, holder] + len(_unswept_sessions(state, namespace, holder))
-    return state.features.comebacks and state.returning.counts[namespace, holder] < absent
+    """Return True if the holder may open another session, beyond the limits, to reacquire its lost leases."""
+    allowance = state.absences.from_sessions[namespace, holder] + len(_unswept_sessions(state, namespace, holder))
+    return state.features.comebacks and state.returning.counts[namespace, holder] < allowance
 
 
 def _is_in_quarantine(state: State, namespace: str) -> bool:
+    """Return True if the namespace's cleanups are still suspended after a restore, and comebacks are enabled."""
     return state.features.comebacks and quarantine.left_ms(state, namespace) is not None
 
 
 def follows_restore(state: State, operation: AcquireLease) -> bool:
-    """Whether it names a lease from before the latest restore, since which nothing has been cleaned."""
+    """Return True if the acquire replaces a lease that the latest restore lost, and cleanups have not resumed yet."""
     generation = operation.lost_generation
-    is_earlier = bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation
-    return is_earlier and _is_in_quarantine(state, operation.namespace)
+    is_from_before_restore = bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation
+    return is_from_before_restore and _is_in_quarantine(state, operation.namespace)
 
 
 def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
+    """Return True if the operation replaces a lease or session that expired or that a restore lost."""
     if isinstance(operation, OpenSession):
         is_awaited = operation.resumes and awaits_session(state, operation.namespace, operation.holder)
         return is_awaited or (operation.resumes and _is_in_quarantine(state, operation.namespace))
@@ -102,10 +122,12 @@ def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
 
 
 def note_session(state: State, session: Session) -> None:
+    """Record a session that was opened to reacquire lost leases, so that it counts against its holder's allowance."""
     state.returning.put(session.id, Returning(session.id, session.namespace, session.holder))
 
 
 def note_return(state: State, lease: Lease, expired_id: str) -> None:
+    """Record that `lease` has replaced the expired lease `expired_id`, which cannot be used for another comeback."""
     state.absences.discard(expired_id)
     state.returning.discard(lease.session_id)
 
@@ -114,47 +136,55 @@ def note_return(state: State, lease: Lease, expired_id: str) -> None:
 
 
 def passes_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
+    """Return True if the operation may bypass limits, because it replaces a lost lease or session, or has a ticket."""
     return is_comeback(state, operation) or is_admitted(state, operation)
 
 
 def is_admitted(state: State, operation: AcquireLease | OpenSession) -> bool:
+    """Return True if the operation names an open ticket that lets it bypass limits."""
     if isinstance(operation, OpenSession):
         return admits(state, operation.namespace, operation.ticket_id, None)
     return admits(state, operation.namespace, operation.ticket_id, operation.resource, operation.session_id)
 
 
 def admits(state: State, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
-    """Whether the ticket admits a lease on this resource now. None asks for a session instead."""
+    """Return True if the ticket currently lets a new lease on `resource` bypass limits.
+
+    Pass `resource=None` to check a new session instead of a lease.
+    """
     ticket = state.leases.get(ticket_id) if state.features.ticket_admissions else None
     if ticket is None or ticket.namespace != namespace or kinds.of(state, ticket) is not TICKET:
         return False
-    known = _admission(state, ticket)
-    if not known.lease_id:
-        return len(known.session_ids) < SESSIONS_PER_TICKET_MAX if resource is None else ticket.resource == resource
-    if resource is None or not session_id or state.leases[known.lease_id].session_id != session_id:
+    admission = _current_admission(state, ticket)
+    if not admission.lease_id:
+        if resource is None:
+            return len(admission.session_ids) < SESSIONS_PER_TICKET_MAX
+        return ticket.resource == resource
+    if resource is None or not session_id or state.leases[admission.lease_id].session_id != session_id:
         return False
-    return (namespace, resource) not in state.resources and len(known.copies) < COPIES_PER_TICKET_MAX
+    return (namespace, resource) not in state.resources and len(admission.copies) < COPIES_PER_TICKET_MAX
 
 
-def note_admitted(state: State, ticket_id: str, made: Lease | Session) -> None:
-    known = _admission(state, state.leases[ticket_id])
-    if isinstance(made, Session):
-        known = replace(known, session_ids=(*known.session_ids, made.id))
-    elif known.lease_id:
-        known = replace(known, copies=(*known.copies, made.resource))
+def note_admitted(state: State, ticket_id: str, admitted: Lease | Session) -> None:
+    """Record that a new lease or session was allowed to bypass limits because of this ticket."""
+    admission = _current_admission(state, state.leases[ticket_id])
+    if isinstance(admitted, Session):
+        admission = replace(admission, session_ids=(*admission.session_ids, admitted.id))
+    elif admission.lease_id:
+        admission = replace(admission, copies=(*admission.copies, admitted.resource))
     else:
-        known = replace(known, lease_id=made.id)
-    state.admissions.put(ticket_id, known)
+        admission = replace(admission, lease_id=admitted.id)
+    state.admissions.put(ticket_id, admission)
 
 
-def _admission(state: State, ticket: Lease) -> Admission:
-    """The ticket's record, without what has ended."""
-    known = state.admissions.get(ticket.id) or Admission(ticket.id)
+def _current_admission(state: State, ticket: Lease) -> Admission:
+    """Return the ticket's `Admission` record, without the leases, sessions and copies that have ended."""
+    admission = state.admissions.get(ticket.id) or Admission(ticket.id)
     return Admission(
         ticket.id,
-        known.lease_id if known.lease_id in state.leases else "",
-        tuple(each for each in known.session_ids if each in state.sessions),
-        tuple(each for each in known.copies if _is_leased(state, (ticket.namespace, each))),
+        admission.lease_id if admission.lease_id in state.leases else "",
+        tuple(each for each in admission.session_ids if each in state.sessions),
+        tuple(each for each in admission.copies if _is_leased(state, (ticket.namespace, each))),
     )
 
 

@@ -1,7 +1,12 @@
-"""Whether holders went silent in such numbers that the network may be cut.
+"""Detects a *cut*: so many holders going silent at the same time that the network has probably failed.
 
-The brakes count losses, which come only after the silence wait. By then the fleet may have grown or shrunk. So a
-silence is judged as its wait begins, and the brakes later go by that `CutVerdict`. Nothing here engages a brake.
+A holder is *silent* if it stopped renewing without a sign of exit. Its leases expire only after an extra *silence
+wait*, and the brakes count only expiries. By that time the number of holders may have grown or shrunk. So each silence
+is evaluated when its wait begins, and the brakes later use the stored `CutVerdict`. This module never engages a brake
+itself.
+
+A *busy* holder has leases, and an *idle* holder has only a session. A *scope* is a namespace, or `FLEET` for the whole
+cluster.
 """
 
 from bisect import bisect_right
@@ -17,22 +22,25 @@ from garbagetruck.cluster.machine.model import CutVerdict, HolderKey, Overdue, S
 from garbagetruck.cluster.machine.state import State
 
 NO_CUT = 0
-"""In a `CutVerdict`, in place of the number of known holders."""
+"""The value that a `CutVerdict` stores, instead of the total number of holders, if no network failure was found."""
 
 
 class Cut(NamedTuple):
-    """How many holders went silent at once, and of how many."""
+    """A suspected network failure: the number of holders that went silent together, and the total number of holders."""
 
     silent: int
     known: int
 
 
 class _Silent(NamedTuple):
-    """An overdue session with leases, or an idle holder that went silent. They sort by their last heartbeat."""
+    """A holder that stopped renewing: either an overdue session with leases, or a holder without leases.
+
+    Instances sort by the time of their last heartbeat.
+    """
 
     heard_ms: int
     session_id: str
-    """Empty for an idle holder, whose session has expired."""
+    """The id of the overdue session. It is empty for a holder without leases, whose session has already expired."""
     namespace: str
     holder: str
 
@@ -41,38 +49,43 @@ class _Silent(NamedTuple):
 
 
 def judge(state: State, session: Session) -> None:
-    """Record whether this session's silence is part of a network cut. Call it as its silence wait begins.
+    """Record whether this session stopped renewing as part of a network failure.
 
-    It reads every overdue session, and so gives its verdict to all that went silent at about the same time.
+    Call this when the session's silence wait begins. It reads every overdue session, and records the same verdict for
+    all holders that went silent at about the same time.
     """
-    is_judged = _verdict(state, _of_session(state.overdue[session.id])).in_namespace is not None
+    is_judged = _get_verdict(state, _silence_of_session(state.overdue[session.id])).in_namespace is not None
     if not is_judged:
-        _judge_silences_near(state, session.namespace, state.heard_ms(session))
+        _evaluate_silences_near(state, session.namespace, state.heard_ms(session))
 
 
 def judge_idle(state: State, name: str) -> None:
-    """Do the same for the idle holders of a namespace that this sweep has found silent."""
+    """Record whether the namespace's idle holders that this sweep found silent are part of a network failure."""
     for loss in reversed(state.idle_losses.rows.values()):
         if loss.lost_ms < state.clock_ms:
             return
         if loss.is_silent and loss.namespace == name:
-            _judge_silences_near(state, name, loss.heard_ms)
+            _evaluate_silences_near(state, name, loss.heard_ms)
             return
 
 
-def _judge_silences_near(state: State, name: str, heard_ms: int) -> None:
-    silent = _by_scope(state, _all_silent(state))
+def _evaluate_silences_near(state: State, name: str, heard_ms: int) -> None:
+    """Record a verdict for every holder whose last heartbeat was within one brake window of `heard_ms`.
+
+    The verdict is computed twice: for the namespace `name`, and for the whole cluster.
+    """
+    silent = _group_by_scope(state, _all_silences(state))
     for scope in (name, FLEET):
         window_ms = _window_ms(state, scope)
-        near = [each for each in silent[scope] if abs(each.heard_ms - heard_ms) <= window_ms]
-        cut = _find_cut(state, scope, near, silent[scope])
-        for each in near:
+        nearby = [each for each in silent[scope] if abs(each.heard_ms - heard_ms) <= window_ms]
+        cut = _find_cut(state, scope, nearby, silent[scope])
+        for each in nearby:
             _record_verdict(state, scope, each, cut)
 
 
 def _record_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) -> None:
-    """Store the verdict for one scope. Once a silence is part of a cut, it stays so."""
-    verdict = _verdict(state, silent)
+    """Store whether this silent holder is part of a network failure in `scope`. A positive verdict is never changed."""
+    verdict = _get_verdict(state, silent)
     if verdict.known(scope):
         return
     known = NO_CUT if cut is None else cut.known
@@ -84,7 +97,8 @@ def _record_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) 
         state.streams.put(stream.id, replace(stream, verdict=verdict))
 
 
-def _verdict(state: State, silent: _Silent) -> CutVerdict:
+def _get_verdict(state: State, silent: _Silent) -> CutVerdict:
+    """Return the stored verdict for a silent holder, or an empty verdict if it has not been evaluated."""
     if not silent.session_id:
         return state.idle_losses[silent.namespace, silent.holder].verdict
     stream = state.streams.get(silent.session_id)
@@ -93,26 +107,28 @@ def _verdict(state: State, silent: _Silent) -> CutVerdict:
     return stream.verdict
 
 
-# -- Questions ---------------------------------------------------------------------------------------------------------
+# -- Queries -----------------------------------------------------------------------------------------------------------
 
 
 def count(state: State, sessions: Iterable[Overdue]) -> dict[str, int]:
-    """For each scope that may be cut, how many holders went silent at once: idle ones, and those of these sessions.
+    """Return how many holders went silent together, for each scope in which a network failure is suspected.
 
-    The scope's own brake may be off.
+    This counts the holders of `sessions`, and the silent holders that have no leases. It includes namespaces whose
+    brake is disabled.
     """
-    found = {}
-    for scope, silent in _by_scope(state, [*map(_of_session, sessions), *_idle(state)]).items():
-        candidates = [each for each in silent if _verdict(state, each).known(scope) != NO_CUT]
+    silent_counts = {}
+    silences = [*map(_silence_of_session, sessions), *_idle_silences(state)]
+    for scope, silent in _group_by_scope(state, silences).items():
+        candidates = [each for each in silent if _get_verdict(state, each).known(scope) != NO_CUT]
         if cut := _find_cut(state, scope, candidates, silent):
-            found[scope] = cut.silent
-    return found
+            silent_counts[scope] = cut.silent
+    return silent_counts
 
 
 def is_pending(state: State, scope: str) -> bool:
-    """Whether holders of the scope were found to be cut off, and their silence wait still runs."""
-    in_scope = (each for each in _all_silent(state) if scope in (FLEET, each.namespace))
-    verdicts = (_verdict(state, each) for each in in_scope)
+    """Return True if the scope has holders that went silent in a network failure, and are still being waited for."""
+    in_scope = (each for each in _all_silences(state) if scope in (FLEET, each.namespace))
+    verdicts = (_get_verdict(state, each) for each in in_scope)
     return any(each.in_namespace or each.in_fleet for each in verdicts)
 
 
@@ -120,24 +136,32 @@ def is_pending(state: State, scope: str) -> bool:
 
 
 def _find_cut(state: State, scope: str, candidates: list[_Silent], silent: list[_Silent]) -> Cut | None:
-    """The cut among `candidates`, if it is large enough for the brake. `silent`: all silences of the scope."""
+    """Return a `Cut` if enough of the `candidates` went silent together to engage the scope's brake, otherwise None.
+
+    `silent` lists all silent holders of the scope, including the candidates.
+    """
     settings = brake_scopes.settings(state, scope)
-    together = _largest_group(candidates, _window_ms(state, scope))
+    together = _largest_group_in_window(candidates, _window_ms(state, scope))
     if len(together) < settings.holders_min:
         return None
-    busy = _busy_holders(together)
-    idle = idle_holders.count(state, set(_namespaces(state, scope)), (each.heard_ms for each in together))
+    busy = _holders_with_leases(together)
+    idle = idle_holders.count(state, set(_namespaces_in_scope(state, scope)), (each.heard_ms for each in together))
     if brake_scopes.count_sources([*busy, *idle.silent]) < settings.holders_min:
         return None
     missing = len(busy) + len(idle.silent)
-    known = _count_busy(state, scope, len(busy), silent) + len(idle.silent) + idle.present
-    known = mass_losses.without_growth(known, scope, (_verdict(state, each) for each in together))
+    known_busy = _count_holders_with_leases(state, scope, len(busy), silent)
+    known = known_busy + len(idle.silent) + idle.present
+    known = mass_losses.without_growth(known, scope, (_get_verdict(state, each) for each in together))
     cut = Cut(missing, max(missing, known))
     return cut if brake_scopes.too_many(settings, cut.silent, cut.known) else None
 
 
-def _largest_group(silent: list[_Silent], window_ms: int) -> list[_Silent]:
-    """The most holders that went silent within one window, each by its latest session. A tie goes to the later."""
+def _largest_group_in_window(silent: list[_Silent], window_ms: int) -> list[_Silent]:
+    """Return the largest group of holders whose last heartbeats are all within `window_ms` of each other.
+
+    A holder with several sessions is represented by its latest one. If two groups are equally large, the later group is
+    returned.
+    """
     by_holder = {(each.namespace, each.holder): each for each in silent}
     latest = sorted(by_holder.values())
     times_ms = [each.heard_ms for each in latest]
@@ -149,34 +173,38 @@ def _largest_group(silent: list[_Silent], window_ms: int) -> list[_Silent]:
     return latest[largest.start : largest.stop]
 
 
-def _count_busy(state: State, scope: str, missing: int, silent: list[_Silent]) -> int:
-    """Count the holders with leases that the scope had when `missing` of them went silent together."""
-    names = _namespaces(state, scope)
+def _count_holders_with_leases(state: State, scope: str, missing: int, silent: list[_Silent]) -> int:
+    """Return how many holders with leases the scope had at the time when `missing` of them went silent together."""
+    names = _namespaces_in_scope(state, scope)
     with_leases = sum(state.renewers_with_leases.get(each, 0) for each in names)
-    silent_at_other_times = len(_busy_holders(silent)) - missing
+    silent_at_other_times = len(_holders_with_leases(silent)) - missing
     known = with_leases - silent_at_other_times
     return mass_losses.without_replacements(known, missing, departures.newcomers(state, names))
 
 
-def _busy_holders(silent: Iterable[_Silent]) -> set[HolderKey]:
+def _holders_with_leases(silent: Iterable[_Silent]) -> set[HolderKey]:
     return {(each.namespace, each.holder) for each in silent if each.session_id}
 
 
-def _all_silent(state: State) -> Iterator[_Silent]:
-    yield from (_of_session(each) for each in state.overdue.values() if each.id in state.leases_by_session)
-    yield from _idle(state)
+def _all_silences(state: State) -> Iterator[_Silent]:
+    """Yield the overdue sessions that have leases, and then the silent holders that have none."""
+    yield from (_silence_of_session(each) for each in state.overdue.values() if each.id in state.leases_by_session)
+    yield from _idle_silences(state)
 
 
-def _of_session(session: Overdue) -> _Silent:
+def _silence_of_session(session: Overdue) -> _Silent:
     return _Silent(session.heard_ms, session.id, session.namespace, session.holder)
 
 
-def _idle(state: State) -> Iterator[_Silent]:
+def _idle_silences(state: State) -> Iterator[_Silent]:
     return (_Silent(each.heard_ms, "", each.namespace, each.holder) for each in idle_holders.awaited(state))
 
 
-def _by_scope(state: State, silent: Iterable[_Silent]) -> dict[str, list[_Silent]]:
-    """List each silence under its namespace and under the fleet, the earliest first."""
+def _group_by_scope(state: State, silent: Iterable[_Silent]) -> dict[str, list[_Silent]]:
+    """Group silent holders by namespace, ordered by their last heartbeat.
+
+    Holders in namespaces whose brake is enabled are also listed under `FLEET`.
+    """
     scopes = defaultdict(list)
     for each in sorted(silent):
         scopes[each.namespace].append(each)
@@ -185,12 +213,17 @@ def _by_scope(state: State, silent: Iterable[_Silent]) -> dict[str, list[_Silent
     return scopes
 
 
-def _namespaces(state: State, scope: str) -> list[str]:
-    """The namespaces of a scope. Unlike the fleet's brake, a verdict includes those whose own brake is engaged."""
+def _namespaces_in_scope(state: State, scope: str) -> list[str]:
+    """Return the names of the namespaces that a scope covers.
+
+    For `FLEET` this is every namespace whose brake is enabled. Unlike `brake_scopes.counted_namespaces`, it includes
+    namespaces whose own brake is already engaged.
+    """
     if scope == FLEET:
         return [each.name for each in state.namespaces.values() if each.brake.enabled]
     return [scope]
 
 
 def _window_ms(state: State, scope: str) -> int:
-    return max((state.namespaces[each].brake.window_ms for each in _namespaces(state, scope)), default=0)
+    """Return the longest brake window among the scope's namespaces."""
+    return max((state.namespaces[each].brake.window_ms for each in _namespaces_in_scope(state, scope)), default=0)

@@ -1,11 +1,13 @@
-"""Things in doubt: a restore may have lost their keep, so they are cleaned only at an operator's word (I14, I18).
+"""Tracks the resources that are *in doubt* after a restore, and so are cleaned only with an operator's approval.
 
-- Whatever the backup knew is in doubt, and so is whatever a holder from before the restore registers anew.
-- The end of a lease settles nothing, because another holder may have kept the thing.
-- A keep or an erasure ends the doubt about one thing, and an operator ends it for a namespace. If a new lease cancels
-  the erasure, the doubt is back.
+A restore loses the latest writes, which may have included a *keep* that made a resource permanent (I14, I18).
 
-A namespace has one row for all its things, so ending the doubt takes the same time for any number of them.
+- Every resource in the backup is in doubt. So is every resource that a holder from before the restore creates again.
+- The end of a lease does not resolve the doubt, because another holder may have kept the resource.
+- A keep, or an erasure (`cleanup now`), resolves the doubt for one resource. If a new lease cancels the erasure, the
+  resource is in doubt again. An operator can resolve the doubt for a whole namespace.
+
+One record covers all resources of a namespace, so resolving the doubt takes the same time for any number of them.
 """
 
 from collections.abc import Iterable
@@ -19,15 +21,16 @@ from garbagetruck.cluster.machine.state import State
 
 
 def covers(state: State, resource: Resource) -> bool:
-    """Whether the resource is in doubt."""
+    """Return True if the resource is in doubt: a restore may have lost the request that made it permanent."""
     doubt = state.doubts.rows.get(resource.namespace)
     if doubt is None or not state.will_be_cleaned(resource) or resource.erased_in == state.incarnation:
         return False
-    return resource.generation >> TOKEN_COUNTER_BITS < doubt.before_incarnation or resource.doubt_token == doubt.token
+    is_from_backup = resource.generation >> TOKEN_COUNTER_BITS < doubt.before_incarnation
+    return is_from_backup or resource.doubt_token == doubt.token
 
 
 def begin(state: State, namespaces: Iterable[str]) -> None:
-    """Put all that the backup knew of these namespaces in doubt."""
+    """Mark all restored resources of these namespaces as in doubt, so that their cleanups wait for an operator."""
     token = state.incarnation << TOKEN_COUNTER_BITS
     for name in namespaces:
         state.doubts.put(name, Doubt(name, token, token, state.incarnation))
@@ -35,9 +38,14 @@ def begin(state: State, namespaces: Iterable[str]) -> None:
 
 
 def note_registered(state: State, resource: Resource, lost_generation: int) -> Resource:
-    """A holder has replaced a lost lease. An operator who has ended the doubt meanwhile did not see this thing."""
-    is_anew = lost_generation < state.incarnation << TOKEN_COUNTER_BITS < resource.generation
-    if not (is_anew and state.features.doubts and state.quarantine):
+    """Mark a resource as in doubt if a holder created it again after a restore lost it. Return the resource.
+
+    This applies even if an operator has already resolved the namespace's doubt, because that decision did not cover
+    this resource.
+    """
+    restore_token = state.incarnation << TOKEN_COUNTER_BITS
+    is_recreated = lost_generation < restore_token < resource.generation
+    if not (is_recreated and state.features.doubts and state.quarantine):
         return resource
     token = resource.fencing_token
     doubt = state.doubts.get(resource.namespace) or Doubt(resource.namespace, token, token)
@@ -46,16 +54,23 @@ def note_registered(state: State, resource: Resource, lost_generation: int) -> R
 
 
 def note_erasure(state: State, resource: Resource) -> Resource:
-    return update_index(state, transitions.end_doubt(state, resource)) if covers(state, resource) else resource
+    """Resolve any doubt about a resource, because an operator has ordered its deletion. Return the resource."""
+    if not covers(state, resource):
+        return resource
+    return update_index(state, transitions.end_doubt(state, resource))
 
 
 def end(state: State, namespace: str) -> None:
+    """Resolve the doubt about all resources of a namespace, so that it no longer blocks their cleanups."""
     state.doubts.discard(namespace)
     state.in_doubt.pop(namespace, None)
 
 
 def update_index(state: State, resource: Resource) -> Resource:
-    """Call it after each change that `covers` depends on."""
+    """Add the resource to the index `State.in_doubt`, or remove it, and return the resource.
+
+    Call this after every change that can affect the result of `doubts.covers`.
+    """
     if covers(state, resource):
         state.in_doubt.setdefault(resource.namespace, set()).add(resource.generation)
     elif resource.namespace in state.in_doubt:
@@ -64,9 +79,9 @@ def update_index(state: State, resource: Resource) -> Resource:
 
 
 def index(state: State) -> None:
-    """Fill `State.in_doubt`."""
+    """Build the index `State.in_doubt`, which lists the resources that are in doubt in each namespace."""
     for doubt in state.doubts.values():
-        for each in ResourceState:
-            generations = state.generations.after((doubt.namespace, each), 0)
+        for resource_state in ResourceState:
+            generations = state.generations.after((doubt.namespace, resource_state), 0)
             for generation in takewhile(doubt.generation_max.__ge__, generations):
                 update_index(state, state.resources.of_generation(generation))

@@ -1,8 +1,11 @@
-"""Tells how cleanups ended, for the history that is kept outside the state.
+"""Builds the records of how cleanups ended (*endings*), for the history that is stored outside the replicated state.
 
-Endings are a result of applying an entry, and no part of the state: no digest or snapshot has them, and they wait for
-no feature level. Each cleanup of a generation ends exactly once, and every node finds the same endings in an entry.
-A target that is kept without a resource has an ending, too. It stands for that of the file which `keep_as` renames.
+Applying a log entry returns its endings. They are not part of the state, so they appear in no digest or snapshot, and
+require no feature level. Each cleanup of a resource's generation ends exactly once, and every node computes the same
+endings for an entry.
+
+Keeping a target that has no resource also produces an ending. When `keep_as` renames a file, that ending replaces the
+ending of the file's old name.
 """
 
 from enum import StrEnum
@@ -13,20 +16,24 @@ from garbagetruck.cluster.machine.model import Cause, CleanupOutcome, Labels, Le
 
 
 class End(StrEnum):
-    """How a cleanup ended. The history stores these words."""
+    """The way in which a cleanup ended. These values are stored in the history."""
 
     DELETED = "deleted"
     ALREADY_GONE = "already_gone"
     SETTLED = "settled"
-    """An operator said that the target is gone."""
+    """An operator declared that the target is gone."""
     KEPT = "kept"
     ABANDONED = "abandoned"
-    """An operator or `when_absent` discarded, abandoned or forgot it. The target may still exist."""
+    """The cleanup was given up, by an operator or by the `when_absent` setting. The target may still exist."""
     UNREPORTED = "unreported"
-    """Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
+    """The target is gone, but it is unknown whether the cleanup deleted it.
+
+    Either an earlier attempt may have deleted it, or a member of the cluster was too old to record the difference.
+    """
 
     @classmethod
     def of(cls, outcome: CleanupOutcome) -> "End":
+        """Convert the state machine's `CleanupOutcome` to the value that the history stores."""
         return _OF_OUTCOME[outcome]
 
 
@@ -34,29 +41,32 @@ _OF_OUTCOME = {each: End(each.value or End.UNREPORTED) for each in CleanupOutcom
 
 
 class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The end of one cleanup of one resource."""
+    """The history's record of how and why one cleanup of a resource ended."""
 
     at_ms: int
-    """Cluster time."""
+    """When the cleanup ended, in cluster time."""
     namespace: str
     resource: str
     generation: int
     step: int
-    """Which of the resource's cleanups, from 0."""
+    """The position of this cleanup among the resource's cleanups, starting at 0."""
     handler: str
     target: str
     outcome: End
     last_holder: str
     labels: Labels
     actor: str = ""
-    """The operator behind its cause."""
+    """The operator who caused the cleanup or ended it, if any."""
     trash_until_ms: int = 0
-    """When the handler purges it from its trash, in milliseconds since 1970. 0: it is in no trash."""
+    """When the handler will purge the target from its trash, in Unix milliseconds.
+
+    0 if the target is not in a trash.
+    """
     cause: Cause = Cause.UNKNOWN
     reason: str = ""
-    """The operator's, or that of a handler that kept it or passed by its trash."""
+    """The reason that the operator gave, or the handler's reason for keeping the target or for bypassing its trash."""
     removed_bytes: int | None = None
-    """What was deleted, or moved into the trash. None: not known."""
+    """The number of bytes that were deleted or moved to the trash, or None if unknown."""
 
 
 RELEASED = Why(Cause.RELEASED)
@@ -65,7 +75,10 @@ KEPT = Why(Cause.KEPT)
 
 
 def why_of(resource: Resource) -> Why:
-    """Why an orphan is cleaned. The state omits the most common cause where the ends of its leases prove it."""
+    """Return the reason why an orphan is being cleaned.
+
+    The most common reason, that its holders released it, is not stored when it can be derived from `resource.ends`.
+    """
     if resource.why is not None:
         return resource.why
     if resource.grace_ended:
@@ -74,13 +87,14 @@ def why_of(resource: Resource) -> Why:
 
 
 def all_released(ends: LeaseEnds | None) -> bool:
+    """Return True if all of a resource's ended leases were released by their own holders, and none expired."""
     return ends is not None and not ends.expired and not ends.relied_until_ms
 
 
 def of_current(
     resource: Resource, at_ms: int, outcome: End, why: Why, trash_until_ms: int = 0, removed_bytes: int | None = None
 ) -> Ending:
-    """The ending of the resource's current cleanup."""
+    """Build the history record for the end of the resource's current cleanup."""
     assert resource.cleanup is not None, "only a cleanup ends"
     return Ending(
         at_ms,
@@ -102,7 +116,10 @@ def of_current(
 
 
 def of_rest(resource: Resource, at_ms: int, outcome: End, why: Why, *, holder: str = "") -> list[Ending]:
-    """The endings of the current cleanup and of those after it. `holder`: one whose lease is ending with them."""
+    """Build history records for the resource's current cleanup and all later ones, which end together.
+
+    If a lease ends together with the cleanups, pass its `holder`, which is then recorded as the last holder.
+    """
     if resource.cleanup is None:
         return []
     first = of_current(resource, at_ms, outcome, why)

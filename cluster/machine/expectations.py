@@ -1,8 +1,8 @@
-"""When will a resource be cleaned if nobody touches it again, and why then?
+"""Predicts when a resource will be cleaned if no client renews or changes it again, and explains why at that time.
 
-The answer is derived from the obstacles whenever it is asked for. So every list and page gives the same one, and it
-follows each change of a lease, a hold or a setting. It cannot foresee a brake that has not engaged, or a handler's
-answer.
+The prediction is computed on demand from the resource's `obstacles` (the reasons why it is not cleaned now). So all
+listings and pages agree, and they reflect every change of a lease, a hold or a setting. The prediction cannot account
+for a brake that has not engaged yet, or for a handler's response.
 """
 
 from msgspec.structs import replace
@@ -18,58 +18,70 @@ from garbagetruck.cluster.machine.state import State
 
 
 def expected_end(state: State, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
-    """The first obstacle that does not end by itself, or else the one that ends last.
+    """Return the obstacle that determines when the resource will be cleaned.
 
-    `of_node`: one that the state does not know, such as a missing worker.
+    This is the first obstacle that has no end time, or otherwise the obstacle that ends last. `of_node` is an
+    additional obstacle that only this node knows about, such as a missing worker.
     """
     if resource.claim is not None and not resource.holds and resource.key not in state.pending_verdicts.rows:
         return Obstacle(Wait.CLAIM, "it is being cleaned", max(1, resource.due_ms))
     is_live = resource.state is LIVE
-    # A lease that nobody touches expires, so the brakes will apply.
-    found = obstacles.of(state, replace(resource, ends=None) if is_live else resource, sweep_behind=False)
-    ahead = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]
+    # Assume that the remaining leases will expire. Clearing `ends` makes the brakes apply, as they do after an expiry.
+    predicted = replace(resource, ends=None) if is_live else resource
+    found = obstacles.of(state, predicted, sweep_behind=False)
+    relevant = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]
     if is_live:
-        ahead.append(end_by_leases(state, resource))
-    ahead = [each for each in ahead if each.kind.ended_by is not EndedBy.HANDLER] or ahead  # it may recover first
-    if lasting := next((each for each in ahead if not each.ends_ms), None):
-        return Obstacle(lasting.kind, lasting.description, advice=lasting.advice)
+        relevant.append(end_by_leases(state, resource))
+    # Ignore an unavailable handler if there are other obstacles, because it may recover before they end.
+    relevant = [each for each in relevant if each.kind.ended_by is not EndedBy.HANDLER] or relevant
+    if open_ended := next((each for each in relevant if not each.ends_ms), None):
+        return Obstacle(open_ended.kind, open_ended.description, advice=open_ended.advice)
     due = Obstacle(Wait.DUE, "it waits for its turn", max(1, resource.due_ms))
-    last = max(ahead, key=lambda each: each.until_ms, default=due)
+    last = max(relevant, key=lambda each: each.until_ms, default=due)
     if last.kind is Wait.HOLD:
-        return Obstacle(Wait.HOLD, _then_grace(state, resource, "its hold ends"), last.until_ms)
+        return Obstacle(Wait.HOLD, _describe_with_grace(state, resource, "its hold ends"), last.until_ms)
     return last
 
 
 def end_by_leases(state: State, resource: Resource) -> Obstacle:
-    """The end of the last lease of a live resource, and of the grace after it."""
+    """Return an obstacle that lasts until the resource's last lease expires and the following grace period ends."""
     leases = (state.leases.rows[each] for each in resource.leases)
     ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
     deadline_ms, last = max(ends, key=lambda each: each[0])
-    if (of_lease := kinds.of(state, last)) is TICKET:
+    lease_kind = kinds.of(state, last)
+    if lease_kind is TICKET:
         kind = Wait.TICKET
         event = Wait.TICKET.words
     elif silence := overdue.silence_of(state, last.session_id):
         kind = Wait.SILENT
         event = f"the wait for the silent holder {last.holder} ends"
         deadline_ms = silence.until_ms
-    elif of_lease is HEARTBEAT:
+    elif lease_kind is HEARTBEAT:
         kind = Wait.LEASE
         event = f"{last.holder} stops renewing its lease"
     else:
         kind = Wait.TIMER
         event = f"the timer of {last.holder} ends"
-    return Obstacle(
-        kind, _then_grace(state, resource, event), resources.grace_ends_ms(state, resource, deadline_ms + 1)
-    )
+    description = _describe_with_grace(state, resource, event)
+    return Obstacle(kind, description, resources.grace_ends_ms(state, resource, deadline_ms + 1))
 
 
-def _then_grace(state: State, resource: Resource, event: str) -> str:
+def _describe_with_grace(state: State, resource: Resource, event: str) -> str:
+    """Return the description `event`, followed by the length of the resource's grace period if it has one."""
     grace_ms = 0 if resource.grace_ended else state.grace_ms(resource)
-    if grace_ms and resource.is_scratch and (short_ms := state.grace_ms(if_released(resource))) != grace_ms:
-        return f"{event}, then {format_duration(grace_ms)} of grace; after a release it is {format_duration(short_ms)}"
-    return f"{event}, then {format_duration(grace_ms)} of grace" if grace_ms else event
+    if not grace_ms:
+        return event
+    description = f"{event}, then {format_duration(grace_ms)} of grace"
+    if resource.is_scratch:
+        released_grace_ms = state.grace_ms(if_released(resource))
+        if released_grace_ms != grace_ms:
+            return f"{description}; after a release it is {format_duration(released_grace_ms)}"
+    return description
 
 
 def if_released(resource: Resource) -> Resource:
-    """For asking what its grace would be then: finished scratch has its own."""
+    """Return a copy of the resource as if all of its current leases had been released.
+
+    Use the copy to compute the grace period, which can be shorter for a temporary file that its creator has released.
+    """
     return replace(resource, leases=(), ends=resource.ends or LeaseEnds(""))

@@ -1,15 +1,17 @@
-"""Feature levels: what every member must be able to read before the cluster uses it.
+"""Defines the feature levels, which ensure that the cluster uses a feature only once every member supports it.
 
-This module and `forms` are the only ones that know which level brought what. All others ask `Features` by name.
+Only this module and `forms` know which level introduced which feature. All other code checks a named attribute of
+`Features`.
 
 Invariants:
-- Each member announces its level in its record, and the cluster has the lowest of them. It never falls below a level
-  that was used: a member that cannot read it cannot follow anyway, and a new member has not announced its level yet.
-- The format of a batch or snapshot is the level of its content. A node refuses a higher format instead of guessing.
-- Refusals follow from the replicated members alone, so they are the same on every node (I3).
-- A journal replays from its first entry at level 1, so the behaviour of every level has to stay.
+- Each member announces its level in its record, and the cluster's level is the lowest of those. The cluster's level
+  never falls below a level that it has already used: a member that cannot read that level cannot follow the log anyway,
+  and a new member has not announced its level yet.
+- The format number of a batch or snapshot is the level of its content. A node refuses a format that is too new.
+- Whether an operation is refused depends only on the replicated member records, so all nodes agree (I3).
+- A journal is replayed from its first entry at level 1, so the behaviour of every old level must be preserved.
 
-Software versions play no part here.
+Feature levels are independent of software version numbers.
 """
 
 from collections.abc import Iterable, Mapping
@@ -46,15 +48,15 @@ NAMES: Mapping[int, str] = MappingProxyType(
         12: "rows in batches, scale-ins, closes of silent sessions, absent hosts, and clusters founded on old roots",
     }
 )
-"""What a level added, for people."""
+"""A human-readable summary of what each feature level added."""
 
 LEVEL_OLDEST = min(NAMES)
 LEVEL_NEWEST = max(NAMES)
-"""What this version can read."""
+"""The highest feature level that this version of the software supports."""
 
 
 class Since:
-    """One feature, and the level at which it begins."""
+    """A descriptor for a feature flag that is True from the given feature level onwards."""
 
     def __init__(self, level: int) -> None:
         self.level = level
@@ -68,18 +70,23 @@ class Since:
 
 
 class Features:
-    """What one level can do: `at(5).late_attempts` is true, and `Features.late_attempts.level` is 5."""
+    """The feature flags of one feature level.
+
+    On an instance, each flag is a bool: `Features(5).late_attempts` is True. On the class, each flag gives the level
+    that introduced it: `Features.late_attempts.level` is 5.
+    """
 
     def __init__(self, level: int) -> None:
         self.level = level
         for name, each in vars(Features).items():
             if isinstance(each, Since):
-                setattr(self, name, getattr(self, name))  # rules ask on every operation, so store the answers
+                # Cache each flag as a plain attribute, because flags are read for every operation.
+                setattr(self, name, getattr(self, name))
 
     full_member_records = Since(2)
-    """A member's record has a peer address and a role, and no two members share an address."""
+    """Member records include a peer address and a role, and no two members may share an address."""
     leadership_transfer = Since(2)
-    """A follower can ask the leader to hand over."""
+    """A follower can ask the leader to transfer leadership."""
     digest_notes = Since(2)
     skipped_entries = Since(2)
     restores = Since(2)
@@ -91,208 +98,278 @@ class Features:
     """A node can ask another node for a snapshot."""
 
     embargoes = Since(5)
-    """A handler that cannot fence may clean."""
+    """Handlers that do not support fencing tokens may run cleanups.
+
+    A name is then blocked for a while after deletion.
+    """
     late_attempts = Since(5)
-    """The state records until when a failed attempt may take effect."""
+    """The state records until when a failed cleanup attempt might still delete its target."""
     guarded_drops = Since(5)
-    """Discarding and forgetting respect holds, and wait for attempts from before a restore."""
+    """Discarding or forgetting a resource is refused while it has a hold, or an attempt from before a restore may
+    run.
+    """
     delay_checks = Since(5)
-    """A delayed operation cannot undo a later one."""
+    """An operation that was delayed in transit cannot undo the effect of a more recent operation."""
     lease_history = Since(5)
-    """An ended lease records when it began, and whether it kept its resource."""
+    """The record of an ended lease includes its creation time, and whether its release made the resource permanent."""
     keep_before_sweep = Since(5)
-    """Keeping a resource does not wait until the leases of ended sessions are swept."""
+    """A holder can make a resource permanent without waiting for the leases of ended sessions to be removed from it."""
     grace_at_last_lease = Since(5)
-    """A resource gets the minimum grace that its namespace has when the last lease ends."""
+    """A resource's minimum grace period is taken from its namespace's settings at the time when its last lease ends."""
     earlier_pause_reasons = Since(5)
-    """A pause keeps the reason of an earlier pause."""
+    """Pausing cleanups that are already paused preserves the reason given for the earlier pause."""
     fleet_renewals = Since(5)
-    """The fleet's brake counts renewals as returns."""
+    """The cluster-wide brake stops counting a holder as missing when that holder renews a lease."""
     missing_holders_bound = Since(5)
-    """A brake records a bounded number of missing holders."""
+    """The number of missing holders that a brake records is limited."""
     even_samples = Since(5)
-    """The fleet's brake samples sessions of all ages, not only the oldest."""
+    """The cluster-wide brake estimates missing holders from a sample of all sessions, and not only of the oldest."""
 
     successions = Since(6)
-    """A snapshot may consist of an earlier snapshot, later entries and a `Succession`: see `restoring`."""
+    """A restore may write a snapshot as an earlier snapshot, later log entries and a `Succession`: see `restoring`."""
 
     adoption = Since(7)
-    """The leader begins each level with `AdoptLevel`."""
+    """The leader activates each new feature level by committing an `AdoptLevel` operation."""
     time_of_day = Since(7)
-    """A batch may carry the time of day."""
+    """A batch may include the wall-clock time."""
     acquire_options = Since(7)
-    """An acquire may have `renewed`, `existing` and several cleanups."""
+    """`AcquireLease` may set the fields `renewed` and `existing`, and may specify several cleanups."""
     callers = Since(7)
-    """An operation may carry its `Caller`."""
+    """An operation may include the authenticated `Caller` that requested it."""
     lockouts = Since(7)
-    """A refused holder's resources get a hold: see `lockouts`."""
+    """If access control rejects a holder, its resources get a hold so that they are not deleted: see `lockouts`."""
     releases_on_behalf = Since(7)
     lease_ends = Since(7)
     """A resource records how its leases ended."""
     keep_while_in_use = Since(7)
-    """A resource can be kept while it has other leases or a hold."""
+    """A resource can be made permanent even while it has other leases or a hold."""
     moved_targets = Since(7)
-    """A resource can still be leased when its cleanup's parameters lead to another target."""
+    """A resource can still be leased if its cleanup's parameters have come to resolve to a different target."""
     retiming = Since(7)
-    """A resource does not store its namespace's minimum grace, so a new minimum reaches existing orphans."""
+    """A change of a namespace's minimum grace period also applies to existing orphans.
+
+    To allow this, resources do not store a copy of that minimum.
+    """
     cleanup_outcomes = Since(7)
-    """Reports are detailed, and the state records how each cleanup ended."""
+    """Cleanup reports distinguish more results, such as "already gone", and the state records each cleanup's
+    outcome.
+    """
     deletion_record = Since(7)
-    """Tombstones are also listed by number, and stay there when their name is used again."""
+    """Records of cleaned resources are also kept in a numbered list, where they remain even if the name is reused."""
     all_verdicts = Since(7)
-    """`SettleCleanup` may discard or end a grace, and a plain retry or discard needs no short form."""
+    """`SettleCleanup` can also discard a cleanup or end a grace period.
+
+    A plain retry or discard does not have to be written in its short level 1 format.
+    """
     revivals = Since(7)
-    """A dead letter is tried once more when its handler works again."""
+    """A cleanup that ran out of attempts is retried once more when its handler starts working again."""
     long_retries = Since(7)
-    """New namespaces retry a cleanup for hours instead of minutes."""
+    """By default, new namespaces retry a failing cleanup for hours instead of minutes."""
     steady_trials = Since(7)
-    """A breaker's pause does not grow when the trial was a cleanup that had failed before."""
+    """A circuit breaker does not lengthen its pause if the failed trial was a cleanup that had already failed
+    before.
+    """
     renewers = Since(7)
-    """Brakes count only holders that are known to renew."""
+    """Brakes count only holders that are known to renew their leases."""
     brake_time_limits = Since(7)
-    """A brake ends by itself, and the wait after its release is bounded."""
+    """An engaged brake times out, and the delay of cleanups after its release has an upper limit."""
     settable_limits = Since(7)
     history_by_weight = Since(7)
-    """The records of what has ended are bounded in bytes."""
+    """The state's records of past activity, such as ended leases, are limited by their total size in bytes."""
 
     remembered_keeps = Since(8)
-    """A keep outlasts its resource, once a budget is set: see `keeps`. A handler may keep a resource."""
+    """The cluster remembers permanent (kept) targets after their resources are removed: see `keeps`.
+
+    This takes effect once a memory budget is set. Handlers may also make a resource permanent.
+    """
     generations = Since(8)
-    """An acquire may name a generation, and its answer has one."""
+    """An acquire may require a specific generation of the resource, and its response includes the generation."""
     step_outcomes = Since(8)
-    """The state records how each of a resource's cleanups ended, and judges the resource by all of them."""
+    """The state records the outcome of each of a resource's cleanups, and derives the overall outcome from all of
+    them.
+    """
     untouched_claims = Since(8)
-    """A resource can be leased after a claim, if no attempt has deleted anything or still can."""
+    """A resource can be leased again after a cleanup attempt, if no attempt has deleted anything or still could."""
     first_identities = Since(8)
-    """A resource remembers what its cleanup first saw, so that a handler can spare what was re-created since."""
+    """A resource records its target's identity at the first cleanup attempt, so that retries can skip a re-created
+    target.
+    """
     lasting_erasures = Since(8)
-    """A grace that an operator ended stays ended when a reader comes and goes."""
+    """If an operator ends a resource's grace period, a reader that briefly leases the resource does not restore it."""
     wide_lockouts = Since(8)
-    """A sign of life may be about resources, a grant's holders or all holders, and may come long after an expiry."""
+    """A rejected call can protect more resources: named ones, or those of one grant's holders or of all holders.
+
+    The call still counts as evidence that the holder is alive if it arrives long after the lease expired.
+    """
     trash_reports = Since(8)
-    """A report may say until when the target is in a trash. The state only repeats that time."""
+    """A cleanup report may state until when the target stays in a trash.
+
+    The cluster stores that time only for display.
+    """
     relayed_workers = Since(8)
-    """A leader reads the calls of workers that a follower relays. Nothing of them is in the state."""
+    """The leader accepts calls from workers that a follower forwards to it.
+
+    This adds nothing to the replicated state.
+    """
 
     comebacks = Since(9)
-    """A holder whose lease expired takes its resource back past alarms, quotas and rates, once for each such lease.
+    """A holder may reacquire a resource once for each expired lease, regardless of alarms, quotas and rate limits.
 
-    After a restore, a holder's acquire also ends the earlier lives of its resource.
+    After a restore, such an acquire also removes older generations of the resource that the backup brought back.
     """
     several_keepers = Since(9)
-    """One name cannot end the keep of another by accident."""
+    """If a target was made permanent under several resource names, one name cannot accidentally undo another's keep."""
     waiting_erasures = Since(9)
-    """`cleanup now` also marks a cleanup that is due, or has been tried."""
+    """`cleanup now` also applies to a cleanup that is already due or has already been attempted."""
     lost_reports = Since(9)
-    """A target that is gone after a lost answer counts as deleted if its claim saw it, and otherwise as unreported."""
+    """If an attempt's response is lost and the target is later found gone, the outcome is not "already gone".
+
+    The outcome is "deleted" if the target existed when that attempt was claimed, and otherwise "unreported".
+    """
     lifted_embargoes = Since(9)
-    """An attempt that is known to have deleted nothing leaves no embargo."""
+    """A cleanup attempt that is known to have deleted nothing does not block new leases on the resource's name."""
     restored_steps = Since(9)
-    """After a restore, a cleanup that may keep its resource is asked again before later ones run."""
+    """After a restore, a resource's first cleanup is checked again before later ones run, since it may keep the
+    resource.
+    """
     long_claims = Since(9)
-    """A claim may last up to `LONG_CLAIM_MS_MAX`, and a later leader may report on it."""
+    """A cleanup attempt may last up to `LONG_CLAIM_MS_MAX`, and a later leader may report its result."""
     stores = Since(9)
-    """The state records the stores of each handler that was used: see `stores`."""
+    """The state records in which stores, such as buckets or databases, each used handler deletes: see `stores`."""
     tickets = Since(9)
-    """A lease may be a ticket. No brake counts those, and they are not bounded as the leases of one holder."""
+    """A lease may be a ticket, which protects a file on its way to another program.
+
+    Brakes ignore tickets, and the limit on the number of leases per holder does not apply to them.
+    """
     holders_by_host = Since(9)
-    """Towards a brake's `holders_min`, the holders of one host's temporary things count as one."""
+    """For a brake's `holders_min` threshold, all holders of one host's temporary files count as a single holder."""
     causes = Since(9)
-    """A resource records why it is cleaned, and which of its leases was said to be renewed."""
+    """A resource records why it is being cleaned, and which of its leases a holder promised to renew."""
     sizes = Since(9)
-    """Claims and reports may carry bytes, and the state adds them up."""
+    """Cleanup claims and reports may include sizes in bytes, and the state keeps totals of them."""
     holder_maps = Since(9)
-    """The digest encodes the brakes' holders as maps. To copy 100,000 of them into lists takes a tenth of a second."""
+    """The state digest encodes the brakes' sets of holders as maps, because copying 100,000 into lists takes 0.1 s."""
     fair_sweep = Since(9)
-    """Namespaces take turns in the sweep, and a claim waits for it only if a brake may come to hold the orphan."""
+    """The sweep processes expiries for each namespace in turn, so that one backlog does not delay other namespaces.
+
+    A cleanup waits for the sweep only if the unprocessed expiries could engage a brake that applies to it.
+    """
 
     session_streams = Since(10)
-    """A node renews a session whose heartbeats are overdue while its stream is open: see `overdue`."""
+    """A node keeps renewing a session with overdue heartbeats as long as the session's stream is open: see
+    `overdue`.
+    """
     departures = Since(10)
-    """The brakes tell exited holders from silent ones, and know newcomers: see `departures`.
+    """Brakes distinguish holders that exited from holders that went silent, and detect replacements: see `departures`.
 
-    The fleet's brake holds only namespaces that lost holders.
+    The cluster-wide brake applies only to namespaces that lost holders.
     """
     lease_kinds = Since(10)
-    """A lease records its kind: see `kinds`. A ticket that is released on somebody's behalf ends at once."""
+    """Each lease records whether it is a heartbeat, a timer or a ticket: see `kinds`.
+
+    A ticket that somebody other than its holder releases ends immediately.
+    """
     ticket_admissions = Since(10)
-    """An open ticket admits one lease at a time past alarms, quotas and rates: see `comebacks`."""
+    """The receiver of a ticket may take one lease at a time despite alarms, quotas and rate limits: see `comebacks`."""
     target_keeps = Since(10)
-    """A target can be kept without a lease, and a restore records where its backup ended: see `target_keeps`."""
+    """A target can be made permanent without a lease, and a restore records where its backup ended: see
+    `target_keeps`.
+    """
     namespace_waits = Since(10)
-    """After a restore each namespace has its own wait, which spares new names: see `quarantine`."""
+    """After a restore, each namespace has its own waiting period before cleanups resume: see `quarantine`.
+
+    Resources whose names were generated after the restore do not have to wait.
+    """
     trash_bypasses = Since(10)
-    """The report of a deletion can say why the thing passed by its trash. The story and the history repeat that."""
+    """A cleanup report can state why the target was deleted without using the trash. `explain` and the history show
+    this.
+    """
     moved_things = Since(10)
-    """A release can say that the thing's name is gone. A cleanup that then finds nothing raises no alarm."""
+    """A release can state that the target was renamed or removed, so that no alarm is raised if the cleanup finds
+    nothing.
+    """
     first_due_times = Since(10)
-    """A resource that is tried again records when it first fell due: see `lateness`."""
+    """A resource whose cleanup is retried records when the cleanup first became due: see `lateness`."""
 
     silence_waits = Since(11)
-    """A session that has had a stream outlives its TTL, unless that stream was closed: see `overdue`.
+    """A session that has had a stream survives beyond its TTL, unless the client closed the stream: see `overdue`.
 
-    A close can be recorded again, and a brake leaves out the holders that went silent at another time.
+    A stream's close can be recorded more than once, and a brake ignores holders that went silent at an unrelated time.
     """
     witnesses = Since(11)
-    """The state records which cleanups wait for a lock, and which must not meet a writer: see `witnesses`."""
+    """The state records which cleanups wait for a file lock, and which must check for recent writes: see
+    `witnesses`.
+    """
     doubts = Since(11)
-    """What a restore has brought back is cleaned only at an operator's word: see `doubts`."""
+    """Resources that were restored from a backup are cleaned only after an operator approves: see `doubts`."""
     root_conflicts = Since(11)
-    """The state records the roots that know another history than the log."""
+    """The state records the root folders whose progress file contradicts the cluster's log, as after lost writes."""
     scratch_graces = Since(11)
-    """A resource records whether only its maker has leased it. A namespace can give those a grace of their own."""
-    file_spellings = Since(11)
-    """Two cleanups of one handler that name the same file in different ways do not conflict."""
-    kept_renames = Since(11)
-    """A release can say that `keep_as` has renamed the thing. No record of deletions then lists its former name.
+    """A resource records whether only its creator has leased it.
 
-    The keep of its new name brings labels for the history.
+    A namespace can give such resources a shorter grace.
+    """
+    file_spellings = Since(11)
+    """Two cleanups with the same handler do not conflict if they refer to the same file in different ways."""
+    kept_renames = Since(11)
+    """A release can state that `keep_as` renamed the file, so that its old name is not listed as a deletion.
+
+    The operation that keeps the new name can carry labels for the history.
     """
 
     reused_roots = Since(12)
-    """The state records when the cluster was founded, and which roots an earlier one had: see `reused_roots`."""
+    """The state records when the cluster was created, and which root folders an earlier one used: see
+    `reused_roots`.
+    """
     silent_closes = Since(12)
-    """A session can be closed on condition that its holder is silent: see `overdue.refuse_unless_silent`."""
+    """A request to close a session can require that its holder has stopped renewing: see
+    `overdue.refuse_unless_silent`.
+    """
     absent_hosts = Since(12)
-    """The state records since when a host has no worker, and the leader may give it up: see `absent_hosts`."""
+    """The state records since when a host has had no worker, so the leader can discard its resources: see
+    `absent_hosts`.
+    """
     row_batches = Since(12)
-    """A claim may commit rows in batches, and a hold can stop it: see `row_batches`."""
+    """A cleanup attempt may delete database rows in several transactions, and a hold can stop it: see `row_batches`."""
     timed_waits = Since(12)
-    """A handler's "not yet" can say that it ends by itself, and then raises no alert.
+    """A handler that postpones a cleanup can state that the delay will end by itself, so that no alert is raised.
 
-    The wait for a writer outlasts a new lease.
+    Also, a new lease does not cancel the requirement to check for recent writes before deleting a file.
     """
     scale_ins = Since(12)
-    """A brake whose holders have exited, while others renew, holds only their things: see `scale_ins`."""
+    """If some holders exited while others keep renewing, a brake delays only the former's cleanups: see `scale_ins`."""
     idle_holders = Since(12)
-    """Holders without leases count for the brakes, and their streams count as those of others: see `idle_holders`."""
+    """Brakes also count holders that have a session but no leases, and track their streams: see `idle_holders`."""
     declared_exits = Since(12)
-    """A missing holder has exited once an operator has closed its session."""
+    """A missing holder counts as exited once an operator has closed its session."""
     doubt_replaces_brakes = Since(12)
-    """The brakes do not count holders that never came back after a restore, while their things are in doubt."""
+    """Brakes ignore holders that never returned after a restore, while their cleanups wait for an operator anyway."""
     moved_steps = Since(12)
-    """A resource with several cleanups raises no alarm for finding nothing, if a holder saw its thing's name gone."""
+    """If a holder reported that the target was moved, a resource with several cleanups raises no "nothing found"
+    alarm.
+    """
 
 
 @lru_cache(maxsize=16)
 def at(level: int) -> Features:
+    """Return the feature flags of a feature level. The result is cached."""
     return Features(level)
 
 
 # -- The level of an operation -----------------------------------------------------------------------------------------
 
 LEVEL_BY_VALUE = frozenset({AdoptLevel, RegisterMember, ReportCleanup, SettleCleanup})
-"""The operations that may need more than their form does."""
+"""The operation types whose required feature level depends on their field values, and not only on their wire format."""
 
 
 def level_of(operation: Operation) -> int:
-    """The level that every member must have before this is applied."""
+    """Return the feature level that every member must support before this operation can be applied."""
     level = forms.of(operation).level
     return max(level, level_of_values(operation)) if type(operation) in LEVEL_BY_VALUE else level
 
 
 def level_of_values(operation: Operation) -> int:
-    """The level that an operation's values need, whatever its form."""
+    """Return the feature level that an operation's field values require, regardless of its wire format."""
     match operation:
         case ReportCleanup():
             return Features.remembered_keeps.level if operation.result is ReportResult.KEEP else LEVEL_OLDEST
@@ -307,47 +384,53 @@ def level_of_values(operation: Operation) -> int:
 
 
 def format_of(operations: Iterable[Operation], unix_ms: int = 0) -> int:
-    """The format of a batch: the highest level that its operations and its time of day need."""
-    return max([Features.time_of_day.level if unix_ms else LEVEL_OLDEST, *map(level_of, operations)])
+    """Return the format number for a batch: the highest feature level that its operations and `unix_ms` require."""
+    time_of_day_level = Features.time_of_day.level if unix_ms else LEVEL_OLDEST
+    return max([time_of_day_level, *map(level_of, operations)])
 
 
 # -- The level of the cluster ------------------------------------------------------------------------------------------
 
 
 def own_level(member: MemberRecord) -> int:
-    """A member's level; the oldest until it has announced its own."""
+    """Return the feature level that a member has announced, or the oldest level if it has not announced one yet."""
     return max(member.feature_level, LEVEL_OLDEST)
 
 
-def _voting(members: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
-    """The members whose level counts. A learner does not: it votes only once it has read the whole log."""
+def _voting_members(members: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
+    """Return the members that determine the cluster's feature level, which is all members except learners.
+
+    A learner can be ignored, because it becomes a voter only after it has read the whole log.
+    """
     return (each for each in members if each.role is not MemberRole.LEARNER)
 
 
 def cluster_level(members: Iterable[MemberRecord], used: int = LEVEL_OLDEST) -> int:
-    """What all members can read: the lowest of their levels, and no less than what was ever used.
+    """Return the cluster's feature level: the lowest level among its voting members, but at least `used`.
 
-    The oldest while there is no cluster.
+    `used` is the highest level that the cluster has ever used. Before the cluster is created, this is the oldest level.
     """
-    return max(min((own_level(each) for each in _voting(members)), default=LEVEL_OLDEST), used)
+    lowest = min((own_level(each) for each in _voting_members(members)), default=LEVEL_OLDEST)
+    return max(lowest, used)
 
 
 def holding_back(members: Iterable[MemberRecord], level: int) -> tuple[str, ...]:
-    """Ids of the members below `level`, in the members' order."""
-    return tuple(each.id for each in _voting(members) if own_level(each) < level)
+    """Return the ids of the voting members whose feature level is below `level`, in the order of `members`."""
+    return tuple(each.id for each in _voting_members(members) if own_level(each) < level)
 
 
 def held_at(behind: Iterable[str], level: int) -> str:
-    """A clause that names the members that hold the cluster at a level."""
+    """Return a phrase for messages, such as "n1, n2 hold the cluster at feature level 3"."""
     names = tuple(behind)
-    return f"{', '.join(names)} {'holds' if len(names) == 1 else 'hold'} the cluster at feature level {level}"
+    verb = "holds" if len(names) == 1 else "hold"
+    return f"{', '.join(names)} {verb} the cluster at feature level {level}"
 
 
-def _readers(members: tuple[MemberRecord, ...], operation: Operation) -> tuple[MemberRecord, ...]:
-    """The members that must be able to read `operation`: all but the one that it removes.
+def _required_readers(members: tuple[MemberRecord, ...], operation: Operation) -> tuple[MemberRecord, ...]:
+    """Return the members that must be able to read `operation`: all members, except one that the operation removes.
 
-    That member may be dead or may never have started, and would block its own removal. If it does read the entry, it
-    stops a moment earlier than it would have anyway.
+    The removed member may be dead or may never have started, and its level would then block its own removal. If it does
+    receive an entry that it cannot read, it merely stops a moment earlier than it would have anyway.
     """
     if not isinstance(operation, RemoveMember):
         return members
@@ -355,15 +438,18 @@ def _readers(members: tuple[MemberRecord, ...], operation: Operation) -> tuple[M
 
 
 def not_enabled(members: Iterable[MemberRecord], used: int, operation: Operation) -> Refused | None:
-    """Why the cluster does not accept this operation yet, or None. `used`: the highest level that was ever used."""
+    """Return a refusal if the operation needs a higher feature level than the cluster has, otherwise None.
+
+    `used` is the highest level that the cluster has ever used.
+    """
     needed = level_of(operation)
     if needed == LEVEL_OLDEST:
         return None
-    known = _readers(tuple(members), operation)
-    level = cluster_level(known, used)
+    readers = _required_readers(tuple(members), operation)
+    level = cluster_level(readers, used)
     if needed <= level:
         return None
-    behind = holding_back(known, needed)
+    behind = holding_back(readers, needed)
     why = held_at(behind, level) if behind else "there is no cluster yet"
     return Refused(
         Reason.FEATURE_NOT_ENABLED,

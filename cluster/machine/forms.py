@@ -1,10 +1,11 @@
-"""FORMAT: how each operation is written in the log and between nodes.
+"""FORMAT: the wire formats (*forms*) in which operations are written to the log and sent between nodes.
 
-The rules know one type for each operation. Its forms are arrays: a tag, then some of its fields. An operation is
-written in the first form that carries all of it, so one that uses nothing new stays readable for older nodes.
+The state machine uses one class for each operation, but an operation can have several forms. A form is an array that
+contains a tag, followed by some of the operation's fields. An operation is written in the first form that can represent
+all of its values, so an operation that uses no new field stays readable for older nodes.
 
-A released form never changes, and a tag is never reused. To add a field, append it to the operation with a default, and
-add a form with a new tag and the newest level.
+A released form must never change, and a tag must never be reused. To add a field, append it to the operation with a
+default, and add a form with a new tag and the newest feature level.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,49 +24,57 @@ Values = tuple[Any, ...]
 
 
 class Form:
-    """One way to write an operation: its fields up to `last`, without the `implied` ones.
+    """One wire format of an operation: an array of its fields up to and including `last`.
 
-    The fields after `last` have their defaults, unless they are implied.
+    Fields that are named in `implied` are not written, and are decoded with the given values. All other fields after
+    `last` are not written either, and are decoded with their defaults.
     """
 
     def __init__(self, tag: int, level: int, kind: type[Entry], last: str | None, **implied: object) -> None:
         self.tag = tag
         self.level = level
-        """What a node needs to read it."""
+        """The feature level that a node needs in order to read this format."""
         self.kind = kind
         fields = msgspec.structs.fields(kind)
         names = [each.name for each in fields]
         end = 0 if last is None else names.index(last) + 1
         carried = [each for each in fields[:end] if each.name not in implied]
         self.omitted = {each.name: each.default for each in fields[end:]} | implied
-        """The fields that it does not carry, and the values that they have."""
-        self.array = msgspec.defstruct(kind.__name__, map(_declaration, carried), bases=(Entry,), frozen=True, tag=tag)
-        """The type that checks and decodes it."""
-        self.carried_of = _picker([names.index(each.name) for each in carried])
-        self.omitted_of = _picker([names.index(name) for name in self.omitted])
+        """The fields that this format does not write, mapped to the values that they get when it is decoded."""
+        self.array = msgspec.defstruct(
+            kind.__name__, map(_field_declaration, carried), bases=(Entry,), frozen=True, tag=tag
+        )
+        """The msgspec type that validates and decodes arrays in this format."""
+        self.carried_of = _make_tuple_getter([names.index(each.name) for each in carried])
+        self.omitted_of = _make_tuple_getter([names.index(name) for name in self.omitted])
         self.omitted_values = tuple(self.omitted.values())
         order = [*self.array.__struct_fields__, *self.omitted]
-        self._in_order = _picker([order.index(name) for name in names])
+        self._to_field_order = _make_tuple_getter([order.index(name) for name in names])
         self.read: Callable[[Entry], Any] = self._read_with_implied if implied else lambda array: kind(*astuple(array))
-        """Makes the operation of a decoded array."""
+        """The function that converts a decoded array to its operation."""
 
     def _read_with_implied(self, array: Entry) -> Any:
-        return self.kind(*self._in_order(astuple(array) + self.omitted_values))
+        """Convert a decoded array to its operation, filling in the fields that the format does not write."""
+        return self.kind(*self._to_field_order(astuple(array) + self.omitted_values))
 
 
-def _declaration(field: msgspec.structs.FieldInfo) -> tuple[str, Any] | tuple[str, Any, Any]:
+def _field_declaration(field: msgspec.structs.FieldInfo) -> tuple[str, Any] | tuple[str, Any, Any]:
+    """Return the tuple that declares this field to `msgspec.defstruct`."""
     return (field.name, field.type) if field.required else (field.name, field.type, field.default)
 
 
-def _picker(places: Sequence[int]) -> Callable[[Values], Values]:
-    """A function that picks these places of a tuple. For fewer than two, `itemgetter` gives a tuple only by a slice."""
-    if len(places) > 1:
-        return itemgetter(*places)
-    return itemgetter(slice(places[0], places[0] + 1) if places else slice(0))
+def _make_tuple_getter(positions: Sequence[int]) -> Callable[[Values], Values]:
+    """Return a function that selects the items at `positions` from a tuple, and always returns them as a tuple."""
+    if len(positions) > 1:
+        return itemgetter(*positions)
+    # For fewer than two items, `itemgetter` returns a tuple only if it is given a slice.
+    if positions:
+        return itemgetter(slice(positions[0], positions[0] + 1))
+    return itemgetter(slice(0))
 
 
 FORMS = (
-    # tag, level, operation, last field, implied values
+    # The arguments are: tag, feature level, operation, last written field, and implied values of unwritten fields.
     Form(1, 1, op.EnterEpoch, "leader"),
     Form(2, 1, op.CreateCluster, "members"),
     Form(3, 1, op.RegisterMember, "member"),
@@ -167,12 +176,12 @@ _OF_KIND = {kind: [each for each in FORMS if each.kind is kind] for kind in get_
 
 
 def of(operation: Operation) -> Form:
-    """The form in which an operation is written."""
+    """Return the wire format that is used to write this operation."""
     return OF_TAG[write(operation)[0]]
 
 
 def write(operation: Operation) -> Values:
-    """Its array, in the first form that loses none of its fields."""
+    """Convert an operation to a tagged array, using the first wire format that can represent all of its values."""
     fields = astuple(operation)
     for form in _OF_KIND[type(operation)]:
         if form.omitted_of(fields) == form.omitted_values:
@@ -181,17 +190,20 @@ def write(operation: Operation) -> Values:
 
 
 def read(arrays: Sequence[Entry]) -> tuple[Any, ...]:
-    """The operations of decoded arrays."""
+    """Convert decoded arrays to operations."""
     return tuple([_READERS[type(each)](each) for each in arrays])
 
 
 def arrays_of(operations: object) -> Any:
-    """The type that decodes any form of a union of operations."""
+    """Given a union of operation classes, return the union of all their array types, for use with a msgspec decoder."""
     return reduce(or_, (form.array for kind in get_args(operations) for form in _OF_KIND[kind]))
 
 
 def shortened(verdict: op.SettleCleanup) -> op.SettleCleanup:
-    """A plain retry or discard in its short form. Any other verdict is returned as it is."""
+    """Return the operation with `short=True` if it is a plain retry or discard, which feature level 1 can represent.
+
+    Return any other operation unchanged.
+    """
     short = msgspec.structs.replace(verdict, short=True)
     fits = any(form.omitted_of(astuple(short)) == form.omitted_values for form in _OF_KIND[op.SettleCleanup])
     return short if fits else verdict

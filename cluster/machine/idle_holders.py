@@ -1,14 +1,14 @@
-"""How the brakes count idle holders: those that have a session, and no lease because they are between two jobs.
+"""Counts *idle* holders for the brakes: holders that have a session but no lease, because they are between two jobs.
 
-Suppose three busy hosts of seven go silent. If the four idle ones are still heard, the network is not cut. If they went
-silent as well, it probably is. So an idle holder counts on both sides:
+Suppose that three busy hosts out of seven stop renewing. If the four idle hosts still send heartbeats, the network has
+not failed. If they stopped too, it probably has. So an idle holder can be evidence for or against a network failure:
 
-- It is *present* if it is heard after the silence began, and is no replacement of a silent holder.
-- It is *silent* if it stopped renewing at about the same time, and its stream showed no exit.
-- One that has exited is missing only if nobody is left, because the only proxy may have stopped.
-- Any other is *doubtful*. That never engages a brake, but each cancels a present one (I18).
+- It is *present* if it sent a heartbeat after the others stopped, and is not a replacement for one of them.
+- It is *silent* if it stopped renewing at about the same time, and its stream gave no sign of an exit.
+- If it has exited, it counts as missing only if no holder is left, because the only proxy may have stopped.
+- Any other idle holder is *doubtful*. It never engages a brake, but it cancels out one present holder (I18).
 
-Where there are too many to count, only the holders with leases count.
+If there are too many sessions to read, the brakes count only holders with leases.
 """
 
 from bisect import bisect_left
@@ -21,18 +21,26 @@ from garbagetruck.cluster.machine.model import HolderKey, IdleLoss, Session
 from garbagetruck.cluster.machine.state import State
 
 COUNTED_MAX = 5_000
-"""The most sessions that one count reads, and the most lost idle holders that the state remembers."""
+"""The limit on the sessions that are read to count idle holders, and on the expired idle holders that are recorded."""
 AWAITED_MS_MIN = 600_000
-"""However short the silence wait is, a cut of idle holders is reported for this long, so that its alert can fire."""
+"""The minimum time for which a silent idle holder is reported, so that the alert for a network failure can fire.
+
+It applies even if the namespace's `silence_wait_ms` is shorter.
+"""
 
 
 class IdleCount(NamedTuple):
+    """The idle holders that went silent together with the missing holders, and the number that are still renewing."""
+
     silent: Sequence[HolderKey] = ()
     present: int = 0
 
 
 def note_expiry(state: State, session: Session) -> bool:
-    """Record the expiry of a session if its holder was idle. Return whether it went silent, which is to be judged."""
+    """Record the expiry of a session if its holder had no leases.
+
+    Return True if the holder went silent without exiting. The caller must then check for a network failure.
+    """
     key = (session.namespace, session.holder)
     if not state.features.idle_holders or not _is_idle(state, key):
         return False
@@ -41,15 +49,19 @@ def note_expiry(state: State, session: Session) -> bool:
         return False
     has_exited = departures.is_closed(state, session)
     is_silent = not has_exited and departures.could_show_exit(state, session)
-    departures.note_gone(state, session.namespace, state.streams[session.id].closed_ms if has_exited else heard_ms)
-    _forget_old(state)
-    state.idle_losses.discard(key)  # the latest loss comes last
+    gone_ms = state.streams[session.id].closed_ms if has_exited else heard_ms
+    departures.note_gone(state, session.namespace, gone_ms)
+    _forget_old_losses(state)
+    state.idle_losses.discard(key)  # reinsert the holder, to keep the table ordered by expiry time
     state.idle_losses.keep(key, IdleLoss(*key, heard_ms, state.clock_ms, is_silent, has_exited), COUNTED_MAX)
     return is_silent
 
 
-def _forget_old(state: State) -> None:
-    """Forget a loss once all holders that went silent with it have lost their leases."""
+def _forget_old_losses(state: State) -> None:
+    """Remove the records of expired idle holders that are too old to matter.
+
+    A record is needed until the leases of all holders that went silent at the same time have expired.
+    """
     while first := state.idle_losses.first():
         key, loss = first
         needed_ms = state.namespaces[loss.namespace].silence_wait_ms + HEARTBEAT_TTL_MS_MAX
@@ -64,22 +76,30 @@ def forget_namespace(state: State, name: str) -> None:
 
 
 def silent_losses(state: State) -> Iterator[IdleLoss]:
+    """Yield the records of idle holders whose sessions expired although an exit would have been detected."""
     return (each for each in state.idle_losses.values() if each.is_silent)
 
 
 def awaited(state: State) -> Iterator[IdleLoss]:
-    """The silent idle holders whose silence wait would still run if they had leases."""
+    """Yield the idle holders that went silent so recently that the cluster would still wait for them if they had
+    leases.
+    """
     for each in silent_losses(state):
         if state.clock_ms < awaited_until_ms(state, each) and _is_idle(state, (each.namespace, each.holder)):
             yield each
 
 
 def awaited_until_ms(state: State, loss: IdleLoss) -> int:
+    """Return until when a silent idle holder is reported as missing."""
     return loss.lost_ms + max(AWAITED_MS_MIN, state.namespaces[loss.namespace].silence_wait_ms)
 
 
 def exited_with_everybody(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> list[HolderKey]:
-    """The idle holders that exited with the missing ones, if these namespaces have no session left that beats."""
+    """Return the idle holders that exited together with the missing holders, if nobody in these namespaces renews.
+
+    Return an empty list if any session is still sending heartbeats. `heard_times_ms` contains the times of the missing
+    holders' last heartbeats.
+    """
     if not _can_count(state, names):
         return []
     sessions = (session for name in names for session in state.sessions_in(name))
@@ -91,37 +111,43 @@ def exited_with_everybody(state: State, names: Collection[str], heard_times_ms: 
     }
     for key, loss in state.idle_losses.rows.items():
         is_counted = loss.namespace in names and _is_idle(state, key)
-        if is_counted and loss.has_exited and _is_near(state, loss, times_ms):
+        if is_counted and loss.has_exited and _was_last_heard_near(state, loss, times_ms):
             exited.add(key)
     return sorted(exited)
 
 
 def count(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> IdleCount:
-    """Count the idle holders of some namespaces. `heard_times_ms`: when the missing holders were last heard."""
+    """Count the idle holders of these namespaces that went silent with the missing holders, and those still renewing.
+
+    `heard_times_ms` contains the times of the missing holders' last heartbeats.
+    """
     times_ms = sorted(heard_times_ms)
     if not times_ms or not _can_count(state, names):
         return IdleCount()
 
-    heard: set[HolderKey] = set()
-    unheard: set[HolderKey] = set()
+    renewing: set[HolderKey] = set()
+    not_renewing: set[HolderKey] = set()
     for session in _idle_sessions(state, names):
-        side = heard if _has_outlived(state, session, times_ms[0]) else unheard
-        side.add((session.namespace, session.holder))
+        if _renews_after_silence(state, session, times_ms[0]):
+            renewing.add((session.namespace, session.holder))
+        else:
+            not_renewing.add((session.namespace, session.holder))
 
     silent = []
     for key, loss in state.idle_losses.rows.items():
-        is_counted = loss.namespace in names and key not in heard and _is_idle(state, key)
-        if is_counted and _is_near(state, loss, times_ms):
-            unheard.add(key)
+        is_counted = loss.namespace in names and key not in renewing and _is_idle(state, key)
+        if is_counted and _was_last_heard_near(state, loss, times_ms):
+            not_renewing.add(key)
             if loss.is_silent:
                 silent.append(key)
 
-    present = sum(not _may_be_replacement(state, key, times_ms[-1]) for key in heard)
-    doubtful = len(unheard - heard) - len(silent)
+    present = sum(not _may_be_replacement(state, key, times_ms[-1]) for key in renewing)
+    doubtful = len(not_renewing - renewing) - len(silent)
     return IdleCount(silent, max(0, present - doubtful))
 
 
 def _can_count(state: State, names: Collection[str]) -> bool:
+    """Return True if the feature level counts idle holders, and these namespaces have few enough sessions to read."""
     sessions = sum(state.session_tokens.counts.get(name, 0) for name in names)
     return state.features.idle_holders and max(sessions, len(state.idle_losses)) < COUNTED_MAX
 
@@ -132,33 +158,38 @@ def _idle_sessions(state: State, names: Collection[str]) -> Iterator[Session]:
 
 
 def _is_idle(state: State, key: HolderKey) -> bool:
-    """Whether the brakes do not count this holder already, by a lease that it has or has just lost."""
+    """Return True if the holder has no lease that it renews, no recently expired lease, and is not counted as overdue.
+
+    The brakes already count every other holder through its leases.
+    """
     name, holder = key
     if holder in state.renewed_leases[name]:
         return False
     return holder not in state.expired_holders.get(name, ()) and holder not in state.overdue.holders.get(name, ())
 
 
-def _has_outlived(state: State, session: Session, silent_since_ms: int) -> bool:
-    """Whether the session's heartbeats are on time, and one has come after the silence began.
+def _renews_after_silence(state: State, session: Session, silent_since_ms: int) -> bool:
+    """Return True if the session's heartbeats are on time, and one arrived after the missing holders went silent.
 
-    Nobody knows that moment exactly. But it lies in the first half of a TTL, and at least a TTL has passed by now.
+    `silent_since_ms` is their last heartbeat, and the exact start of their silence is unknown. It lies within half a
+    TTL after that heartbeat, and at least a full TTL has passed, so the midpoint between then and now is a safe bound.
     """
     began_by_ms = (silent_since_ms + state.clock_ms) // 2
     return departures.is_renewing(state, session, began_by_ms)
 
 
-def _is_near(state: State, loss: IdleLoss, times_ms: Sequence[int]) -> bool:
-    """Whether the holder was last heard within a brake's window of one of these sorted times."""
+def _was_last_heard_near(state: State, loss: IdleLoss, times_ms: Sequence[int]) -> bool:
+    """Return True if the holder's last heartbeat was within one brake window of any of the sorted `times_ms`."""
     window_ms = state.namespaces[loss.namespace].brake.window_ms
     first = bisect_left(times_ms, loss.heard_ms - window_ms)
     return first < len(times_ms) and times_ms[first] <= loss.heard_ms + window_ms
 
 
 def _may_be_replacement(state: State, key: HolderKey, silent_since_ms: int) -> bool:
-    """Whether the holder arrived after the silence began, or in a rollout just before it.
+    """Return True if the holder first appeared after the silence began, or in a deployment shortly before it.
 
-    Holders that arrived within a brake's window of the silent ones belong to the same rollout as they do.
+    A holder that appeared within one brake window of the silent holders belongs to the same deployment as they do, and
+    so does not replace them.
     """
     name, _ = key
     newcomers_after_ms = max(departures.losses(state, name).newcomers_after_ms, silent_since_ms - departures.ROLLOUT_MS)

@@ -1,6 +1,7 @@
-"""Indexes over the tables: the owners of targets, the ready and the delayed cleanups, the timers, and their maps.
+"""In-memory indexes of the state: target owners, ready cleanups, delayed cleanups and timers, and their containers.
 
-An index is derived from the tables. It is in no snapshot and no digest, and is rebuilt when a snapshot is loaded.
+Every index is derived from the state's tables. Indexes are not included in snapshots or digests, and are rebuilt when a
+snapshot is loaded.
 """
 
 import heapq
@@ -27,7 +28,10 @@ S = TypeVar("S", int, str, "Delay")
 
 
 class Multimap(Generic[K, V]):
-    """Key to values in insertion order; a single value costs no container, which is the common case by far."""
+    """A map from each key to a set of values, in insertion order.
+
+    Most keys have only one value, which is stored directly to save the memory of a container.
+    """
 
     __slots__ = ("_rows",)
 
@@ -35,7 +39,7 @@ class Multimap(Generic[K, V]):
         self._rows: dict[K, V | dict[V, None]] = {}
 
     def add(self, key: K, value: V) -> bool:
-        """Return whether the key is new."""
+        """Add a value under a key. Return True if the key was not present before."""
         old = self._rows.get(key)
         if old is None:
             self._rows[key] = value
@@ -47,18 +51,18 @@ class Multimap(Generic[K, V]):
         return False
 
     def extend(self, key: K, values: Sequence[V]) -> bool:
-        """Add one or more values. Return whether the key is new."""
+        """Add one or more values under a key. Return True if the key was not present before."""
         first, *others = values
         is_new = self.add(key, first)
         if others:
-            there = self._rows[key]
-            if not isinstance(there, dict):
-                there = self._rows[key] = {there: None}
-            there.update(dict.fromkeys(others))
+            existing = self._rows[key]
+            if not isinstance(existing, dict):
+                existing = self._rows[key] = {existing: None}
+            existing.update(dict.fromkeys(others))
         return is_new
 
     def discard(self, key: K, value: V) -> bool:
-        """Return whether the key has no value left."""
+        """Remove a value from a key, if it is present. Return True if the key has no values left."""
         old = self._rows.get(key)
         if isinstance(old, dict):
             old.pop(value, None)
@@ -72,9 +76,12 @@ class Multimap(Generic[K, V]):
     def pop(self, key: K) -> Iterable[V]:
         """Remove and return all values of a key."""
         old = self._rows.pop(key, None)
-        return () if old is None else old if isinstance(old, dict) else (old,)
+        if old is None:
+            return ()
+        return old if isinstance(old, dict) else (old,)
 
     def first(self, key: K) -> V | None:
+        """Return the oldest value of a key, or None if it has no values."""
         old = self._rows.get(key)
         return next(iter(old)) if isinstance(old, dict) else old
 
@@ -86,7 +93,9 @@ class Multimap(Generic[K, V]):
 
     def values(self, key: K) -> Iterator[V]:
         old = self._rows.get(key)
-        return iter(() if old is None else old if isinstance(old, dict) else (old,))
+        if old is None:
+            return iter(())
+        return iter(old if isinstance(old, dict) else (old,))
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -102,68 +111,80 @@ SORTED_BLOCK_MAX = 1_024
 UNSORTED_MAX = 8_192
 
 
-def _block(values: list[Any]) -> MutableSequence[Any]:
-    """Numbers go into an array: a search among scattered objects would miss the processor's cache at each step."""
+def _make_block(values: list[Any]) -> MutableSequence[Any]:
+    """Return the values as a block for `SortedSets`.
+
+    Integers are packed into an array, because a binary search over separate objects causes a CPU cache miss at each
+    step.
+    """
     return array("Q", values) if isinstance(values[0], int) else values
 
 
 class SortedSets(Generic[K, S]):
-    """A sorted set for each key, at 8 bytes a value. Values are stored in blocks, so a change moves only a few.
+    """A map from each key to a sorted set, which uses 8 bytes per value.
 
-    Many values are removed within seconds. So they are sorted in only when a set is read, or `UNSORTED_MAX` wait.
+    Each set is split into blocks, so that an insertion or removal moves only a few values. Many values are removed
+    within seconds of being added. So new values are buffered, and merged into the blocks only when their set is read or
+    `UNSORTED_MAX` values are buffered.
     """
 
-    __slots__ = ("_sets", "_unsorted", "_waiting", "counts")
+    __slots__ = ("_sets", "_unsorted", "_unsorted_count", "counts")
 
     def __init__(self) -> None:
         self._sets: dict[K, tuple[list[S], list[MutableSequence[S]]]] = {}
-        """The lower bound of each block but the first, and the blocks. No block is empty."""
+        """For each key, (the lower bounds of all blocks except the first, the blocks). No block is empty."""
         self._unsorted: dict[K, set[S]] = defaultdict(set)
-        self._waiting = 0
+        self._unsorted_count = 0
         self.counts: dict[K, int] = {}
-        """The size of each set that is not empty."""
+        """The number of values for each key whose set is not empty."""
 
     def add(self, key: K, value: S) -> None:
-        """Add a value, which must be new."""
+        """Add a value to a key's set. The value must not be in the set already."""
         self.counts[key] = self.counts.get(key, 0) + 1
         self._unsorted[key].add(value)
-        self._waiting += 1
-        if self._waiting >= UNSORTED_MAX:
+        self._unsorted_count += 1
+        if self._unsorted_count >= UNSORTED_MAX:
             for each in list(self._unsorted):
-                self._sort_in(each)
+                self._merge_unsorted(each)
 
-    def _sort_in(self, key: K) -> None:
-        if not (values := sorted(self._unsorted.pop(key, ()))):
+    def _merge_unsorted(self, key: K) -> None:
+        """Move a key's buffered values into its sorted blocks."""
+        values = sorted(self._unsorted.pop(key, ()))
+        if not values:
             return
-        self._waiting -= len(values)
+        self._unsorted_count -= len(values)
         bounds, blocks = self._sets.get(key, ([], []))
-        within = bisect_left(values, blocks[-1][-1]) if blocks else 0
-        for value in values[:within]:
-            insort(block := blocks[place := bisect_right(bounds, value)], value)
+        insert_count = bisect_left(values, blocks[-1][-1]) if blocks else 0
+        for value in values[:insert_count]:
+            position = bisect_right(bounds, value)
+            block = blocks[position]
+            insort(block, value)
             if len(block) > SORTED_BLOCK_MAX:
                 half = len(block) // 2
-                blocks[place : place + 1] = block[:half], block[half:]
-                bounds.insert(place, block[half])
-        self._append(key, values[within:])
+                blocks[position : position + 1] = block[:half], block[half:]
+                bounds.insert(position, block[half])
+        self._append(key, values[insert_count:])
 
     def extend(self, key: K, values: list[S]) -> None:
-        """Bulk `add` of rising values that are above all present ones."""
+        """Add many values to a key's set. They must be in ascending order, and greater than all values in the set."""
         if values:
-            self._sort_in(key)
+            self._merge_unsorted(key)
             self._append(key, values)
             self.counts[key] = self.counts.get(key, 0) + len(values)
 
     def _append(self, key: K, values: list[S]) -> None:
+        """Append ascending values to a key's last block, and start new blocks when it is full."""
         bounds, blocks = self._sets.setdefault(key, ([], []))
-        if room := SORTED_BLOCK_MAX - len(blocks[-1]) if blocks else 0:
+        room = SORTED_BLOCK_MAX - len(blocks[-1]) if blocks else 0
+        if room:
             blocks[-1].extend(values[:room])
         for start in range(room, len(values), SORTED_BLOCK_MAX):
             if blocks:
                 bounds.append(values[start])
-            blocks.append(_block(values[start : start + SORTED_BLOCK_MAX]))
+            blocks.append(_make_block(values[start : start + SORTED_BLOCK_MAX]))
 
     def remove(self, key: K, value: S) -> None:
-        """Remove a value, which must be present."""
+        """Remove a value from a key's set. The value must be in the set."""
         unsorted = self._unsorted[key]
         if left := self.counts[key] - 1:
             self.counts[key] = left
@@ -171,86 +192,99 @@ class SortedSets(Generic[K, S]):
             del self.counts[key], self._unsorted[key]
         if value in unsorted:
             unsorted.remove(value)
-            self._waiting -= 1
+            self._unsorted_count -= 1
             return
         bounds, blocks = self._sets[key]
-        block = blocks[place := bisect_right(bounds, value)]
+        position = bisect_right(bounds, value)
+        block = blocks[position]
         removed = block.pop(bisect_left(block, value))
         assert removed == value, "unknown value"
         if block:
             return
         if bounds:
-            del blocks[place], bounds[max(0, place - 1)]
+            del blocks[position], bounds[max(0, position - 1)]
         else:
             del self._sets[key]
 
     def shared(self, key: K, value: S) -> S:
-        """The stored object that equals `value`, or else `value`."""
+        """Return the stored object that equals `value`, or `value` itself if there is none.
+
+        Callers use this to intern strings, so that equal values share one object.
+        """
         if key in self._unsorted:
-            self._sort_in(key)
+            self._merge_unsorted(key)
         if (found := self._sets.get(key)) is None:
             return value
-        block = found[1][bisect_right(found[0], value)]
+        bounds, blocks = found
+        block = blocks[bisect_right(bounds, value)]
         stored = block[bisect_right(block, value) - 1]
         return stored if stored == value else value
 
     def first(self, key: K) -> S:
-        """The lowest value of a set that is not empty."""
-        self._sort_in(key)
+        """Return the lowest value in a key's set, which must not be empty."""
+        self._merge_unsorted(key)
         return self._sets[key][1][0][0]
 
     def after(self, key: K, value: S) -> Iterator[S]:
-        """The values above `value`, rising. Read before anything changes."""
-        self._sort_in(key)
+        """Yield a key's values that are greater than `value`, in ascending order. Do not change the set while
+        iterating.
+        """
+        self._merge_unsorted(key)
         bounds, blocks = self._sets.get(key, ([], []))
         for block in islice(blocks, bisect_right(bounds, value), None):
             yield from block[bisect_right(block, value) :]
 
 
 # -- Hashed numbers ----------------------------------------------------------------------------------------------------
-# A map from 64-bit hashes to 64-bit numbers takes 16 bytes an entry, where a dictionary takes about 70. Entries are
-# sorted within buckets, so an insertion moves only a few hundred of a million.
-
 BUCKET_SHIFT = 52
-"""The bits of a hash above these choose its bucket."""
+"""The number of bits by which a 64-bit hash is shifted right to get the number of its bucket."""
 
 
 class HashedNumbers:
+    """A compact map from 64-bit hashes to 64-bit integers. It uses 16 bytes per entry, where a dict uses about 70.
+
+    Entries are kept sorted within buckets, so with a million entries an insertion moves only a few hundred.
+    """
+
     __slots__ = ("_buckets", "_unsettled")
 
     def __init__(self) -> None:
         self._buckets: dict[int, tuple[array[int], array[int]]] = {}
-        """Hashes, rising, and the numbers that go with them."""
+        """For each bucket, an array of hashes in ascending order, and a parallel array of their numbers."""
         self._unsettled: deque[tuple[array[int], array[int]]] = deque()
-        """The input of `fill`. Sorting it into thousands of buckets between other work would take twice as long."""
+        """The entries that were passed to `fill`, and that `settle` has not sorted into buckets yet.
+
+        Sorting them in one go is twice as fast as distributing them over thousands of buckets between other work.
+        """
 
     def get(self, hashed: int) -> int | None:
+        """Return the number that is stored for a hash, or None."""
         bucket = self._buckets.get(hashed >> BUCKET_SHIFT)
         if bucket is None:
             return None
         hashes, numbers = bucket
-        place = bisect_left(hashes, hashed)
-        return numbers[place] if place < len(hashes) and hashes[place] == hashed else None
+        position = bisect_left(hashes, hashed)
+        return numbers[position] if position < len(hashes) and hashes[position] == hashed else None
 
     def add(self, hashed: int, number: int) -> bool:
-        """Add an entry. If the hash is present, change nothing and return False."""
+        """Add an entry and return True. If the hash is already present, change nothing and return False."""
         bucket = self._buckets.get(hashed >> BUCKET_SHIFT)
         if bucket is None:
             bucket = self._buckets[hashed >> BUCKET_SHIFT] = (array("Q"), array("Q"))
         hashes, numbers = bucket
-        place = bisect_left(hashes, hashed)
-        if place < len(hashes) and hashes[place] == hashed:
+        position = bisect_left(hashes, hashed)
+        if position < len(hashes) and hashes[position] == hashed:
             return False
-        hashes.insert(place, hashed)
-        numbers.insert(place, number)
+        hashes.insert(position, hashed)
+        numbers.insert(position, number)
         return True
 
     def fill(self, hashes: Iterable[int], numbers: Iterable[int]) -> None:
-        """Bulk `add`. Call `settle` before any other method."""
+        """Queue many entries to be added. Call `settle` afterwards, before using the map."""
         self._unsettled.append((array("Q", hashes), array("Q", numbers)))
 
     def settle(self) -> list[tuple[int, int]]:
-        """Sort in what `fill` received. Return (number kept, number dropped) for each duplicate hash."""
+        """Add the entries that `fill` queued. Return (kept number, dropped number) for each duplicate hash."""
         buckets = self._buckets
         while self._unsettled:
             for hashed, number in zip(*self._unsettled.popleft(), strict=True):
@@ -259,44 +293,50 @@ class HashedNumbers:
                     bucket = buckets[hashed >> BUCKET_SHIFT] = (array("Q"), array("Q"))
                 bucket[0].append(hashed)
                 bucket[1].append(number)
-        twice: list[tuple[int, int]] = []
-        for which, (hashes, numbers) in buckets.items():
-            known = dict(zip(reversed(hashes), reversed(numbers), strict=True))  # the first duplicate wins
-            if len(known) < len(hashes):
-                twice += [(known[one], its) for one, its in zip(hashes, numbers, strict=True) if known[one] != its]
-            rising = sorted(known)
-            buckets[which] = (array("Q", rising), array("Q", [known[hashed] for hashed in rising]))
-        return twice
+        duplicates: list[tuple[int, int]] = []
+        for bucket_number, (hashes, numbers) in buckets.items():
+            # Build the dict in reverse, so that the first entry for a duplicate hash is the one that is kept.
+            by_hash = dict(zip(reversed(hashes), reversed(numbers), strict=True))
+            if len(by_hash) < len(hashes):
+                entries = zip(hashes, numbers, strict=True)
+                duplicates += [(by_hash[hashed], number) for hashed, number in entries if by_hash[hashed] != number]
+            sorted_hashes = sorted(by_hash)
+            buckets[bucket_number] = (
+                array("Q", sorted_hashes),
+                array("Q", [by_hash[hashed] for hashed in sorted_hashes]),
+            )
+        return duplicates
 
     def remove(self, hashed: int) -> None:
         """Remove an entry, which must exist."""
         hashes, numbers = self._buckets[hashed >> BUCKET_SHIFT]
-        place = bisect_left(hashes, hashed)
-        assert place < len(hashes), "unknown hash"
-        assert hashes[place] == hashed, "unknown hash"
-        del hashes[place]
-        del numbers[place]
+        position = bisect_left(hashes, hashed)
+        assert position < len(hashes), "unknown hash"
+        assert hashes[position] == hashed, "unknown hash"
+        del hashes[position]
+        del numbers[position]
         if not hashes:
             del self._buckets[hashed >> BUCKET_SHIFT]
 
     def items(self) -> Iterator[tuple[int, int]]:
-        """All of them, in no order."""
+        """Yield all (hash, number) pairs, in no particular order."""
         for hashes, numbers in self._buckets.values():
             yield from zip(hashes, numbers, strict=True)
 
 
 # -- Targets -----------------------------------------------------------------------------------------------------------
-# A canonical target reads `scheme:/segment/segment`. Two overlap if one is a prefix of the other in whole segments. An
-# owner is identified by its generation. The index is cluster-wide, because two namespaces may share one disk.
+# A target is what a cleanup deletes, in the canonical form `scheme:/segment/segment`. Two targets overlap if one is a
+# prefix of the other in whole segments. The resource that owns a target is identified by its generation number. The
+# index is cluster-wide, because two namespaces may share one disk.
 #
-# Only hashes are stored: a target has up to 128 containers, whose names would take many times its own size. At worst a
-# collision refuses a target needlessly, on all nodes alike.
+# Only hashes are stored, because a target has up to 128 parent paths (containers), whose strings would take many times
+# the target's own size. At worst, a hash collision causes a needless refusal, which is the same on all nodes.
 
 _hash_bytes = xxhash.xxh3_64_intdigest
 
 
 def containers(target: str) -> Iterator[str]:
-    """The targets that would contain this one, nearest first: `f:/a/b/c` gives `f:/a/b`, `f:/a`, `f:`."""
+    """Yield the parent paths of a target, nearest first. For `f:/a/b/c` these are `f:/a/b`, `f:/a` and `f:`."""
     end = target.rfind("/")
     while end > 0:
         yield target[:end]
@@ -304,90 +344,115 @@ def containers(target: str) -> Iterator[str]:
 
 
 class Overlap(NamedTuple):
-    """What a wanted target would overlap: the one owned target that contains it, or a number that it contains."""
+    """A conflict between a requested target and owned targets: it lies inside an owned target, or contains some."""
 
     container: str
-    """Empty when nothing contains it."""
+    """The owned target that contains the requested target, or "" if there is none."""
     owner: int | None
-    """The generation that owns the container."""
+    """The generation of the resource that owns `container`, or None if there is no container."""
     within: int
-    """How many owned targets lie within the wanted one. The index does not know their owners."""
+    """The number of owned targets inside the requested target. The index cannot list their owners."""
 
 
 class TargetIndex:
-    __slots__ = ("_around", "_below", "_gained", "_is_clear", "_latest", "_owners")
+    """An index of which resource owns each target, which also detects targets that are nested in each other."""
+
+    __slots__ = ("_around", "_below", "_gained", "_latest", "_owners", "_parents_are_unowned")
 
     def __init__(self) -> None:
         self._owners = HashedNumbers()
-        """Hash of an owned target -> its owner's generation."""
+        """Maps the hash of each owned target to the generation of the resource that owns it."""
         self._below: dict[int, int] = {}
-        """Hash of a container -> how many owned targets lie within it."""
+        """Maps the hash of each parent path to the number of owned targets under it."""
         self._latest = ("", _hash(""))
-        """Caches the last target's hash: one acquire looks up its owner, checks for overlaps, and takes it."""
+        """A cache of the last target and its hash, because one acquire calls `owner`, `overlap` and `take` for one
+        target.
+        """
         self._around: tuple[str, list[int]] = ("", [])
-        """Caches the hashes of the last folder and its containers: consecutive acquires often share a folder."""
+        """A cache of the last target's folder, with the hashes of that folder and its parents.
+
+        Consecutive acquires often use the same folder.
+        """
         self._gained = 0
-        """What `_below` still lacks for each of `_around`. No target in that folder is one of them."""
-        self._is_clear = False
-        """Whether all of `_around` is known to be unowned. Taking one of them changes the folder, and resets this."""
+        """The net number of targets added in the cached folder, which has not been applied to `_below` yet.
+
+        The update is deferred until the folder changes. That is safe, because it affects only the counts of the folder
+        and its parents, which a lookup of a target inside the folder does not read.
+        """
+        self._parents_are_unowned = False
+        """True if the cached folder and all of its parents are known to have no owner.
+
+        Taking ownership of one of them changes the cached folder, which resets this flag.
+        """
 
     def owner(self, target: str) -> int | None:
-        """The generation of the resource that owns it, or None."""
-        return self._owners.get(self._select(target))
+        """Return the generation of the resource that owns the target, or None."""
+        return self._owners.get(self._hash_and_cache_parents(target))
 
     def overlap(self, target: str) -> Overlap | None:
-        """What contains this target or lies within it, or None. Costs the target's depth, not the index's size."""
-        own = self._select(target)
-        if not self._is_clear:
+        """Return an `Overlap` if an owned target contains `target` or lies inside it, otherwise None.
+
+        The cost depends on the depth of the target's path, and not on the size of the index.
+        """
+        target_hash = self._hash_and_cache_parents(target)
+        if not self._parents_are_unowned:
             for container, hashed in zip(containers(target), self._around[1], strict=True):
                 owner = self._owners.get(hashed)
                 if owner is not None:
                     return Overlap(container, owner, 0)
-            self._is_clear = True
-        within = self._below.get(own, 0)
+            self._parents_are_unowned = True
+        within = self._below.get(target_hash, 0)
         return Overlap("", None, within) if within else None
 
     def take(self, target: str, owner: int) -> None:
-        is_new = self._owners.add(self._select(target), owner)
+        """Record that the resource with the generation `owner` owns the target, which must have no owner yet."""
+        is_new = self._owners.add(self._hash_and_cache_parents(target), owner)
         assert is_new, "a target has one owner"
         self._gained += 1
 
     def free(self, target: str) -> None:
-        self._owners.remove(self._select(target))
+        """Remove the owner of a target, which must have one."""
+        self._owners.remove(self._hash_and_cache_parents(target))
         self._gained -= 1
 
-    def _select(self, target: str) -> int:
-        """Return the target's hash, and put those of its containers into `_around`, nearest first."""
+    def _hash_and_cache_parents(self, target: str) -> int:
+        """Return the target's hash, and cache the hashes of its parent paths in `_around`, nearest first."""
         if self._latest[0] != target:
             folder = target.rpartition("/")[0]
             if self._around[0] != folder:
-                self._count_below(self._around[1], self._gained)
+                self._adjust_counts_below(self._around[1], self._gained)
                 self._around = (folder, [*map(_hash, containers(target))])
                 self._gained = 0
-                self._is_clear = False
+                self._parents_are_unowned = False
             self._latest = (target, _hash(target))
         return self._latest[1]
 
     def fill(self, owned: Sequence[tuple[str, int]]) -> None:
-        """Bulk `take`, which hashes the containers once for each folder. Call `settle` afterwards."""
-        self._is_clear = False
+        """Add many (target, owner) pairs, hashing the parent paths only once per folder. Call `settle` afterwards."""
+        self._parents_are_unowned = False
         self._owners.fill([_hash_bytes(target.encode()) for target, _ in owned], [owner for _, owner in owned])
         for folder, count in Counter([target.rpartition("/")[0] for target, _ in owned]).items():
-            self._count_below(map(_hash, containers(folder + "/")), count)
+            self._adjust_counts_below(map(_hash, containers(folder + "/")), count)
 
-    def _count_below(self, hashes: Iterable[int], change: int) -> None:
+    def _adjust_counts_below(self, hashes: Iterable[int], change: int) -> None:
+        """Add `change` to the number of owned targets under each of these parent paths."""
+        if not change:
+            return
         below = self._below
-        for container in hashes if change else ():
+        for container in hashes:
             if count := below.get(container, 0) + change:
                 below[container] = count
             else:
                 del below[container]
 
     def settle(self) -> None:
-        """Finish filling. Raises ValueError when two resources own one target."""
-        twice = self._owners.settle()
-        if twice:
-            raise ValueError(f"the resources of generations {twice[0][0]} and {twice[0][1]} own one target")
+        """Finish adding the targets that were passed to `fill`.
+
+        Raise ValueError if two resources own the same target.
+        """
+        duplicates = self._owners.settle()
+        if duplicates:
+            raise ValueError(f"the resources of generations {duplicates[0][0]} and {duplicates[0][1]} own one target")
 
 
 def _hash(target: str) -> int:
@@ -395,13 +460,16 @@ def _hash(target: str) -> int:
 
 
 # -- Ready cleanups ----------------------------------------------------------------------------------------------------
-# A cleanup is ready when it is due, not held and not waiting for a retry. Similar ones share a queue, so a backlog that
-# is paused or braked, or whose handler or host is away, costs the others nothing. The index itself ignores pauses and
-# brakes. A queue holds only names, in the order in which they fell due, and is never empty.
+# A cleanup is ready when it is due, has no hold, and is not waiting for a retry. Cleanups that can be blocked by the
+# same causes share a queue. So a backlog that is blocked by a pause, a brake, or an unavailable handler or host does
+# not slow down the other queues. The index itself ignores pauses and brakes. A queue contains only resource names, in
+# the order in which they became due, and is removed when it is empty.
 
 
 class Queue(NamedTuple):
-    """What the cleanups of one queue have in common, beside their host and namespace."""
+    """The key of a queue of ready cleanups: the properties that its cleanups share, besides their host and
+    namespace.
+    """
 
     handler: str
     lost_a_lease: bool
@@ -411,16 +479,24 @@ class Queue(NamedTuple):
     incarnation: int
     doubt_token: int
     erased_in: int
-    """The last three decide whether they are in doubt: see `doubts.covers`."""
+    """The value of `Resource.erased_in`.
+
+    Together with `incarnation` and `doubt_token`, it determines whether the cleanups need an operator's approval after
+    a restore: see `doubts.covers`.
+    """
 
 
-_queue = lru_cache(maxsize=256)(Queue)
-"""There are few queues, and finding one takes a third of the time of making it."""
+_cached_queue = lru_cache(maxsize=256)(Queue)
+"""A caching constructor for `Queue`.
+
+There are few distinct keys, and a lookup is three times as fast as building one.
+"""
 
 
 def queue_of(resource: Resource) -> Queue:
+    """Return the key of the queue in which the resource's cleanup belongs."""
     assert resource.cleanup is not None, "what is due has a cleanup"
-    return _queue(
+    return _cached_queue(
         resource.cleanup.handler,
         resource.lost_a_lease,
         resource.is_unrelated,
@@ -433,20 +509,24 @@ def queue_of(resource: Resource) -> Queue:
 
 
 class ReadyIndex:
-    """`host` is empty for all cleanups but those that only one host's worker can run."""
+    """An index of the cleanups that are ready to start, in queues by host and namespace.
+
+    The host is "" unless the cleanup can run only on the worker of one specific host.
+    """
 
     __slots__ = ("_by_host", "_counts", "_queues")
 
     def __init__(self) -> None:
         self._queues: dict[str, dict[str, dict[Queue, OrderedDict[str, None]]]] = {}
-        """Host -> namespace -> queue -> names, the longest due first.
+        """Maps host -> namespace -> queue key -> resource names, with the longest-waiting resource first.
 
-        A plain dictionary would step over all removed names to find its first one.
+        The names are in an OrderedDict, because a plain dict has to skip over all removed entries to find its first
+        one.
         """
         self._counts: dict[str, int] = {}
-        """Handler -> how many there are in all."""
+        """The total number of ready cleanups for each handler."""
         self._by_host: dict[str, dict[str, int]] = {}
-        """Handler -> host -> how many there are in all namespaces together."""
+        """Maps handler -> host -> the number of ready cleanups across all namespaces."""
 
     def __contains__(self, resource: Resource) -> bool:
         return resource.name in self.queues(resource.namespace, _host_of(resource)).get(queue_of(resource), ())
@@ -459,7 +539,7 @@ class ReadyIndex:
             names = queues[queue] = OrderedDict()
         if resource.name not in names:
             names[resource.name] = None
-            self._count(queue.handler, host, 1)
+            self._adjust_counts(queue.handler, host, 1)
 
     def discard(self, resource: Resource) -> None:
         queue = queue_of(resource)
@@ -471,7 +551,7 @@ class ReadyIndex:
             del names[resource.name]
         except KeyError:
             return
-        self._count(queue.handler, host, -1)
+        self._adjust_counts(queue.handler, host, -1)
         if not names:
             del queues[queue]
         if not queues:
@@ -479,7 +559,7 @@ class ReadyIndex:
         if not namespaces:
             del self._queues[host]
 
-    def _count(self, handler: str, host: str, change: int) -> None:
+    def _adjust_counts(self, handler: str, host: str, change: int) -> None:
         by_host = self._by_host.setdefault(handler, {})
         by_host[host] = by_host.get(host, 0) + change
         self._counts[handler] = self._counts.get(handler, 0) + change
@@ -489,30 +569,34 @@ class ReadyIndex:
             del self._counts[handler], self._by_host[handler]
 
     def hosts(self) -> Collection[str]:
-        """The hosts that have a ready cleanup."""
+        """Return the hosts that have at least one ready cleanup."""
         return self._queues.keys()
 
     def namespaces(self, host: str = "") -> Iterator[str]:
-        """The namespaces that have a ready cleanup."""
+        """Iterate over the namespaces that have a ready cleanup for this host."""
         return iter(self._queues.get(host, ()))
 
     def queues(self, namespace: str, host: str = "") -> Mapping[Queue, Collection[str]]:
-        """The names in each queue of a namespace, the longest due first."""
+        """Return a namespace's queues for this host.
+
+        Each queue lists resource names, with the longest-waiting first.
+        """
         return self._queues.get(host, {}).get(namespace, {})
 
     def counts(self) -> Mapping[str, int]:
-        """How many are ready for each handler that has any, in all namespaces together."""
+        """Return the number of ready cleanups across all namespaces, for each handler that has any."""
         return MappingProxyType(self._counts)
 
     def counts_by_host(self, handler: str) -> Mapping[str, int]:
         return MappingProxyType(self._by_host.get(handler, {}))
 
     def sort(self, due_ms: Callable[[ResourceKey], int]) -> None:
-        """Restore the order by due time after a snapshot was loaded."""
-        for namespace, queues in (each for namespaces in self._queues.values() for each in namespaces.items()):
-            for queue, names in queues.items():
-                oldest_first = sorted((due_ms((namespace, name)), name) for name in names)
-                queues[queue] = OrderedDict.fromkeys(name for _, name in oldest_first)
+        """Sort every queue by due time. Call this after loading a snapshot."""
+        for namespaces in self._queues.values():
+            for namespace, queues in namespaces.items():
+                for queue, names in queues.items():
+                    oldest_first = sorted((due_ms((namespace, name)), name) for name in names)
+                    queues[queue] = OrderedDict.fromkeys(name for _, name in oldest_first)
 
 
 def _host_of(resource: Resource) -> str:
@@ -520,11 +604,14 @@ def _host_of(resource: Resource) -> str:
 
 
 # -- Delayed cleanups --------------------------------------------------------------------------------------------------
-# A cleanup that is claimed when it is due, and succeeds, never enters this index. One that has entered stays until it
-# is no longer due. `lateness` reads the oldest of each group.
+# This index contains the cleanups that were delayed individually, for example by a failure or a hold. A cleanup that
+# starts when it is due and then succeeds is never added. Once added, a cleanup stays until it is no longer due.
+# `lateness` reads the oldest cleanup of each group.
 
 
 class DelayGroup(NamedTuple):
+    """The key under which delayed cleanups with the same namespace, reason and queue are grouped."""
+
     namespace: str
     reason: Wait
     queue: Queue
@@ -532,21 +619,25 @@ class DelayGroup(NamedTuple):
 
 
 delay_group = lru_cache(maxsize=4_096)(DelayGroup)
-"""A million delays share a few groups."""
+"""A caching constructor for `DelayGroup`, so that a million delayed cleanups share a few key objects."""
 
 
 class Delay(msgspec.Struct, frozen=True, order=True, gc=False):
+    """The index entry for one delayed cleanup. Entries sort by the time since which they have been waiting."""
+
     since_ms: int
     generation: int
     group: DelayGroup
 
 
 class DelayIndex:
+    """An index of delayed cleanups, which finds the longest-waiting cleanup of each group."""
+
     __slots__ = ("_by_group", "rows")
 
     def __init__(self) -> None:
         self.rows: dict[int, Delay] = {}
-        """By generation."""
+        """The entries, keyed by the generation of their resource."""
         self._by_group: SortedSets[DelayGroup, Delay] = SortedSets()
 
     def put(self, delay: Delay) -> None:
@@ -560,24 +651,30 @@ class DelayIndex:
             self._by_group.remove(delay.group, delay)
 
     def oldest(self) -> list[Delay]:
-        """The first of each group."""
+        """Return the longest-waiting entry of each group."""
         return [self._by_group.first(each) for each in self._by_group.counts]
 
 
 # -- Timers ------------------------------------------------------------------------------------------------------------
-# A renewal costs no timer work: the old entry stays, and is rescheduled when it reaches the front. That happens no
-# later than the true deadline, and before any later entry is taken. So the things of a lane fall due in the order
-# (deadline, kind, key), even on nodes whose entries differ. A backlog in one lane hides nothing that is due in another.
+# Timers are kept in several priority queues, called lanes, so that a backlog in one lane does not delay the others.
 #
-# An obsolete entry also stays until it reaches the front, which may take 30 days. `tidy` keeps their number in
-# proportion to the live ones, a bounded part at a time.
+# A renewal does not update its timer. The old entry stays in the queue, and is rescheduled when it reaches the front.
+# That happens no later than the real deadline, and before any later entry is taken. So a lane's timers fire in the
+# order (deadline, kind, key) on every node, even if the nodes' queues contain different outdated entries.
+#
+# An entry that is no longer needed also stays until it reaches the front, which can take 30 days. `Timers.tidy` removes
+# such entries incrementally, to keep their number proportional to the number of live entries.
 
 KIND_BITS = 3
 KIND_MASK = (1 << KIND_BITS) - 1
 
 
 class TimerKind(IntEnum):
-    """Also the order among equal deadlines: leases end before sessions, both before cleanups fall due."""
+    """The kind of event that a timer triggers.
+
+    The values also order timers with equal deadlines: leases expire before sessions, and both before cleanups become
+    due.
+    """
 
     LEASE = 0
     SESSION = 1
@@ -588,28 +685,32 @@ class TimerKind(IntEnum):
 
 
 TimerKey = str | tuple[str, str]
-"""Keys of one kind are of one type."""
+"""What a timer belongs to: a lease or session id, or a (namespace, resource name) pair.
+
+All keys of one `TimerKind` have the same type, so they can be compared.
+"""
 Timer = tuple[int, TimerKind, TimerKey]
 Lane = tuple[str, bool]
-"""A namespace, and whether these are the timers of its leases and sessions, or else those of its resources."""
+"""The key of one timer queue: (namespace, True) for leases and sessions, or (namespace, False) for resources."""
 ONE_LANE: Lane = ("", True)
-"""Holds all timers without `Features.fair_sweep`."""
+"""The single queue that contains all timers if `Features.fair_sweep` is not enabled."""
 
 _KINDS = tuple(TimerKind)
 
 
 class Agenda:
-    """A priority queue for each lane, in the order (deadline, kind, key).
+    """A set of priority queues of timers, one for each lane, ordered by (deadline, kind, key).
 
-    Entries of one deadline and kind share one number, the moment, so that a million stay small. A moment with one entry
-    stores the bare key, and one with several a heap of keys.
+    To keep a million entries small, the deadline and kind are packed into one integer, called a *moment*, which all
+    entries with that deadline and kind share. A moment maps to its key if it has one entry, and otherwise to a heap of
+    keys.
     """
 
     __slots__ = ("_count", "_keys", "_moments")
 
     def __init__(self) -> None:
         self._moments: dict[Lane, list[int]] = defaultdict(list)
-        """Heaps of distinct deadlines, each with its kind in the lowest bits. None is empty."""
+        """For each lane, a non-empty heap of distinct integers: a deadline with the timer's kind in the lowest bits."""
         self._keys: dict[Lane, dict[int, TimerKey | list[TimerKey]]] = defaultdict(dict)
         self._count = 0
 
@@ -624,85 +725,98 @@ class Agenda:
             keys_at[moment] = key
             heapq.heappush(self._moments[lane], moment)
         elif isinstance(keys, list):
-            heapq.heappush(keys, key)  # of one kind: all strings, or all pairs
+            heapq.heappush(keys, key)  # keys of the same kind have the same type, so they are comparable
         else:
             keys_at[moment] = [keys, key] if keys < key else [key, keys]  # type: ignore[operator]
         self._count += 1
 
     def push_all(self, lane: Lane, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey]) -> None:
-        """Bulk `push` for one moment."""
+        """Add an entry for each of the keys, all with the same deadline and kind."""
         first, *others = keys
         self.push(lane, deadline_ms, kind, first)
         if not others:
             return
         moment = deadline_ms << KIND_BITS | kind
-        there = self._keys[lane][moment]
-        listed = there if isinstance(there, list) else [there]
-        if len(others) < len(listed):
+        existing = self._keys[lane][moment]
+        key_list = existing if isinstance(existing, list) else [existing]
+        if len(others) < len(key_list):
             for key in others:
-                heapq.heappush(listed, key)
+                heapq.heappush(key_list, key)
         else:
-            listed += others
-            heapq.heapify(listed)
-        self._keys[lane][moment] = listed
+            key_list += others
+            heapq.heapify(key_list)
+        self._keys[lane][moment] = key_list
         self._count += len(others)
 
     def first(self, lane: Lane) -> Timer | None:
-        """The lane's earliest entry."""
+        """Return the lane's earliest entry without removing it, or None if the lane is empty."""
         if (moments := self._moments.get(lane)) is None:
             return None
         moment = moments[0]
         keys = self._keys[lane][moment]
-        return moment >> KIND_BITS, _KINDS[moment & KIND_MASK], keys[0] if isinstance(keys, list) else keys
+        key = keys[0] if isinstance(keys, list) else keys
+        return moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key
 
     def pop(self, lane: Lane, until_ms: int) -> Timer | None:
-        """Remove and return the lane's earliest entry, unless it is later than `until_ms`."""
+        """Remove and return the lane's earliest entry.
+
+        Return None if no entry has a deadline at or before `until_ms`.
+        """
         moments = self._moments.get(lane)
-        if moments is None or (deadline_ms := (moment := moments[0]) >> KIND_BITS) > until_ms:
+        if moments is None:
+            return None
+        moment = moments[0]
+        deadline_ms = moment >> KIND_BITS
+        if deadline_ms > until_ms:
             return None
         keys = self._keys[lane][moment]
         self._count -= 1
         key = heapq.heappop(keys) if isinstance(keys, list) else keys
         if key is keys or not keys:
-            self._forget(lane, heapq.heappop(moments))
+            self._remove_moment(lane, heapq.heappop(moments))
         return deadline_ms, _KINDS[moment & KIND_MASK], key
 
     def pop_any(self) -> tuple[Lane, Timer]:
-        """Remove the entry that is cheapest to remove. There must be one."""
+        """Remove and return whichever entry is cheapest to remove, with its lane. The agenda must not be empty."""
         lane, moments = next(iter(self._moments.items()))
-        moment = moments[-1]  # a heap without its last entry is still a heap
+        moment = moments[-1]  # removing the last element of a heap preserves the heap order
         keys = self._keys[lane][moment]
         self._count -= 1
         key = keys.pop() if isinstance(keys, list) else keys
         if not isinstance(keys, list) or not keys:
-            self._forget(lane, moments.pop())
+            self._remove_moment(lane, moments.pop())
         return lane, (moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key)
 
-    def _forget(self, lane: Lane, moment: int) -> None:
+    def _remove_moment(self, lane: Lane, moment: int) -> None:
         del self._keys[lane][moment]
         if not self._keys[lane]:
             del self._keys[lane], self._moments[lane]
 
     def entries(self) -> list[Timer]:
-        """All of them, in no order."""
+        """Return the entries of all lanes, in no particular order."""
         found: list[Timer] = []
         for moment, keys in chain.from_iterable(each.items() for each in self._keys.values()):
-            listed = keys if isinstance(keys, list) else [keys]
-            found += [(moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key) for key in listed]
+            key_list = keys if isinstance(keys, list) else [keys]
+            found += [(moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key) for key in key_list]
         return found
 
 
 TIDY_MIN = 10_000
-"""This many obsolete entries are always tolerated."""
+"""The number of obsolete timer entries that is always tolerated before `Timers.tidy` starts to remove them."""
 TIDY_STEP = 500
+"""The base number of entries that one call of `Timers.tidy` examines while a compaction is in progress."""
 
 
 Deadline = Callable[[TimerKind, TimerKey], int | None]
-"""The first stamp at which a thing is due, in cluster milliseconds, or None when it needs no timer any more."""
+"""A callback that returns a timer's current deadline in cluster milliseconds, or None if the timer is not needed."""
 
 
 class Timers:
-    """The entries are only hints: `deadline_of` gives the true deadline. `fair`: each namespace has its own lanes."""
+    """The timers for all deadlines in the state, such as the expiry of leases and sessions.
+
+    A queued entry may be outdated, so the callback `deadline_of` is asked for the real deadline before a timer fires.
+    If `fair` is set, each namespace has separate queues (lanes).
+    """
 
     __slots__ = (
         "_added",
@@ -712,11 +826,11 @@ class Timers:
         "_fair",
         "_front",
         "_fronts",
+        "_is_compacting",
         "_moved",
         "_new",
         "_new_ms",
         "_old",
-        "_tidying",
     )
 
     def __init__(self, deadline_of: Deadline, *, fair: bool = False) -> None:
@@ -724,92 +838,121 @@ class Timers:
         self._fair = fair
         self._agenda = Agenda()
         self._old = Agenda()
-        """The agenda that is being tidied. Its entries move to `_agenda`, and none are added."""
+        """The previous agenda, while a compaction is in progress. Its live entries move to `_agenda`, and none are
+        added.
+        """
         self._moved: dict[TimerKind, set[TimerKey]] = {}
-        """Keys that this tidying has moved already, so that their duplicates can be dropped."""
-        self._tidying = False
+        """The keys that the current compaction has already moved to `_agenda`, so that duplicate entries can be
+        dropped.
+        """
+        self._is_compacting = False
         self._added = 0
         self._new: dict[tuple[int, TimerKind, str], list[TimerKey]] = defaultdict(list)
-        """Entries by deadline, kind and namespace. Those of one batch mostly share them, and are pushed together."""
+        """Newly scheduled keys that are not in `_agenda` yet, grouped by (deadline, kind, namespace).
+
+        The timers of one batch mostly fall into the same group, and pushing a group at once is faster.
+        """
         self._new_ms = math.inf
-        """The earliest of them."""
+        """The earliest deadline in `_new`, or infinity if `_new` is empty."""
         self._front: dict[Lane, int] = {}
-        """Each lane's first deadline."""
+        """The earliest deadline of each lane."""
         self._fronts: list[tuple[int, Lane]] = []
-        """The same, rising, so that idle namespaces cost nothing."""
+        """The (earliest deadline, lane) pairs in ascending order, so that lanes with nothing due are never scanned."""
         self._changed: set[Lane] = set()
-        """The lanes for which those two may be out of date."""
+        """The lanes whose entries in `_front` and `_fronts` may be out of date."""
 
     def __len__(self) -> int:
-        self._push_new()
+        self._flush_new_entries()
         return len(self._agenda) + len(self._old)
 
     def schedule(self, deadline_ms: int, kind: TimerKind, key: TimerKey, namespace: str) -> None:
-        """Needed when a thing is new, or its deadline moved earlier."""
+        """Add a timer. Call this for a new deadline, or one that moved earlier. A deadline that moved later needs no
+        call.
+        """
         self._new[deadline_ms, kind, namespace].append(key)
-        if deadline_ms < self._new_ms:  # noqa: PLR1730 - `min` takes longer
+        if deadline_ms < self._new_ms:  # noqa: PLR1730 - calling `min` is slower
             self._new_ms = deadline_ms
 
     def schedule_all(self, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey], namespace: str) -> None:
-        """Bulk `schedule` for one deadline."""
-        self._agenda.push_all(lane := self.lane(namespace, keys[0]), deadline_ms, kind, keys)
+        """Add a timer for each of the keys, all with the same deadline, kind and namespace."""
+        lane = self.lane(namespace, keys[0])
+        self._agenda.push_all(lane, deadline_ms, kind, keys)
         self._changed.add(lane)
         self._added += len(keys)
 
-    def _push_new(self) -> None:
+    def _flush_new_entries(self) -> None:
         for (deadline_ms, kind, namespace), keys in self._new.items():
             self.schedule_all(deadline_ms, kind, keys, namespace)
         self._new.clear()
         self._new_ms = math.inf
 
     def lane(self, namespace: str, key: TimerKey) -> Lane:
+        """Return the lane (queue) in which the timer for this namespace and key belongs."""
         return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
 
     def lanes(self, clock_ms: int) -> set[Lane]:
-        """The lanes in which something may be due. Only `next_due` answers alike on every node."""
+        """Return the lanes that may have a timer due at `clock_ms`.
+
+        The result can differ between nodes, because it includes outdated entries. Use `next_due` for a deterministic
+        answer.
+        """
         if self._new_ms <= clock_ms:
-            self._push_new()
+            self._flush_new_entries()
         fronts = self._first_deadlines()
         if not fronts or fronts[0][0] > clock_ms:
             return set()
         return {lane for _, lane in fronts[: bisect_left(fronts, (clock_ms + 1,))]}
 
     def take(self, lane: Lane, clock_ms: int) -> Timer | None:
-        """Remove and return the lane's next thing that is due at `clock_ms`. Puts entries back whose deadline moved."""
+        """Remove and return the lane's next timer that is due at `clock_ms`, or None.
+
+        Entries whose deadline has moved later are rescheduled along the way, and obsolete entries are dropped.
+        """
         if self._new_ms <= clock_ms:
-            self._push_new()
-        while first := (self._first(lane) if self._tidying else self._agenda).pop(lane, clock_ms):
+            self._flush_new_entries()
+        while True:
+            agenda = self._agenda_with_earliest_entry(lane) if self._is_compacting else self._agenda
+            first = agenda.pop(lane, clock_ms)
+            if first is None:
+                return None
             self._changed.add(lane)
             scheduled_ms, kind, key = first
             deadline_ms = self._deadline_of(kind, key)
             if deadline_ms == scheduled_ms:
                 return first
-            if deadline_ms is not None and deadline_ms > scheduled_ms:  # an earlier deadline has its own entry
+            # Reschedule only a deadline that moved later. One that moved earlier already got a separate entry.
+            if deadline_ms is not None and deadline_ms > scheduled_ms:
                 self._agenda.push(lane, deadline_ms, kind, key)
-        return None
 
     def next_due(self, lane: Lane, clock_ms: int) -> tuple[TimerKind, TimerKey] | None:
-        """What `take` would return. It stays next until it is taken."""
+        """Return the kind and key of the timer that `take` would return next, without removing it. None if nothing is
+        due.
+        """
         if (due := self.take(lane, clock_ms)) is None:
             return None
         self._agenda.push(lane, *due)
         return due[1:]
 
     def earliest_ms(self) -> int | None:
-        """No later than the first stamp at which something is due; None when nothing waits."""
+        """Return a lower bound on the time at which the next timer is due, or None if there are no timers."""
         return self._first_deadlines()[0][0] if self else None
 
     def tidy(self, living: int) -> None:
-        """Drop obsolete entries once they outnumber the `living` things. The work follows recent additions."""
+        """Run one step of compaction, which removes obsolete entries once they outnumber the `living` timers.
+
+        The size of the step grows with the number of entries that were added since the last call.
+        """
         if self._new:
-            self._push_new()
+            self._flush_new_entries()
         step = TIDY_STEP + 2 * self._added
         self._added = 0
-        if not self._tidying:
+        if not self._is_compacting:
             if len(self._agenda) <= 2 * living + TIDY_MIN:
                 return
             self._moved = {kind: set() for kind in TimerKind}
-            self._old, self._agenda, self._tidying = self._agenda, Agenda(), True
+            self._old = self._agenda
+            self._agenda = Agenda()
+            self._is_compacting = True
         for _ in range(min(step, len(self._old))):
             lane, (scheduled_ms, kind, key) = self._old.pop_any()
             self._changed.add(lane)
@@ -818,26 +961,29 @@ class Timers:
                 self._moved[kind].add(key)
                 self._agenda.push(lane, deadline_ms, kind, key)
         if not self._old:
-            self._tidying = False
+            self._is_compacting = False
             self._moved = {}
 
     def entries(self) -> list[Timer]:
-        """All entries, obsolete ones included, in no order."""
-        self._push_new()
+        """Return all entries, including obsolete ones, in no particular order."""
+        self._flush_new_entries()
         return self._agenda.entries() + self._old.entries()
 
     def _first_deadlines(self) -> list[tuple[int, Lane]]:
+        """Update and return the sorted list of (earliest deadline, lane) pairs."""
         while self._changed:
             lane = self._changed.pop()
             if lane in self._front:
-                del self._fronts[bisect_left(self._fronts, (self._front.pop(lane), lane))]
-            if (first := self._first(lane).first(lane)) is not None:
+                outdated = (self._front.pop(lane), lane)
+                del self._fronts[bisect_left(self._fronts, outdated)]
+            if (first := self._agenda_with_earliest_entry(lane).first(lane)) is not None:
                 self._front[lane] = first[0]
                 insort(self._fronts, (first[0], lane))
         return self._fronts
 
-    def _first(self, lane: Lane) -> Agenda:
-        """The agenda whose first entry in this lane is the earlier one."""
-        if not self._tidying or (old := self._old.first(lane)) is None:
+    def _agenda_with_earliest_entry(self, lane: Lane) -> Agenda:
+        """Return whichever of the current and the old agenda contains the lane's earliest entry."""
+        if not self._is_compacting or (old := self._old.first(lane)) is None:
             return self._agenda
-        return self._old if (new := self._agenda.first(lane)) is None or old < new else self._agenda
+        new = self._agenda.first(lane)
+        return self._old if new is None or old < new else self._agenda

@@ -1,10 +1,12 @@
-"""FORMAT: the table of keeps. It holds fingerprints in packed blocks, with no Python object for a keep.
+"""FORMAT: the table of *keeps*, the records that a target is permanent and must not be deleted.
 
-A block belongs to one namespace, and holds its keeps in the order in which they were made. It also lists every folder
-above their targets, once. One derived index leads from a fingerprint of any kind to the blocks that contain it.
+To save memory, names and targets are stored as 8-byte hashes (*fingerprints*) in packed blocks, with no Python object
+for an individual keep. A block belongs to one namespace, and contains its keeps in the order in which they were made.
+It also lists each parent folder of their targets once. A derived index maps the fingerprint of a name, target or folder
+to the blocks that contain it.
 
-The blocks of one namespace are always visited by rising number, so every node finds the same keeps first. This module
-knows nothing of resources, budgets or time: see `keeps`.
+The blocks of one namespace are always visited in ascending order of their numbers, so that every node finds the same
+keeps first. This module only stores keeps. The rules about resources, memory budgets and time are in `keeps`.
 """
 
 import struct
@@ -21,35 +23,46 @@ from garbagetruck.cluster.machine.tables import DigestSum, Table
 
 FINGERPRINT_BYTES = 8
 NOTHING = bytes(FINGERPRINT_BYTES)
-"""Stands for the target of a resource without a cleanup, and for the parent of a topmost folder."""
+"""The null fingerprint. It is used as the target of a resource without a cleanup, and as the parent of a top folder."""
 KEEP = struct.Struct(">8s8s8sI")
+"""The packed layout of a `Keep`: the fingerprints of its name, target and folder, and its time in seconds."""
 FOLDER = struct.Struct(">8s8s")
-"""A folder, and the folder above it."""
+"""The packed layout of a folder entry: the fingerprints of a folder and of its parent."""
 
 KEEPS_PER_BLOCK_MAX = 256
-KEEP_WEIGHT, FOLDER_WEIGHT, BLOCK_WEIGHT = 48, 24, 400
-"""The bytes that each counts towards the budget, index included. They decide what is evicted."""
+# The bytes that a keep, a folder entry and a block each count towards the memory budget, including their share of the
+# index. These values determine which keeps are evicted, so they must be the same on every node.
+KEEP_WEIGHT = 48
+FOLDER_WEIGHT = 24
+BLOCK_WEIGHT = 400
 REPEATS_SOUGHT_MAX = 8
-"""Blocks of a name in which a repeated keep looks for its first entry. Missing it only costs room."""
+"""The maximum number of blocks that are searched for an existing entry with the same name and target.
+
+If a repeated keep misses its earlier entry, the duplicate only wastes some memory.
+"""
 TARGETS_READ_MAX = 32
-"""Of a name that was kept with ever new targets, a reader protects so many of the latest."""
+"""The maximum number of a name's kept targets that a lease on that name protects from being made temporary again.
+
+If the name was kept with more targets than this, the most recent ones are protected.
+"""
 
 
 class Keep(NamedTuple):
-    """One target of a kept resource. All but the time are fingerprints."""
+    """The record that one target of a resource is permanent. `name`, `target` and `folder` are 8-byte hashes."""
 
     name: bytes
     target: bytes
     folder: bytes
     kept_s: int
-    """Cluster time in whole seconds."""
+    """When the target was made permanent, in whole seconds of cluster time."""
 
 
 class BlockIndex:
-    """Fingerprint -> numbers of the blocks that may contain it, in six bytes for each pair.
+    """A compact index from a fingerprint to the numbers of the blocks that may contain it, at six bytes per entry.
 
-    The first two bytes of a fingerprint choose a bucket, which holds the next two beside the number. There is no
-    rehashing, so growth never stalls the node: with ten million keeps a bucket has 1.8 KB.
+    The first two bytes of a fingerprint select a bucket. An entry in the bucket contains the next two bytes and the
+    block number. The index is never rehashed, so its growth never stalls the node. With ten million keeps, a bucket has
+    1.8 KB.
     """
 
     PAIR = struct.Struct(">2sI")
@@ -61,28 +74,37 @@ class BlockIndex:
         self._buckets[fingerprint[0] << 8 | fingerprint[1]] += self.PAIR.pack(fingerprint[2:], number)
 
     def remove(self, fingerprint: bytes, number: int) -> None:
-        place = fingerprint[0] << 8 | fingerprint[1]
-        bucket = self._buckets[place]
+        bucket_number = fingerprint[0] << 8 | fingerprint[1]
+        bucket = self._buckets[bucket_number]
         size = self.PAIR.size
-        start = _find(bucket, self.PAIR.pack(fingerprint[2:], number), size)
+        start = _find_aligned(bucket, self.PAIR.pack(fingerprint[2:], number), size)
         assert start >= 0, "every fingerprint of a block is in the index"
-        self._buckets[place] = bucket[:start] + bucket[start + size :]
+        self._buckets[bucket_number] = bucket[:start] + bucket[start + size :]
 
     def __contains__(self, fingerprint: bytes) -> bool:
-        """False is certain, and the common answer."""
+        """Return True if some block may contain the fingerprint.
+
+        False positives are possible, false negatives are not.
+        """
         return fingerprint[2:4] in self._buckets[fingerprint[0] << 8 | fingerprint[1]]
 
     def numbers(self, fingerprint: bytes) -> Iterator[int]:
-        """In the order in which they were added. Later changes do not affect the iterator."""
+        """Yield the numbers of the blocks that may contain the fingerprint, in the order in which they were added.
+
+        Once the iteration has started, changes to the index do not affect it.
+        """
         bucket = self._buckets[fingerprint[0] << 8 | fingerprint[1]]
         size = self.PAIR.size
         start = -size
-        while (start := _find(bucket, fingerprint[2:4], size, start + size)) >= 0:
+        while (start := _find_aligned(bucket, fingerprint[2:4], size, start + size)) >= 0:
             yield self.PAIR.unpack_from(bucket, start)[1]
 
 
-def _find(rows: bytes, field: bytes, size: int, start: int = 0) -> int:
-    """Where `field` stands at `start`, or a multiple of `size` later; -1 if nowhere."""
+def _find_aligned(rows: bytes, field: bytes, size: int, start: int = 0) -> int:
+    """Return the offset of `field` in the packed `rows`, or -1 if it is not found.
+
+    Only the offsets `start`, `start + size`, `start + 2 * size` and so on count as matches.
+    """
     found = rows.find(field, start)
     while found >= 0 and (found - start) % size:
         found = rows.find(field, found + 1)
@@ -90,55 +112,72 @@ def _find(rows: bytes, field: bytes, size: int, start: int = 0) -> int:
 
 
 def _contains(block: KeepBlock, fingerprint: bytes) -> bool:
+    """Return True if the block has this fingerprint as a folder, a name or a target."""
     return (
-        _find(block.folders, fingerprint, FOLDER.size) >= 0
-        or _find(block.keeps, fingerprint, KEEP.size) >= 0
-        or _find(block.keeps, fingerprint, KEEP.size, FINGERPRINT_BYTES) >= 0
+        _find_aligned(block.folders, fingerprint, FOLDER.size) >= 0
+        or _find_aligned(block.keeps, fingerprint, KEEP.size) >= 0
+        or _find_aligned(block.keeps, fingerprint, KEEP.size, FINGERPRINT_BYTES) >= 0
+    )
+
+
+def _is_folder_unused(keeps: bytes, folders: bytes, folder: bytes) -> bool:
+    """Return True if none of the packed keeps and none of the packed folders has `folder` as its parent."""
+    return (
+        _find_aligned(keeps, folder, KEEP.size, 2 * FINGERPRINT_BYTES) < 0
+        and _find_aligned(folders, folder, FOLDER.size, FINGERPRINT_BYTES) < 0
     )
 
 
 def _fingerprints(block: KeepBlock) -> set[bytes]:
+    """Return the fingerprints of all names, targets and folders in the block."""
     found = {each for keep in KEEP.iter_unpack(block.keeps) for each in keep[:2]}
     found.update(folder for folder, _ in FOLDER.iter_unpack(block.folders))
     return found - {NOTHING}
 
 
 def keeps_in(block: KeepBlock) -> list[Keep]:
+    """Unpack the keeps of a block, oldest first."""
     return list(map(Keep._make, KEEP.iter_unpack(block.keeps)))
 
 
 class KeepTable(Table[int, KeepBlock]):
-    """The keeps of all namespaces."""
+    """The table of all namespaces' permanent (kept) targets, stored as packed blocks and keyed by block number."""
 
     ROWS_PER_PART_MAX = 32
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, KeepBlock, lambda each: each.number)
         self.counts: Counter[str] = Counter()
-        """Namespace -> how many keeps it has."""
+        """The number of keeps in each namespace."""
         self.weights: Counter[str] = Counter()
-        """Namespace -> the bytes that they count towards the budget."""
+        """The number of bytes that each namespace's keeps count towards the memory budget."""
         self.size_bytes = 0
         self._blocks: dict[str, dict[int, None]] = {}
-        """Namespace -> the numbers of its blocks, rising."""
+        """The numbers of each namespace's blocks, in ascending order."""
         self._index: BlockIndex | None = None
-        """Made with the first keep, since it takes half a megabyte."""
+        """The index from fingerprints to blocks.
+
+        It is created with the first keep, because it takes half a megabyte.
+        """
 
     # -- reading ----------------------------------------------------------------------------------------------
 
-    def holding(self, fingerprint: bytes) -> Iterable[KeepBlock]:
-        """The blocks that have this name, target or folder. Every acquire asks, and as a rule gets an empty tuple."""
+    def blocks_containing(self, fingerprint: bytes) -> Iterable[KeepBlock]:
+        """Return the blocks that contain the fingerprint of this name, target or folder.
+
+        Every acquire calls this, so the common case of no match quickly returns an empty tuple.
+        """
         if self._index is None or fingerprint not in self._index:
             return ()
         found = map(self.rows.get, self._index.numbers(fingerprint))
         return (block for block in found if block is not None and _contains(block, fingerprint))
 
-    def places_of(self, name: bytes) -> set[bytes]:
-        """The fingerprints of the targets that were kept under a name, and of the folders above them."""
+    def fingerprints_kept_under_name(self, name: bytes) -> set[bytes]:
+        """Return the fingerprints of the targets that were kept under a name, and of their parent folders."""
         starts: deque[tuple[KeepBlock, int]] = deque(maxlen=TARGETS_READ_MAX)
-        for block in deque(self.holding(name), maxlen=TARGETS_READ_MAX):
+        for block in deque(self.blocks_containing(name), maxlen=TARGETS_READ_MAX):
             start = -KEEP.size
-            while (start := _find(block.keeps, name, KEEP.size, start + KEEP.size)) >= 0:
+            while (start := _find_aligned(block.keeps, name, KEEP.size, start + KEEP.size)) >= 0:
                 starts.append((block, start))
         found = {NOTHING}
         for block, start in starts:
@@ -146,62 +185,70 @@ class KeepTable(Table[int, KeepBlock]):
             found.add(target)
             while folder not in found:
                 found.add(folder)
-                folder = FOLDER.unpack_from(block.folders, _find(block.folders, folder, FOLDER.size))[1]
+                folder = FOLDER.unpack_from(block.folders, _find_aligned(block.folders, folder, FOLDER.size))[1]
         return found - {NOTHING}
 
-    def within(self, namespace: str, target: bytes, folder: bytes) -> Iterator[Keep]:
-        """A namespace's keeps that are of `target`, then those anywhere in `folder`. They may repeat."""
+    def find_within(self, namespace: str, target: bytes, folder: bytes) -> Iterator[Keep]:
+        """Yield the namespace's keeps whose target is `target` or lies anywhere under `folder`. Duplicates are
+        possible.
+
+        Blocks that contain `target` are searched first.
+        """
         for fingerprint in target, folder:
-            for block in (each for each in self.holding(fingerprint) if each.namespace == namespace):
+            for block in (each for each in self.blocks_containing(fingerprint) if each.namespace == namespace):
                 for position in _positions_within(block, target, folder):
                     yield Keep._make(KEEP.unpack_from(block.keeps, position * KEEP.size))
 
     def oldest(self, namespace: str) -> KeepBlock:
+        """Return the namespace's oldest block. The namespace must have at least one."""
         return self.rows[next(iter(self._blocks[namespace]))]
 
     # -- changing ---------------------------------------------------------------------------------------------
 
     def add(self, namespace: str, keep: Keep, folders: Sequence[bytes]) -> None:
-        """Append a keep, in place of an earlier one of the same name and target. `folders`: the nearest first."""
+        """Append a keep, replacing an earlier keep with the same name and target.
+
+        `folders` contains the fingerprints of the target's parent folders, nearest first.
+        """
         self.discard_pair(keep.name, keep.target)
         numbers = self._blocks.get(namespace)
         block = self.rows[next(reversed(numbers))] if numbers else None
         if block is None or len(block.keeps) == KEEPS_PER_BLOCK_MAX * KEEP.size:
             block = KeepBlock(self._newest_number() + 1, namespace, b"", b"")
         index = self._index = self._index or BlockIndex()
-        own = {keep.name, keep.target} - {NOTHING}
-        new = [each for each in own if each not in index or not _contains(block, each)]
-        listed = block.folders
-        for folder, above in zip(folders, (*folders[1:], NOTHING), strict=False):
-            if _find(listed, folder, FOLDER.size) >= 0:
-                break  # so are all above it
-            listed += FOLDER.pack(folder, above)
-            new.append(folder)
-        for each in new:
+        fingerprints = {keep.name, keep.target} - {NOTHING}
+        unindexed = [each for each in fingerprints if each not in index or not _contains(block, each)]
+        folder_rows = block.folders
+        for folder, parent in zip(folders, (*folders[1:], NOTHING), strict=False):
+            if _find_aligned(folder_rows, folder, FOLDER.size) >= 0:
+                break  # the block already lists this folder, and therefore all of its parents
+            folder_rows += FOLDER.pack(folder, parent)
+            unindexed.append(folder)
+        for each in unindexed:
             index.add(each, block.number)
-        self.put(block.number, replace(block, keeps=block.keeps + KEEP.pack(*keep), folders=listed))
+        self.put(block.number, replace(block, keeps=block.keeps + KEEP.pack(*keep), folders=folder_rows))
 
     def discard_pair(self, name: bytes, target: bytes) -> None:
         """Remove the keep of this name and target, if there is one."""
-        for block in islice(self.holding(name), REPEATS_SOUGHT_MAX):
-            if (start := _find(block.keeps, name + target, KEEP.size)) >= 0:
+        for block in islice(self.blocks_containing(name), REPEATS_SOUGHT_MAX):
+            if (start := _find_aligned(block.keeps, name + target, KEEP.size)) >= 0:
                 self._remove(block, start)
                 return
 
-    def discard_within(self, namespace: str, target: bytes, folder: bytes, most: int) -> list[Keep]:
-        """Remove and return up to `most` of a namespace's keeps that are of `target`, or anywhere in `folder`."""
+    def discard_within(self, namespace: str, target: bytes, folder: bytes, limit: int) -> list[Keep]:
+        """Remove and return up to `limit` of the namespace's keeps whose target is `target` or lies under `folder`."""
         removed: list[Keep] = []
         for fingerprint in target, folder:
-            for block in (each for each in self.holding(fingerprint) if each.namespace == namespace):
-                positions = islice(reversed(_positions_within(block, target, folder)), most - len(removed))
+            for block in (each for each in self.blocks_containing(fingerprint) if each.namespace == namespace):
+                positions = islice(reversed(_positions_within(block, target, folder)), limit - len(removed))
                 removed += [self._remove(self.rows[block.number], each * KEEP.size) for each in positions]
-                if len(removed) == most:
+                if len(removed) == limit:
                     return removed
         return removed
 
     def rename(self, name: bytes, new_name: bytes) -> None:
-        """Give the keeps of one name another."""
-        for block in self.holding(name):
+        """Replace the name fingerprint `name` with `new_name` in all keeps that have it."""
+        for block in self.blocks_containing(name):
             assert self._index is not None, "a table with a block has its index"
             if not _contains(block, new_name):
                 self._index.add(new_name, block.number)
@@ -210,34 +257,34 @@ class KeepTable(Table[int, KeepBlock]):
             self.put(block.number, replace(block, keeps=b"".join(KEEP.pack(*each) for each in keeps)))
 
     def evict(self, block: KeepBlock) -> None:
+        """Remove a whole block from the table and from the index."""
         assert self._index is not None, "a table with a block has its index"
         for each in _fingerprints(block):
             self._index.remove(each, block.number)
         self.pop(block.number)
 
     def _remove(self, block: KeepBlock, start: int) -> Keep:
-        """Remove the keep at byte `start`, and the folders that only it was in."""
+        """Remove and return the keep at byte offset `start`.
+
+        Also remove the folder entries that no other keep needs.
+        """
         assert self._index is not None, "a table with a block has its index"
         keep = Keep._make(KEEP.unpack_from(block.keeps, start))
         keeps = block.keeps[:start] + block.keeps[start + KEEP.size :]
         folders = block.folders
-        gone = {keep.name, keep.target} - {NOTHING}
+        removed_fingerprints = {keep.name, keep.target} - {NOTHING}
         folder = keep.folder
-        while (
-            folder != NOTHING
-            and _find(keeps, folder, KEEP.size, 2 * FINGERPRINT_BYTES) < 0
-            and _find(folders, folder, FOLDER.size, FINGERPRINT_BYTES) < 0
-        ):
-            gone.add(folder)
-            at = _find(folders, folder, FOLDER.size)
-            folder = FOLDER.unpack_from(folders, at)[1]
-            folders = folders[:at] + folders[at + FOLDER.size :]
-        left = replace(block, keeps=keeps, folders=folders)
-        for each in gone:
-            if not _contains(left, each):
+        while folder != NOTHING and _is_folder_unused(keeps, folders, folder):
+            removed_fingerprints.add(folder)
+            position = _find_aligned(folders, folder, FOLDER.size)
+            folder = FOLDER.unpack_from(folders, position)[1]
+            folders = folders[:position] + folders[position + FOLDER.size :]
+        updated = replace(block, keeps=keeps, folders=folders)
+        for each in removed_fingerprints:
+            if not _contains(updated, each):
                 self._index.remove(each, block.number)
         if keeps:
-            self.put(block.number, left)
+            self.put(block.number, updated)
         else:
             self.pop(block.number)
         return keep
@@ -248,15 +295,15 @@ class KeepTable(Table[int, KeepBlock]):
     # -- rows -------------------------------------------------------------------------------------------------
 
     def fill(self, rows: Sequence[KeepBlock]) -> None:
-        """Put the blocks of a snapshot; call `settle` after the last. Raises ValueError for a malformed one."""
+        """Load blocks from a snapshot, and raise ValueError if one is malformed. Call `settle` after the last block."""
         for row in rows:
-            ragged = len(row.keeps) % KEEP.size or len(row.folders) % FOLDER.size
-            if ragged or not row.keeps or not self._newest_number() < row.number < 1 << 32:
+            has_partial_entry = len(row.keeps) % KEEP.size or len(row.folders) % FOLDER.size
+            if has_partial_entry or not row.keeps or not self._newest_number() < row.number < 1 << 32:
                 raise ValueError(f"block {row.number} of the keeps is malformed, or out of order")
             self.put(row.number, row)
 
     def settle(self) -> None:
-        """Index the filled blocks. An inspection of a snapshot is spared this."""
+        """Build the index for the blocks that `fill` loaded. Code that only inspects a snapshot can skip this."""
         for block in self.rows.values():
             index = self._index = self._index or BlockIndex()
             for each in _fingerprints(block):
@@ -265,22 +312,23 @@ class KeepTable(Table[int, KeepBlock]):
     @override
     def put(self, key: int, record: KeepBlock) -> None:
         if (old := self.rows.get(key)) is not None:
-            self._count(old, -1)
-        self._count(record, 1)
+            self._adjust_totals(old, -1)
+        self._adjust_totals(record, 1)
         self._blocks.setdefault(record.namespace, {})[key] = None
         super().put(key, record)
 
     @override
     def pop(self, key: int) -> KeepBlock:
         record = super().pop(key)
-        self._count(record, -1)
+        self._adjust_totals(record, -1)
         name = record.namespace
         del self._blocks[name][key]
         if not self._blocks[name]:
             del self._blocks[name], self.counts[name], self.weights[name]
         return record
 
-    def _count(self, block: KeepBlock, sign: int) -> None:
+    def _adjust_totals(self, block: KeepBlock, sign: int) -> None:
+        """Add a block's keeps and bytes to the totals if `sign` is 1, or subtract them if it is -1."""
         count = len(block.keeps) // KEEP.size
         weight = BLOCK_WEIGHT + KEEP_WEIGHT * count + FOLDER_WEIGHT * (len(block.folders) // FOLDER.size)
         self.counts[block.namespace] += sign * count
@@ -289,23 +337,28 @@ class KeepTable(Table[int, KeepBlock]):
 
 
 def _positions_within(block: KeepBlock, target: bytes, folder: bytes) -> list[int]:
-    """The positions of the keeps that are of `target`, or anywhere in `folder`."""
-    above = dict(FOLDER.iter_unpack(block.folders))
+    """Return the positions of the block's keeps whose target is `target` or lies anywhere under `folder`."""
+    parents = dict(FOLDER.iter_unpack(block.folders))
 
-    def is_within(each: bytes) -> bool:
-        for _ in above:  # bounded, because colliding fingerprints could form a cycle
+    def is_in_folder(each: bytes) -> bool:
+        for _ in parents:  # limit the iterations, because hash collisions could create a cycle of parents
             if each in (folder, NOTHING):
                 break
-            each = above[each]
+            each = parents[each]
         return each == folder
 
-    is_kept_folder = folder in above
-    found = enumerate(KEEP.iter_unpack(block.keeps))
-    return [at for at, keep in found if keep[1] == target or (is_kept_folder and is_within(keep[2]))]
+    is_kept_folder = folder in parents
+    return [
+        position
+        for position, (_, keep_target, keep_folder, _) in enumerate(KEEP.iter_unpack(block.keeps))
+        if keep_target == target or (is_kept_folder and is_in_folder(keep_folder))
+    ]
 
 
 class ReadingTable(Table[ResourceKey, Reading]):
-    """The resources that read kept things, counted by those things' fingerprints."""
+    """The resources whose holders are reading permanent (kept) targets, with a count of readers for each
+    fingerprint.
+    """
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Reading, lambda each: (each.namespace, each.name))

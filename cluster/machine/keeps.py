@@ -1,15 +1,19 @@
-"""The memory of keeps: a kept target is not cleaned until its namespace takes the keep back (I14).
+"""Remembers *keeps*: a target that was kept is permanent, and is not cleaned until its namespace *unkeeps* it (I14).
+
+Keeps are stored as hashes (*fingerprints*) of the resource's name and targets: see `keep_table`.
 
 Invariants:
-- A keep is never refused, since that would end in a deletion. Beyond the budget, the oldest keeps of the largest
-  namespace are forgotten, and `Keeping.since_ms` says how far the memory still reaches.
-- A keep protects its target from the cleanups of every namespace. Fingerprints that collide protect too much.
-- While a resource would clean a target, no other keep of that target, or within it, can appear. So an orphan that
-  passed `blocks` when it fell due stays clear.
-- A reader of a kept name owns no target, so its keeps are not taken back under another name while it reads (I1).
-- One name does not end another's keep by accident: see `may_unkeep`.
+- A keep is never refused, because the target would then be deleted. When the memory budget is exceeded, the oldest
+  keeps of the largest namespace are forgotten. `Keeping.since_ms` records from when on all keeps are remembered.
+- A keep protects its target from the cleanups of every namespace. A hash collision can only protect too much.
+- While a resource owns a target, no other keep can be made of that target or of anything inside it. So if
+  `keeps.blocks` was false for an orphan when it became due, it stays false.
+- A holder that only reads a kept name owns no target. To protect that holder, the name's targets cannot be unkept
+  under another name while it has its lease (I1).
+- One name cannot accidentally undo a keep that was made under another name: see `may_unkeep`.
 
-Taking back the keeps within a large folder, and lowering the budget, are spread over the sweeps that follow.
+Unkeeping the contents of a large folder, and evicting keeps after the budget is lowered, are spread over several
+sweeps.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,14 +33,17 @@ from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 KEEPS_MIB_DEFAULT = 64
-UNKEPT_AT_ONCE_MAX = 16
-"""Keeps that an acquire takes back by itself. A batch may have a thousand acquires, so the sweep does the rest."""
+UNKEPT_PER_ACQUIRE_MAX = 16
+"""The maximum number of keeps that an acquire with `unkeep` removes immediately.
+
+One batch may contain a thousand acquires, so any further keeps are removed by later sweeps.
+"""
 BLOCKS_EVICTED_PER_BATCH_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
 class KeepFacts:
-    """The fields of `KeepStatus` in cluster.proto, and the budget."""
+    """Statistics about the remembered keeps: the fields of `KeepStatus` in cluster.proto, and the memory budget."""
 
     remembered: bool = False
     count: int = 0
@@ -45,12 +52,18 @@ class KeepFacts:
     since_ms: int = 0
     bytes_max: int = 0
     budget_is_set: bool = False
-    """False in an upgraded cluster, until an operator sets one. It may be 0."""
+    """Whether a memory budget has been set, even a budget of 0. An upgraded cluster has none until an operator sets
+    one.
+    """
     complete_since_ms: int = 0
-    """`since_ms` tells only what the budget has cost. This also allows for the keeps that a restore may have lost."""
+    """The time from which on no keep is missing.
+
+    `since_ms` accounts only for the memory budget. This also accounts for keeps that a restore may have lost.
+    """
 
 
 def facts(state: State) -> KeepFacts:
+    """Return statistics about the remembered keeps and their memory budget."""
     keeping = state.keeping
     table = state.keeps
     restore = state.restores.get(state.incarnation)
@@ -72,115 +85,152 @@ def facts(state: State) -> KeepFacts:
 
 
 class Target(NamedTuple):
-    """A target's fingerprints."""
+    """The two fingerprints of a target: one that identifies the target itself, and one for its role as a parent
+    folder.
+    """
 
     itself: bytes
     as_folder: bytes
 
 
 @lru_cache(maxsize=4)
-def _keyed(cluster_id: str) -> blake2b:
-    """FORMAT. The cluster's id is the key, so the fingerprints of one cluster say nothing about another."""
+def _keyed_hasher(cluster_id: str) -> blake2b:
+    """FORMAT: return the hasher for fingerprints.
+
+    It is keyed with the cluster id, so fingerprints differ by cluster.
+    """
     return blake2b(digest_size=2 * FINGERPRINT_BYTES, key=cluster_id.encode()[: blake2b.MAX_KEY_SIZE])
 
 
 def _digest(cluster_id: str, text: str) -> bytes:
-    hasher = _keyed(cluster_id).copy()
+    hasher = _keyed_hasher(cluster_id).copy()
     hasher.update(text.encode())
     return hasher.digest()
 
 
-def _of_target(state: State, target: str) -> Target:
+def _target_fingerprints(state: State, target: str) -> Target:
     digest = _digest(state.cluster_id, target)
     return Target(digest[:FINGERPRINT_BYTES], digest[FINGERPRINT_BYTES:])
 
 
 @lru_cache(maxsize=64)
-def _folders(cluster_id: str, folder: str) -> tuple[bytes, ...]:
-    """The fingerprints of a folder and of those above it. Consecutive keeps often share them."""
+def _folder_fingerprints(cluster_id: str, folder: str) -> tuple[bytes, ...]:
+    """Return the fingerprints of a folder and its parents.
+
+    They are cached, as consecutive keeps often share a folder.
+    """
     return tuple(_digest(cluster_id, each)[FINGERPRINT_BYTES:] for each in containers(f"{folder}/"))
 
 
-def _of_name(state: State, namespace: str, name: str) -> bytes:
-    """No target has a line break."""
+def _name_fingerprint(state: State, namespace: str, name: str) -> bytes:
+    """Return the fingerprint of a resource's name.
+
+    The hashed text contains a line break, which no target does, so a name is never confused with a target.
+    """
     return _digest(state.cluster_id, f"{namespace}\n{name}")[:FINGERPRINT_BYTES]
 
 
-def _of_remainder(name: bytes) -> bytes:
-    """FORMAT. Stands for a name of which another name has erased a part. The rest stays kept, but the name is not."""
+def _partly_unkept_fingerprint(name: bytes) -> bytes:
+    """FORMAT: return the fingerprint that replaces a name after some of its targets were unkept under another name.
+
+    The name's other targets stay kept under the new fingerprint, but the name itself no longer counts as kept.
+    """
     return name[:4].ljust(FINGERPRINT_BYTES, b"\xff")
 
 
-# -- Questions ---------------------------------------------------------------------------------------------------------
+# -- Queries -----------------------------------------------------------------------------------------------------------
 
 
-def _remembers(state: State) -> bool:
+def _are_keeps_remembered(state: State) -> bool:
+    """Return True if the cluster has a memory budget for keeps that is greater than 0."""
     return state.keeping is not None and state.keeping.mib_max > 0
 
 
-def _keepers(state: State, fingerprint: bytes) -> Iterator[str]:
-    """The namespaces that have a keep with this fingerprint. They may repeat."""
-    return (each.namespace for each in (state.keeps.holding(fingerprint) if _remembers(state) else ()))
+def _keeping_namespaces(state: State, fingerprint: bytes) -> Iterator[str]:
+    """Iterate over the namespaces that have a keep with this fingerprint. A namespace may appear more than once."""
+    keep_blocks = state.keeps.blocks_containing(fingerprint) if _are_keeps_remembered(state) else ()
+    return (each.namespace for each in keep_blocks)
 
 
 def is_kept(state: State, target: str, *, besides: str = "") -> bool:
-    """Whether the target is kept, by a namespace other than `besides`."""
-    return bool(state.keeps.rows) and any(each != besides for each in _keepers(state, _of_target(state, target).itself))
+    """Return True if a namespace other than `besides` has made the target permanent."""
+    if not state.keeps.rows:
+        return False
+    keepers = _keeping_namespaces(state, _target_fingerprints(state, target).itself)
+    return any(each != besides for each in keepers)
 
 
 def keepers_around(state: State, target: str) -> set[str]:
-    """The namespaces that keep the target, or a folder above it."""
-    return {name for each in (target, *containers(target)) for name in _keepers(state, _of_target(state, each).itself)}
+    """Return the namespaces that have made the target, or one of its parent folders, permanent."""
+    fingerprints = (_target_fingerprints(state, each).itself for each in (target, *containers(target)))
+    return {name for each in fingerprints for name in _keeping_namespaces(state, each)}
 
 
 def contains_kept(state: State, target: str, *, besides: str = "") -> bool:
-    """Whether something within the target is kept, by a namespace other than `besides`."""
-    keepers = _keepers(state, _of_target(state, target).as_folder) if state.keeps.rows else ()
+    """Return True if a namespace other than `besides` has made something inside the target permanent."""
+    if not state.keeps.rows:
+        return False
+    keepers = _keeping_namespaces(state, _target_fingerprints(state, target).as_folder)
     return any(each != besides for each in keepers)
 
 
 def is_clear(state: State, cleanups: Iterable[CleanupSpec]) -> bool:
-    """A quick test for every acquire and orphan. True: no keep is at or within these targets."""
-    holding = state.keeps.holding
-    for each in cleanups if state.keeps.rows else ():
+    """Return True if none of the cleanups' targets is kept or contains anything that is kept.
+
+    This is a fast pre-check that runs for every acquire and orphan. A result of False requires an exact check.
+    """
+    if not state.keeps.rows:
+        return True
+    find_blocks = state.keeps.blocks_containing
+    for each in cleanups:
         digest = _digest(state.cluster_id, each.target)
-        if holding(digest[:FINGERPRINT_BYTES]) or holding(digest[FINGERPRINT_BYTES:]):
+        if find_blocks(digest[:FINGERPRINT_BYTES]) or find_blocks(digest[FINGERPRINT_BYTES:]):
             return False
     return True
 
 
 def name_kept_ms(state: State, namespace: str, name: str) -> int | None:
-    """When a resource of this name was first kept, of the keeps that are remembered; None if there is none."""
-    if not state.keeps.rows or not _remembers(state):
+    """Return the time of the oldest remembered keep of this resource name, or None if there is none."""
+    if not state.keeps.rows or not _are_keeps_remembered(state):
         return None
-    fingerprint = _of_name(state, namespace, name)
-    found = (each for block in state.keeps.holding(fingerprint) for each in keeps_in(block))
+    fingerprint = _name_fingerprint(state, namespace, name)
+    found = (each for block in state.keeps.blocks_containing(fingerprint) for each in keeps_in(block))
     return next((each.kept_s * 1_000 for each in found if each.name == fingerprint), None)
 
 
 def is_name_kept(state: State, namespace: str, name: str) -> bool:
-    """False as soon as one of its targets is being taken back: a new reader would come too late to protect it."""
-    if not state.keeps.rows or not any(_keepers(state, fingerprint := _of_name(state, namespace, name))):
+    """Return True if a resource with this name was made permanent.
+
+    Return False as soon as one of its targets is being unkept, because a new lease would be too late to protect it.
+    """
+    if not state.keeps.rows:
         return False
-    going = (each for key in state.unkeepings if key[0] == namespace for each in state.resources[key].cleanups)
-    places = state.keeps.places_of(fingerprint) if state.unkeepings.rows else set()
-    return all(places.isdisjoint(_of_target(state, each.target)) for each in going)
+    fingerprint = _name_fingerprint(state, namespace, name)
+    if not any(_keeping_namespaces(state, fingerprint)):
+        return False
+    being_unkept = (each for key in state.unkeepings if key[0] == namespace for each in state.resources[key].cleanups)
+    kept_fingerprints = state.keeps.fingerprints_kept_under_name(fingerprint) if state.unkeepings.rows else set()
+    return all(kept_fingerprints.isdisjoint(_target_fingerprints(state, each.target)) for each in being_unkept)
 
 
 def kept_targets(state: State, resource: Resource) -> tuple[str, ...]:
-    """The targets that the resource's remaining cleanups will pass over."""
-    besides = _unkeeper(state, resource)
+    """Return the targets of the resource's remaining cleanups that will be skipped because they are permanent."""
+    besides = _unkeeping_namespace(state, resource)
     return tuple(each.target for each in resource.cleanups_left if is_kept(state, each.target, besides=besides))
 
 
 def surrounds_keeps(state: State, resource: Resource) -> bool:
-    """Whether one of its targets contains a keep, other than those that it is taking back."""
-    besides = _unkeeper(state, resource)
+    """Return True if a remaining target of the resource contains something permanent that it is not unkeeping."""
+    besides = _unkeeping_namespace(state, resource)
     return any(contains_kept(state, each.target, besides=besides) for each in resource.cleanups_left)
 
 
 def concerning(state: State, resource: Resource) -> tuple[bool, bool]:
-    """What a holder is told: whether the resource or a target is kept, and whether a target contains a keep."""
+    """Return two flags for the response to an acquire: (is kept, contains something kept).
+
+    The first is True if the resource or one of its targets is permanent. The second is True if something inside one of
+    its targets is permanent.
+    """
     kept = bool(state.kept.rows) and resource.key in state.kept.rows
     if not state.keeps.rows:
         return kept, False
@@ -192,16 +242,21 @@ def concerning(state: State, resource: Resource) -> tuple[bool, bool]:
 
 
 def stays_kept(state: State, owner: Resource, target: str) -> bool:
-    """Whether the target is kept, and this owner is not taking that back."""
-    return is_kept(state, target, besides=_unkeeper(state, owner))
+    """Return True if the target is permanent, and its owner is not in the process of unkeeping it."""
+    return is_kept(state, target, besides=_unkeeping_namespace(state, owner))
 
 
-def _unkeeper(state: State, resource: Resource) -> str:
+def _unkeeping_namespace(state: State, resource: Resource) -> str:
+    """Return the resource's namespace if the resource is still removing that namespace's keeps, and otherwise ""."""
     return resource.namespace if resource.key in state.unkeepings.rows else ""
 
 
 def blocks(state: State, orphan: Resource) -> bool:
-    """Whether the orphan must not fall due. No cleanup of a list begins unless all can run."""
+    """Return True if keeps prevent the orphan's cleanups from becoming due.
+
+    This is the case while a target contains something permanent, or is still being unkept. If that affects one of
+    several cleanups, none of them starts.
+    """
     if not state.keeps.rows or is_clear(state, orphan.cleanups):
         return False
     return orphan.key in state.unkeepings.rows or surrounds_keeps(state, orphan)
@@ -211,62 +266,79 @@ def blocks(state: State, orphan: Resource) -> bool:
 
 
 def remember(state: State, resource: Resource) -> None:
-    """Remember the resource's name, and the targets of its remaining cleanups."""
+    """Record the resource's name, and the targets of its remaining cleanups, as permanent."""
     state.unkeepings.discard(resource.key)
-    if not _remembers(state):
+    if not _are_keeps_remembered(state):
         return
     if resource.cleanup is None:
         remember_name(state, *resource.key)
         return
-    name = _of_name(state, *resource.key)
+    name = _name_fingerprint(state, *resource.key)
     for each in resource.cleanups_left:
-        _add(state, resource.namespace, name, each.target)
-    _evict(state, 1)
+        _add_keep(state, resource.namespace, name, each.target)
+    _evict_over_budget(state, 1)
 
 
 def remember_name(state: State, namespace: str, name: str) -> None:
-    if _remembers(state):
-        state.keeps.add(namespace, Keep(_of_name(state, namespace, name), NOTHING, NOTHING, _now_s(state)), ())
-        _evict(state, 1)
+    """Record a resource name as permanent, without any target."""
+    if _are_keeps_remembered(state):
+        keep = Keep(_name_fingerprint(state, namespace, name), NOTHING, NOTHING, _now_s(state))
+        state.keeps.add(namespace, keep, ())
+        _evict_over_budget(state, 1)
 
 
 def remember_target(state: State, namespace: str, name: str, target: str) -> None:
-    """Remember a target by itself. An earlier keep is renewed instead: a second name would block its erasure."""
-    if _remembers(state):
-        earlier = next(state.keeps.within(namespace, _of_target(state, target).itself, NOTHING), None)
-        _add(state, namespace, earlier.name if earlier else _of_name(state, namespace, name), target)
-        _evict(state, 1)
+    """Record a single target as permanent under `name`.
+
+    If the namespace already keeps the target, that keep is refreshed under its existing name. A keep under a second
+    name would prevent the first name from unkeeping the target.
+    """
+    if _are_keeps_remembered(state):
+        earlier = next(state.keeps.find_within(namespace, _target_fingerprints(state, target).itself, NOTHING), None)
+        name_fingerprint = earlier.name if earlier else _name_fingerprint(state, namespace, name)
+        _add_keep(state, namespace, name_fingerprint, target)
+        _evict_over_budget(state, 1)
 
 
-def _add(state: State, namespace: str, name: bytes, target: str) -> None:
-    folders = _folders(state.cluster_id, target.rpartition("/")[0])
-    keep = Keep(name, _of_target(state, target).itself, folders[0] if folders else NOTHING, _now_s(state))
+def _add_keep(state: State, namespace: str, name: bytes, target: str) -> None:
+    folders = _folder_fingerprints(state.cluster_id, target.rpartition("/")[0])
+    parent = folders[0] if folders else NOTHING
+    keep = Keep(name, _target_fingerprints(state, target).itself, parent, _now_s(state))
     state.keeps.add(namespace, keep, folders)
 
 
 def _now_s(state: State) -> int:
-    """A keep has 32 bits for its time, and `apply` has to take any stamp."""
+    """Return the cluster time in seconds, capped to the 32 bits that a keep stores, so that no timestamp causes an
+    error.
+    """
     return min(state.clock_ms // 1_000, 2**32 - 1)
 
 
 def add_targets(state: State, resource: Resource) -> None:
-    """After a restore, a reader may have kept the name before its maker came back with the cleanups.
+    """Make a resource's targets permanent if its name was kept after a restore, before the targets were known.
 
-    That keep has no target, or those of an earlier generation that the restore brought back.
+    After a restore, a reader may keep a name before its creator returns and registers the cleanups again. That keep
+    then has no target, or has the targets of an earlier generation that the backup contained.
     """
-    name = _of_name(state, *resource.key)
-    if resource.cleanup is None or not any(_keepers(state, name)):
+    name = _name_fingerprint(state, *resource.key)
+    if resource.cleanup is None or not any(_keeping_namespaces(state, name)):
         return
     restore = state.restores.get(state.incarnation)
-    times_s = (each.kept_s for block in state.keeps.holding(name) for each in keeps_in(block) if each.name == name)
-    if not state.keeps.places_of(name) or (restore and max(times_s, default=-1) >= restore.clock_ms // 1_000):
+    kept_times_s = (
+        each.kept_s for block in state.keeps.blocks_containing(name) for each in keeps_in(block) if each.name == name
+    )
+    has_no_targets = not state.keeps.fingerprints_kept_under_name(name)
+    if has_no_targets or (restore and max(kept_times_s, default=-1) >= restore.clock_ms // 1_000):
         remember(state, resource)
 
 
 def set_budget(state: State, mib_max: int) -> None:
+    """Set how many MiB the remembered keeps may use. With a budget of 0, no keeps are remembered."""
     keeping = state.keeping or Keeping(0)
     if not keeping.mib_max:
-        keeping = replace(keeping, since_ms=state.clock_ms if state.token_counter else 0)  # there was no lease yet
+        # Keeps are remembered only from now on. But if no token was ever issued, no earlier keep can be missing.
+        since_ms = state.clock_ms if state.token_counter else 0
+        keeping = replace(keeping, since_ms=since_ms)
     state.keeping = replace(keeping, mib_max=mib_max)
 
 
@@ -274,59 +346,77 @@ def _is_over_budget(state: State) -> bool:
     return state.keeping is not None and state.keeps.size_bytes > state.keeping.mib_max << 20
 
 
-def _evict(state: State, blocks_max: int) -> None:
+def _evict_over_budget(state: State, blocks_max: int) -> None:
+    """While the budget is exceeded, forget the oldest block of the largest namespace, up to `blocks_max` times."""
     table = state.keeps
     for _ in range(blocks_max):
         if state.keeping is None or not _is_over_budget(state):
             return
-        block = table.oldest(max(table.weights, key=lambda name: (table.weights[name], name)))
+        largest_namespace = max(table.weights, key=lambda name: (table.weights[name], name))
+        block = table.oldest(largest_namespace)
         table.evict(block)
-        lost = keeps_in(block)
-        since_ms = max(state.keeping.since_ms, (lost[-1].kept_s + 1) * 1_000)
-        state.keeping = replace(state.keeping, forgotten=state.keeping.forgotten + len(lost), since_ms=since_ms)
+        evicted = keeps_in(block)
+        since_ms = max(state.keeping.since_ms, (evicted[-1].kept_s + 1) * 1_000)
+        state.keeping = replace(state.keeping, forgotten=state.keeping.forgotten + len(evicted), since_ms=since_ms)
 
 
-# -- Taking back -------------------------------------------------------------------------------------------------------
+# -- Unkeeping ---------------------------------------------------------------------------------------------------------
 
 
 def note_reader(state: State, key: ResourceKey) -> None:
-    """Record that the resource's holders may use what was kept under its name."""
-    if state.keeps.rows and (places := state.keeps.places_of(_of_name(state, *key))):
-        state.readings.put(key, Reading(*key, tuple(sorted(places))))
+    """Record that the resource's holders may be reading the targets kept under its name, so nobody else unkeeps
+    them.
+    """
+    if not state.keeps.rows:
+        return
+    kept_fingerprints = state.keeps.fingerprints_kept_under_name(_name_fingerprint(state, *key))
+    if kept_fingerprints:
+        state.readings.put(key, Reading(*key, tuple(sorted(kept_fingerprints))))
 
 
 def may_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[CleanupSpec]) -> Refused | None:
-    """Refuse if only other namespaces keep a target, or if it is being read or is kept under another name."""
+    """Return a refusal if the acquire may not make these targets temporary again, otherwise None.
+
+    It is refused if only other namespaces keep a target, if another resource's holders are reading it, or if it is also
+    kept under another name and `unkeep_all` is not set.
+    """
     key = (operation.namespace, operation.resource)
     namespace = key[0]
-    own = state.readings.get(key)
+    own_reading = state.readings.get(key)
     for each in cleanups:
-        fingerprints = _of_target(state, each.target)
-        keepers = chain.from_iterable(_keepers(state, fingerprint) for fingerprint in fingerprints)
-        if next(keepers, namespace) != namespace and namespace not in keepers:
+        fingerprints = _target_fingerprints(state, each.target)
+        keepers = chain.from_iterable(_keeping_namespaces(state, fingerprint) for fingerprint in fingerprints)
+        is_kept_only_elsewhere = next(keepers, namespace) != namespace and namespace not in keepers
+        if is_kept_only_elsewhere:
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
             return Refused(Reason.CLEANUP_CONFLICT, why, "unkeep")
-        if any(state.readings.readers[one] > (own is not None and one in own.fingerprints) for one in fingerprints):
+        if any(_has_other_readers(state, fingerprint, own_reading) for fingerprint in fingerprints):
             why = f"the target {each.target!r}, or something within it, is in use under the name that it was kept with"
             remedy = "unkeep it when those leases have ended"
             return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
     return None if operation.unkeep_all else _may_end_others(state, key, cleanups)
 
 
-def _may_end_others(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
-    """Refuse an unkeep of a target that the namespace has kept under another name, too.
+def _has_other_readers(state: State, fingerprint: bytes, own_reading: Reading | None) -> bool:
+    """Return True if a resource other than the one of `own_reading` is reading this kept target or folder."""
+    own_count = 1 if own_reading is not None and fingerprint in own_reading.fingerprints else 0
+    return state.readings.readers[fingerprint] > own_count
 
-    What lies within a folder counts only if the folder itself is kept, because the caller may then mean that keep
-    alone. Otherwise it can only mean the keeps within.
+
+def _may_end_others(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
+    """Return a refusal if unkeeping these targets would remove a keep made under another name, otherwise None.
+
+    Keeps inside a folder count only if the folder itself is kept, because the caller may then intend to remove only the
+    folder's own keep. If the folder is not kept, the caller can only mean the keeps inside it.
     """
-    if not state.features.several_keepers or not _remembers(state):
+    if not state.features.several_keepers or not _are_keeps_remembered(state):
         return None
-    name = _of_name(state, *key)
+    name = _name_fingerprint(state, *key)
     for each in cleanups:
-        itself, as_folder = _of_target(state, each.target)
-        is_kept_itself = key[0] in _keepers(state, itself)
-        found = state.keeps.within(key[0], itself, as_folder) if is_kept_itself else ()
-        if any(keep.name not in (name, _of_remainder(name)) for keep in found):
+        itself, as_folder = _target_fingerprints(state, each.target)
+        is_kept_itself = key[0] in _keeping_namespaces(state, itself)
+        found = state.keeps.find_within(key[0], itself, as_folder) if is_kept_itself else ()
+        if any(keep.name not in (name, _partly_unkept_fingerprint(name)) for keep in found):
             why = f"the target {each.target!r}, or something within it, is kept under another name than {key[1]!r}"
             remedy = 'leave it, or end the keeps of all names with unkeep="all" (`--unkeep-all`)'
             return Refused(Reason.KEPT_BY_OTHERS, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
@@ -334,38 +424,45 @@ def _may_end_others(state: State, key: ResourceKey, cleanups: Iterable[CleanupSp
 
 
 def unkeep(state: State, resource: Resource) -> None:
-    """Take back its namespace's keeps of the resource's targets, and of everything within them."""
-    state.keeps.discard_pair(_of_name(state, *resource.key), NOTHING)
-    if not _take_back(state, resource, UNKEPT_AT_ONCE_MAX):
+    """Make the resource's targets, and everything inside them, temporary again by removing its namespace's keeps.
+
+    If there are many keeps, later sweeps remove the rest.
+    """
+    state.keeps.discard_pair(_name_fingerprint(state, *resource.key), NOTHING)
+    if not _remove_keeps(state, resource, UNKEPT_PER_ACQUIRE_MAX):
         state.unkeepings.put(resource.key, Marked(*resource.key))
 
 
-def _take_back(state: State, resource: Resource, most: int) -> bool:
-    """Return whether none is left."""
-    own = _of_name(state, *resource.key)
+def _remove_keeps(state: State, resource: Resource, limit: int) -> bool:
+    """Remove up to `limit` of the namespace's keeps at or inside the resource's targets.
+
+    Return True if all of them were removed, and False if the limit was reached.
+    """
+    own_name = _name_fingerprint(state, *resource.key)
     for each in resource.cleanups:
-        ended = state.keeps.discard_within(resource.namespace, *_of_target(state, each.target), most)
-        for name in dict.fromkeys(keep.name for keep in ended) if state.features.several_keepers else ():
-            if name not in (own, _of_remainder(name)):
-                state.keeps.rename(name, _of_remainder(name))
-        most -= len(ended)
-        if not most:
+        removed = state.keeps.discard_within(resource.namespace, *_target_fingerprints(state, each.target), limit)
+        if state.features.several_keepers:
+            for name in dict.fromkeys(keep.name for keep in removed):
+                if name not in (own_name, _partly_unkept_fingerprint(name)):
+                    state.keeps.rename(name, _partly_unkept_fingerprint(name))
+        limit -= len(removed)
+        if not limit:
             return False
     return True
 
 
 def has_work(state: State) -> bool:
-    """Whether `sweep` has something to do."""
+    """Return True if `sweep` has keeps to evict, or an unfinished unkeep to continue."""
     return bool(state.unkeepings.rows) or _is_over_budget(state)
 
 
 def sweep(state: State) -> None:
-    """Do a bounded part of the evicting and the taking back."""
-    _evict(state, BLOCKS_EVICTED_PER_BATCH_MAX)
+    """Do a limited amount of background work: evict keeps that exceed the budget, and continue the oldest unkeep."""
+    _evict_over_budget(state, BLOCKS_EVICTED_PER_BATCH_MAX)
     if (first := state.unkeepings.first()) is None:
         return
     resource = state.resources[first[0]]
-    if _take_back(state, resource, state.bounds.expirations_per_batch_max):
+    if _remove_keeps(state, resource, state.bounds.expirations_per_batch_max):
         state.unkeepings.pop(resource.key)
         if state.blocked.discard(resource.key):
             state.timers.schedule(resource.due_ms, TimerKind.CLEANUP_DUE, resource.key, resource.namespace)

@@ -1,12 +1,16 @@
-"""A lease's kind: how it is recorded, and how a renewal changes it.
+"""Determines whether a lease is a heartbeat, a timer or a ticket, and how a renewal changes that kind.
 
-- A lease with a session, or whose holder promised to renew it, is a heartbeat for good. A ticket stays a ticket.
-- Any other lease begins as a timer. It is a heartbeat while its latest renewal had a TTL of up to an hour.
-- The brakes count every lease that was renewed or promised, whatever its TTL, and never a ticket. They also count a
-  short timer of a holder that has renewed its timers before, because it may be cut off before the first renewal.
+A *heartbeat* is renewed regularly, a *timer* is meant to expire, and a *ticket* passes a file to another program.
 
-A lease of an older feature level has no kind. `_migration` gives it one when it is read, and its next renewal or a
-restore stores that. To rewrite millions of leases in one entry would stop the cluster for seconds.
+- A lease that has a session, or that its holder promised to renew, is always a heartbeat. A ticket stays a ticket.
+- Any other lease starts as a timer. It is a heartbeat as long as its latest renewal had a TTL of at most one hour.
+- The brakes count every lease that was renewed or promised to be, whatever its TTL, but never a ticket. They also count
+  a short timer if its holder has renewed timers before, because the holder may be disconnected before the first
+  renewal.
+
+A lease from an older feature level has no stored kind. `_infer_kind_and_renewal` computes one whenever it is read, and
+the next renewal or a restore stores the result. Rewriting millions of leases in one log entry would block the cluster
+for seconds.
 """
 
 from msgspec.structs import replace
@@ -20,75 +24,91 @@ _PROMISED = Renewal.PROMISED
 
 
 def asked_for(state: State, operation: AcquireLease) -> tuple[LeaseKind, Renewal]:
+    """Return the kind and the renewal status of the lease that this acquire creates."""
     if operation.session_id or operation.renewed:
         return HEARTBEAT, _PROMISED
-    # A node that has not applied the upgrade yet sends a ticket in the older form.
-    kind = TICKET if operation.is_ticket else _of_older(state, operation, is_promised=False)
-    is_expected = (operation.namespace, operation.holder) in state.timer_renewers.rows
-    return kind, Renewal.SEEN if is_expected and after_renewal(operation.ttl_ms) is HEARTBEAT else UNRENEWED
+    # A node that has not applied the upgrade yet marks a ticket only by its reserved holder name.
+    kind = TICKET if operation.is_ticket else _infer_legacy_kind(state, operation, is_promised=False)
+    holder_renews_timers = (operation.namespace, operation.holder) in state.timer_renewers.rows
+    if holder_renews_timers and after_renewal(operation.ttl_ms) is HEARTBEAT:
+        return kind, Renewal.SEEN
+    return kind, UNRENEWED
 
 
 def of(state: State, lease: Lease) -> LeaseKind:
-    return lease.kind or _migration(state, lease)[0]
+    """Return the lease's kind. For a lease from an older feature level, infer the kind."""
+    return lease.kind or _infer_kind_and_renewal(state, lease)[0]
 
 
 def of_ended(state: State, ended: EndedLease) -> LeaseKind | None:
-    """None if an older level recorded it, and so nobody knows whether it was renewed."""
-    kind = ended.kind or _of_older(state, ended, is_promised=bool(ended.session_id))
+    """Return the kind of an ended lease, or None if an older feature level did not record whether it was renewed."""
+    kind = ended.kind or _infer_legacy_kind(state, ended, is_promised=bool(ended.session_id))
     return None if kind is TIMER and ended.kind is None else kind
 
 
 def if_renewed(holder: str, ttl_ms: int, *, is_promised: bool) -> LeaseKind:
-    """The kind of a lease that has none on record, supposing that it was renewed."""
+    """Infer the kind of a lease that has no stored kind, assuming that the lease was renewed."""
     return of_older_lease(holder, ttl_ms, is_promised=is_promised, was_renewed=True)
 
 
 def is_unrenewed(state: State, lease: Lease) -> bool:
-    """Whether it was neither renewed nor promised. Older levels recorded that only for its holder."""
+    """Return True if the lease was never renewed, and its holder is not expected to renew it.
+
+    Older feature levels recorded renewals only for each holder, so for their leases the holder's record is used.
+    """
     if lease.renewal:
         return lease.renewal is UNRENEWED
     if lease.session_id or not state.features.renewers:
         return False
-    is_ticket = _of_older(state, lease, is_promised=False) is TICKET
+    is_ticket = _infer_legacy_kind(state, lease, is_promised=False) is TICKET
     return is_ticket or lease.holder not in state.renewers.get(lease.namespace, ())
 
 
 def note_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
-    """Record what a renewal with this TTL makes of a lease without a session. Its deadline is left to the caller."""
-    kind, renewal = (lease.kind, lease.renewal) if lease.kind else _migration(state, lease)
+    """Update the kind of a lease without a session that is being renewed with `ttl_ms`, and return the lease.
+
+    The caller must update the deadline.
+    """
+    kind, renewal = (lease.kind, lease.renewal) if lease.kind else _infer_kind_and_renewal(state, lease)
     if kind is not TICKET and renewal is not _PROMISED:
         kind = after_renewal(ttl_ms)
         renewal = Renewal.SEEN
-        if kind is HEARTBEAT and (key := (lease.namespace, lease.holder)) not in state.timer_renewers.rows:
+        key = (lease.namespace, lease.holder)
+        if kind is HEARTBEAT and key not in state.timer_renewers.rows:
             state.timer_renewers.put(key, Marked(*key))
-    return _record(state, lease, kind, renewal)
+    return _store_kind(state, lease, kind, renewal)
 
 
 def migrate_all(state: State) -> None:
-    """Call it before a restore moves the deadlines, after which every older lease would seem renewed."""
+    """Infer and store the kind of every lease from an older feature level that has no session.
+
+    Call this before a restore extends the deadlines, because afterwards every such lease would appear to be renewed.
+    """
     for lease_id in [each.id for each in state.leases.values() if not each.kind and not each.session_id]:
-        _record(state, state.leases[lease_id], *_migration(state, state.leases[lease_id]))
+        _store_kind(state, state.leases[lease_id], *_infer_kind_and_renewal(state, state.leases[lease_id]))
 
 
-def _record(state: State, lease: Lease, kind: LeaseKind, renewal: Renewal) -> Lease:
+def _store_kind(state: State, lease: Lease, kind: LeaseKind, renewal: Renewal) -> Lease:
+    """Store the lease's kind and renewal status if they have changed, and return the lease."""
     if kind is not lease.kind or renewal is not lease.renewal:
         lease = replace(lease, kind=kind, renewal=renewal)
         state.replace_lease(lease)
     return lease
 
 
-def _migration(state: State, lease: Lease) -> tuple[LeaseKind, Renewal]:
-    """What to record of a lease that has no kind."""
+def _infer_kind_and_renewal(state: State, lease: Lease) -> tuple[LeaseKind, Renewal]:
+    """Infer the kind and the renewal status of a lease from an older feature level, which stored neither."""
     if is_unrenewed(state, lease):
-        return _of_older(state, lease, is_promised=False), UNRENEWED
+        return _infer_legacy_kind(state, lease, is_promised=False), UNRENEWED
     if lease.session_id or lease.token == state.resources[lease.namespace, lease.resource].renewed_token:
         return HEARTBEAT, _PROMISED
     was_renewed = lease.deadline_ms > lease.created_ms + lease.ttl_ms
-    return _of_older(state, lease, is_promised=False, was_renewed=was_renewed), Renewal.SEEN
+    return _infer_legacy_kind(state, lease, is_promised=False, was_renewed=was_renewed), Renewal.SEEN
 
 
-def _of_older(
+def _infer_legacy_kind(
     state: State, lease: Lease | EndedLease | AcquireLease, *, is_promised: bool, was_renewed: bool = False
 ) -> LeaseKind:
-    holder = lease.holder if state.features.tickets else ""  # before that, no name was reserved
+    # Before tickets existed, any client could use the holder name that is reserved for them, so ignore the name.
+    holder = lease.holder if state.features.tickets else ""
     return of_older_lease(holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)

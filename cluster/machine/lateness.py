@@ -1,11 +1,14 @@
-"""How long has the oldest thing been due and not deleted, by namespace and reason? `status` and the alert ask here.
+"""Finds the longest-waiting cleanup for each namespace and reason for waiting. `status` and the alerts use this.
 
-A thing counts from the end of its grace until it is cleaned, settled, kept or leased again. Nothing here changes the
-state, and the cost follows the number of namespaces, handlers and hosts, never that of the resources:
+A resource counts as waiting from the end of its grace until it is cleaned, settled by an operator, kept or leased
+again. This module only reads the state. Its cost grows with the number of namespaces, handlers and hosts, but not with
+the number of resources, because it reads only the oldest entries of indexes:
 
-- A cleanup that waits for its first attempt is in `State.ready`, whose queues begin with their oldest.
-- One that has met any delay of its own, such as a failure or a hold, is in `State.delays`.
-- A first attempt with a short claim is only sampled. It ends soon, or becomes a delay.
+- A cleanup that is waiting for its first attempt is in `State.ready`, whose queues are ordered oldest first.
+- A cleanup that was delayed individually, for example by a failure or a hold, is in `State.delays`.
+- First attempts with a short claim are only sampled. They either end soon, or move to `State.delays`.
+
+A *stop* is a reason for waiting that affects a whole namespace, such as a pause or a brake: see `obstacles.stops_of`.
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -20,50 +23,59 @@ from garbagetruck.cluster.machine.model import CLAIMED, FleetBrake, Resource
 from garbagetruck.cluster.machine.state import State
 
 CLAIMS_SAMPLED_MAX = 8
-"""Of each namespace, those of the oldest resources."""
+"""How many running cleanups are examined in each namespace. Those of the oldest resources are chosen."""
 RETRY_LAG_MS_MAX = 60_000
-"""A retry that has not begun this long after its time has no worker."""
+"""How long a retry may be overdue before its host is assumed to have no worker."""
 
 
 def oldest(state: State, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
-    """(namespace, reason) -> when its oldest thing first fell due. `missing`: the handlers that cannot run, and why."""
-    return _earliest(state, _candidates(state), missing)
+    """Return, for each (namespace, reason for waiting), the time at which the longest-waiting cleanup became due.
+
+    `missing` maps each handler that cannot run to the reason why.
+    """
+    return _earliest_by_reason(state, _oldest_of_each_group(state), missing)
 
 
 def oldest_stuck(
     state: State, missing: Mapping[str, Wait], discarding: Container[str] | None
 ) -> dict[tuple[str, Wait], int]:
-    """As `oldest`, without the waits that are intended or end by themselves, and without the time spent in a brake.
+    """Return, for each (namespace, reason for waiting), since when the oldest stuck cleanup has been waiting.
 
-    `discarding`: the handlers that give up absent hosts. Only the leader knows; with None, each is assumed to.
+    A cleanup is not stuck if its wait is intended or will end by itself. Time that it spent waiting for a brake, or
+    after a restore, is not counted.
+
+    `missing` maps each handler that cannot run to the reason why. `discarding` contains the handlers that discard the
+    resources of absent hosts. Only the leader knows those. Other nodes pass None, which stands for all handlers.
     """
     needs_operator = cache(partial(brake_status.needs_operator, state))
     stuck = []
-    for resource, own, due_ms in _candidates(state):
-        stops = obstacles.stops_of(state, resource) if _awaits_attempt(own) else []
+    for resource, own_reason, due_ms in _oldest_of_each_group(state):
+        stops = obstacles.stops_of(state, resource) if _awaits_attempt(own_reason) else []
         if stops:
             is_stuck = not all(_stop_ends_by_itself(state, resource, each, needs_operator) for each in stops)
         else:
-            is_stuck = not (
-                _is_intended(state, resource, own) or _awaits_discard(state, resource, own, missing, discarding)
-            )
+            is_intended = _is_wait_intended(state, resource, own_reason)
+            is_stuck = not is_intended and not _awaits_discard(state, resource, own_reason, missing, discarding)
         if is_stuck:
-            stuck.append((resource, own, max(due_ms, _stops_ended_ms(state, resource))))
-    return _earliest(state, stuck, missing)
+            stuck.append((resource, own_reason, max(due_ms, _last_stop_ended_ms(state, resource))))
+    return _earliest_by_reason(state, stuck, missing)
 
 
-def _earliest(
+def _earliest_by_reason(
     state: State, candidates: Iterable[tuple[Resource, Wait, int]], missing: Mapping[str, Wait]
 ) -> dict[tuple[str, Wait], int]:
+    """Return the earliest time among the candidates for each (namespace, reason for waiting)."""
     found: dict[tuple[str, Wait], int] = {}
-    for resource, own, since_ms in candidates:
-        key = resource.namespace, _reason(state, resource, own, missing)
-        if since_ms <= found.get(key, state.clock_ms):  # a grace that follows a hold may still run
+    for resource, own_reason, since_ms in candidates:
+        key = resource.namespace, _effective_reason(state, resource, own_reason, missing)
+        # Skip times in the future, which occur while the grace period after a hold is still running.
+        if since_ms <= found.get(key, state.clock_ms):
             found[key] = since_ms
     return found
 
 
 def _stop_ends_by_itself(state: State, resource: Resource, stop: Wait, needs_operator: Callable[[str], bool]) -> bool:
+    """Return True if `stop`, a reason that pauses a namespace's cleanups, will end without an operator's action."""
     match stop:
         case Wait.BRAKE:
             return not needs_operator(resource.namespace)
@@ -75,29 +87,36 @@ def _stop_ends_by_itself(state: State, resource: Resource, stop: Wait, needs_ope
             return False
 
 
-def _is_intended(state: State, resource: Resource, own: Wait) -> bool:
-    """Whether it waits for a hold, which may be right for years, or for a handler's wait that has an end."""
-    if own is Wait.NOT_YET and (answer := state.answers.get(resource.key)):
+def _is_wait_intended(state: State, resource: Resource, own_reason: Wait) -> bool:
+    """Return True if the cleanup is delayed on purpose: by a hold, which may last years, or by a handler for a set
+    time.
+    """
+    if own_reason is Wait.NOT_YET and (answer := state.answers.get(resource.key)):
         return answer.is_timed
-    return own is Wait.HOLD
+    return own_reason is Wait.HOLD
 
 
 def _awaits_discard(
-    state: State, resource: Resource, own: Wait, missing: Mapping[str, Wait], discarding: Container[str] | None
+    state: State, resource: Resource, own_reason: Wait, missing: Mapping[str, Wait], discarding: Container[str] | None
 ) -> bool:
-    """Whether it waits for an absent host that will be given up. One that is still being retried has a worker."""
+    """Return True if the cleanup is waiting for a host that has no worker, and will be discarded automatically.
+
+    If the cleanup's retries are still starting on time, its host evidently has a worker.
+    """
     cleanup = resource.cleanup
-    if cleanup is None or not cleanup.host or not _awaits_attempt(own):
+    if cleanup is None or not cleanup.host or not _awaits_attempt(own_reason):
         return False
-    if own is not Wait.DUE and state.clock_ms < resource.due_ms + RETRY_LAG_MS_MAX:
+    if own_reason is not Wait.DUE and state.clock_ms < resource.due_ms + RETRY_LAG_MS_MAX:
         return False
     if discarding is None:
         return True
     return cleanup.handler in discarding and missing.get(cleanup.handler) is Wait.NO_WORKER
 
 
-def _stops_ended_ms(state: State, resource: Resource) -> int:
-    """When a brake or the wait after a restore last stopped holding this resource. 0: never."""
+def _last_stop_ended_ms(state: State, resource: Resource) -> int:
+    """Return when a brake, or the wait after a restore, last stopped delaying this resource's cleanup, or 0 if
+    never.
+    """
     ends_ms = [quarantine.until_ms(state, resource.namespace)]
     if resource.lost_a_lease:
         namespace = state.namespaces[resource.namespace]
@@ -109,16 +128,23 @@ def _stops_ended_ms(state: State, resource: Resource) -> int:
 
 
 def oldest_claimable_ms(state: State) -> int | None:
-    """A part of that: since when the oldest cleanup waits that the state lets any worker claim."""
-    waiting = (each.due_ms for each in _first_ready(state, "") if _reason(state, each, Wait.DUE, {}) is Wait.DUE)
-    return min(waiting, default=None)
+    """Return the due time of the oldest cleanup that could start now, or None if there is none.
+
+    Cleanups that need the worker of a specific host are ignored.
+    """
+    ready = _first_of_each_ready_queue(state, "")
+    claimable = (each for each in ready if _effective_reason(state, each, Wait.DUE, {}) is Wait.DUE)
+    return min((each.due_ms for each in claimable), default=None)
 
 
-def _candidates(state: State) -> Iterator[tuple[Resource, Wait, int]]:
-    """The oldest of each group of similar things, with the reason that it has by itself."""
+def _oldest_of_each_group(state: State) -> Iterator[tuple[Resource, Wait, int]]:
+    """Yield (resource, reason for waiting, due time) for the oldest resource in each group of similar waiting cleanups.
+
+    The reason is the resource's own, and ignores pauses, brakes and unavailable handlers.
+    """
     of_generation = state.resources.of_generation
     for host in state.ready.hosts():
-        yield from ((each, Wait.DUE, each.due_ms) for each in _first_ready(state, host))
+        yield from ((each, Wait.DUE, each.due_ms) for each in _first_of_each_ready_queue(state, host))
     for each in state.delays.oldest():
         yield of_generation(each.generation), each.group.reason, each.since_ms
     for key in state.generations.counts:
@@ -126,27 +152,38 @@ def _candidates(state: State) -> Iterator[tuple[Resource, Wait, int]]:
             claimed = map(of_generation, islice(state.generations.after(key, 0), CLAIMS_SAMPLED_MAX))
             yield from ((each, Wait.CLAIM, state.first_due_ms(each)) for each in claimed)
     for lane in state.timers.lanes(state.clock_ms):
-        kind, name = (not lane[1] and state.timers.next_due(lane, state.clock_ms)) or (None, "")
+        _, is_lease_lane = lane
+        if is_lease_lane:
+            continue
+        kind, name = state.timers.next_due(lane, state.clock_ms) or (None, "")
         if kind is TimerKind.CLEANUP_DUE and isinstance(name, tuple):
             yield state.resources[name], Wait.SWEEP, state.resources[name].due_ms
 
 
-def _first_ready(state: State, host: str) -> Iterator[Resource]:
+def _first_of_each_ready_queue(state: State, host: str) -> Iterator[Resource]:
+    """Yield the longest-waiting resource of each of the host's queues of ready cleanups."""
     for name in state.ready.namespaces(host):
         for names in state.ready.queues(name, host).values():
             yield state.resources[name, next(iter(names))]
 
 
-def _awaits_attempt(own: Wait) -> bool:
-    return own is Wait.DUE or own in REPEATED
+def _awaits_attempt(own_reason: Wait) -> bool:
+    """Return True if this reason means that the cleanup is waiting for its first or next attempt."""
+    return own_reason is Wait.DUE or own_reason in REPEATED
 
 
-def _reason(state: State, resource: Resource, own: Wait, missing: Mapping[str, Wait]) -> Wait:
-    """What would stop the next attempt counts more than the wait for that attempt."""
-    if not _awaits_attempt(own):
-        return own
+def _effective_reason(state: State, resource: Resource, own_reason: Wait, missing: Mapping[str, Wait]) -> Wait:
+    """Return the reason to report for a waiting cleanup.
+
+    If the cleanup is waiting for an attempt, anything that would block that attempt takes precedence over `own_reason`:
+    a pause or brake, an unavailable handler, or an open circuit breaker.
+    """
+    if not _awaits_attempt(own_reason):
+        return own_reason
     assert resource.cleanup is not None, "what is due has a cleanup"
     if stops := obstacles.stops_of(state, resource):
         return stops[0]
     handler = resource.cleanup.handler
-    return missing.get(handler) or (Wait.BREAKER if handler in state.breakers else own)
+    if handler_reason := missing.get(handler):
+        return handler_reason
+    return Wait.BREAKER if handler in state.breakers else own_reason

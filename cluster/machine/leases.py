@@ -1,13 +1,16 @@
-"""Leases and sessions: acquire, renew, release, end.
+"""Applies the operations on leases and sessions: acquiring, renewing, releasing and ending them.
+
+The *sweep* is the step before each batch of operations that ends whatever has expired.
 
 Invariants (I1):
-- A lease expires only in a sweep. A renewal of an overdue lease succeeds until then. Afterwards it is refused, with the
-  time and reason of the end.
-- A delayed operation takes back nothing that was acknowledged since. This covers a renewal with a shorter TTL, and the
-  release of all of a holder's leases.
-- When a session ends, its leases are over at once for every reader and writer. Each batch sweeps a bounded number of
-  them, so a session with a hundred thousand leases stalls nothing.
-- A kept resource is never cleaned. Other leases on it continue, and it is removed with its last lease or hold.
+- A lease expires only in a sweep. Until then it can be renewed, even after its deadline. Afterwards a renewal is
+  refused, and the refusal states when and why the lease ended.
+- An operation that was delayed in transit never undoes anything that was acknowledged in the meantime. This applies to
+  a renewal with a shorter TTL, and to the release of all of a holder's leases.
+- When a session ends, all reads and writes immediately treat its leases as ended. Each batch removes only a limited
+  number of them, so a session with a hundred thousand leases does not stall the cluster.
+- A kept (permanent) resource is never cleaned. Its other leases continue, and its record is removed when its last lease
+  or hold ends.
 """
 
 from collections.abc import Callable
@@ -78,32 +81,36 @@ from garbagetruck.cluster.machine.state import State
 # -- Leases ------------------------------------------------------------------------------------------------------------
 
 ENTRY_LAG_MS = 1_500
-"""`ReleaseHolder` also covers leases acquired this soon after it entered: the receiving node's clock may lag. A renewal
-gets no such margin, since it is harmless not to shorten a lease.
+"""The clock tolerance for `ReleaseHolder`, which also releases leases acquired this soon after it was received.
+
+The tolerance is needed because the receiving node's clock may lag. Renewals have no such tolerance, because failing to
+shorten a lease is harmless.
 """
 RAISE_IT = "or raise the limit with `namespace set`"
 RELEASE_OR_RAISE = f"release leases, {RAISE_IT}"
 RELEASES = (EndReason.RELEASED, EndReason.KEPT)
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 _ACTIVE = LeaseState.ACTIVE
 _ACQUIRED = EventType.LEASE_ACQUIRED
 _EXPIRED = EventType.LEASE_EXPIRED
 _RELEASED = EventType.LEASE_RELEASED
 _NO_KIND = (None, Renewal.UNRECORDED)
-_shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
-"""Lets neighbouring leases share equal integers, which take 32 bytes each."""
+_intern_int: Callable[[int], int] = lru_cache(maxsize=16)(int)
+"""A cache that lets leases created together share one object for equal integers, saving 32 bytes for each."""
 
 
 def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
-    if refusal := _may_acquire(state, operation):
+    """Grant a new lease on a resource, creating the resource if necessary, or return a refusal."""
+    if refusal := _check_lease_id_and_session(state, operation):
         return refusal
     was_lost = operation.lost_generation and comebacks.follows_restore(state, operation)
     if was_lost:
-        _forget_earlier_lives(state, operation)
+        _forget_superseded_resources(state, operation)
     is_back = comebacks.is_comeback(state, operation)
     is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted(state, operation)
-    no_room = None if is_back or is_admitted else _no_room(state, operation)
-    if refusal := no_room or resources.may_acquire(state, operation, is_back=is_back or is_admitted):
+    bypasses_limits = is_back or is_admitted
+    quota_refusal = None if bypasses_limits else _check_lease_quotas(state, operation)
+    if refusal := quota_refusal or resources.may_acquire(state, operation, is_back=bypasses_limits):
         return refusal
     session = state.sessions.get(operation.session_id) if operation.session_id else None
     caller = operation.caller
@@ -111,7 +118,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         session = renew_session(state, session, caller)
     elif caller is not None:
         lockouts.note_accepted(state, operation.lease_id, caller)
-    namespace = state.namespaces.rows[operation.namespace].name  # leases share one string
+    namespace = state.namespaces.rows[operation.namespace].name  # reuse the stored string, to save memory
     holder = session.holder if session is not None else state.holders.shared(namespace, operation.holder)
     kind, renewal = kinds.asked_for(state, operation) if state.features.lease_kinds else _NO_KIND
     lease = Lease(
@@ -120,8 +127,8 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         resource=operation.resource,
         holder=holder,
         token=state.next_token(),
-        ttl_ms=session.ttl_ms if session is not None else _shared(operation.ttl_ms),
-        deadline_ms=0 if session is not None else _shared(state.clock_ms + operation.ttl_ms),
+        ttl_ms=session.ttl_ms if session is not None else _intern_int(operation.ttl_ms),
+        deadline_ms=0 if session is not None else _intern_int(state.clock_ms + operation.ttl_ms),
         session_id=session.id if session is not None else "",
         created_ms=state.clock_ms,
         labels=operation.labels,
@@ -134,9 +141,9 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         keeps.add_targets(state, resource)
     if operation.cleanup is not None and state.features.stores:
         stores.note_use(state, (operation.cleanup, *operation.later))
-    _emit(state, _ACQUIRED, lease)
+    _emit_lease_event(state, _ACQUIRED, lease)
     if is_back:
-        _use_up_comeback(state, lease, resource)
+        _consume_comeback(state, lease, resource)
     elif is_admitted:
         comebacks.note_admitted(state, operation.ticket_id, lease)
     if operation.renewed:
@@ -144,25 +151,27 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         if state.features.causes and not kind:
             resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
     brakes.note_return(state, namespace, holder)
-    return _granted(state, view_lease(state, lease, state.clock_ms), resource)
+    return _build_grant(state, view_lease(state, lease, state.clock_ms), resource)
 
 
-def _use_up_comeback(state: State, lease: Lease, resource: Resource) -> None:
+def _consume_comeback(state: State, lease: Lease, resource: Resource) -> None:
+    """Consume the expired lease that allowed the new `lease` to bypass limits, so that it cannot be used twice."""
     expired_id = comebacks.expired_lease(state, resource.key, resource.generation, lease.holder)
     if expired_id in state.leases:
         end_with_session(state, state.leases[expired_id])
     comebacks.note_return(state, lease, expired_id)
 
 
-def _granted(state: State, lease: LeaseView, resource: Resource | None) -> LeaseGranted:
-    """The answer says whether the resource will be cleaned as its holder may expect."""
+def _build_grant(state: State, lease: LeaseView, resource: Resource | None) -> LeaseGranted:
+    """Build the response to an acquire, including whether the resource is permanent or contains something permanent."""
     if resource is None or not state.features.generations:
         return LeaseGranted(lease)
     kept, contains_kept = keeps.concerning(state, resource)
     return LeaseGranted(lease, resource.generation, kept, contains_kept)
 
 
-def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:
+def _check_lease_id_and_session(state: State, operation: AcquireLease) -> Refused | None:
+    """Return a refusal if the lease id is taken, or the session has ended or belongs to another holder. Else None."""
     if operation.lease_id in state.leases.rows or operation.lease_id in state.ended_leases.rows:
         return Refused(Reason.LEASE_ID_TAKEN, "the drawn lease id exists already; try again", "lease_id", 0)
     if operation.session_id:
@@ -178,8 +187,12 @@ def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:
     return None
 
 
-def _no_room(state: State, operation: AcquireLease) -> Refused | None:
-    """A holder that is too late for a comeback learns that instead, so that it stops trying."""
+def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None:
+    """Return a refusal if the cluster is overloaded, or the new lease would exceed a quota. Otherwise return None.
+
+    If the requested generation can no longer be leased, this check is skipped. The holder then gets that more specific
+    refusal, and stops retrying.
+    """
     if comebacks.is_too_late(state, (operation.namespace, operation.resource), operation.generation):
         return None
     if operation.only_comeback:
@@ -188,21 +201,23 @@ def _no_room(state: State, operation: AcquireLease) -> Refused | None:
     holder = state.sessions[operation.session_id].holder if operation.session_id else operation.holder
     if state.lease_tokens.counts.get(operation.namespace, 0) >= namespace.limits.leases_max:
         return over_quota(f"namespace {namespace.name!r}", "leases_max", namespace.limits.leases_max, RELEASE_OR_RAISE)
-    held = state.leases_by_holder.count((operation.namespace, holder))
-    if held >= namespace.limits.leases_per_holder_max and kinds.asked_for(state, operation)[0] is not TICKET:
+    lease_count = state.leases_by_holder.count((operation.namespace, holder))
+    if lease_count >= namespace.limits.leases_per_holder_max and kinds.asked_for(state, operation)[0] is not TICKET:
         return over_quota(
             f"holder {holder!r}", "leases_per_holder_max", namespace.limits.leases_per_holder_max, RELEASE_OR_RAISE
         )
     return None
 
 
-def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
-    """Forget what a restore brought back, and what had ended before the holder's generation began (I9).
+def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
+    """Forget restored resources that the holder's lost generation had already replaced before the restore (I9).
 
-    That generation had the name and the targets, so their earlier owners were gone. Their cleanups would now delete the
-    holder's thing, so they are forgotten even if the lease is then refused (I12). It is possible only while the
-    quarantine lasts, because nothing was cleaned until then. Whatever was leased since, is held, or is in another
-    namespace stays. If that has another name, the holder cannot join it, so it gets a hold.
+    The holder's generation owned this name and these targets, so any earlier owners had already been removed. Their
+    restored cleanups would delete the holder's data, so they are forgotten even if the acquire is then refused (I12).
+    This is possible only during the quarantine after the restore, in which nothing is cleaned.
+
+    A resource is not forgotten if it was leased since, has a hold, or is in another namespace. If such a resource has a
+    different name, the holder's lease cannot protect it, so it gets a hold.
     """
     generation = operation.lost_generation
     key = (operation.namespace, operation.resource)
@@ -210,7 +225,8 @@ def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
     owners = [owner.key for each in cleanups for owner in resources.overlapping(state, each.target)]
     for each_key in dict.fromkeys((key, *owners)):
         if (other := state.resources.get(each_key)) is not None:
-            if other.namespace != operation.namespace or other.fencing_token >= generation or other.holds:
+            was_leased_since = other.fencing_token >= generation
+            if other.namespace != operation.namespace or was_leased_since or other.holds:
                 if each_key != key:
                     lockouts.hold_for_displaced(state, other)
                 continue
@@ -221,15 +237,31 @@ def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
 
 
 def repeat_acquire(state: State, operation: AcquireLease, lease_id: str, first_ms: int) -> LeaseGranted:
-    """Answer with the lease that the first attempt made, as it is *now*: a client counts from its latest send."""
+    """Respond to a retried acquire with the lease that the first request created.
+
+    The response shows the lease's current state, because the client measures the remaining time from its latest
+    request.
+    """
     view = find_lease(state, lease_id, state.clock_ms)
-    if view is None:  # its end is no longer remembered
-        asked = (operation.namespace, operation.resource, operation.holder, 0, operation.ttl_ms, operation.session_id)
-        view = view_ended_lease(state, EndedLease(lease_id, *asked, first_ms, EndReason.RELEASED, operation.labels))
+    if view is None:  # the lease has ended, and its record has been evicted
+        ended = EndedLease(
+            id=lease_id,
+            namespace=operation.namespace,
+            resource=operation.resource,
+            holder=operation.holder,
+            token=0,
+            ttl_ms=operation.ttl_ms,
+            session_id=operation.session_id,
+            ended_ms=first_ms,
+            reason=EndReason.RELEASED,
+            labels=operation.labels,
+        )
+        view = view_ended_lease(state, ended)
     is_active = view.state is _ACTIVE
     if is_active and view.session_id in state.overdue.rows:
         view = replace(view, remaining_ms=overdue.promise_left_ms(state, view.session_id))
-    return _granted(state, view, state.resources[operation.namespace, operation.resource] if is_active else None)
+    resource = state.resources[operation.namespace, operation.resource] if is_active else None
+    return _build_grant(state, view, resource)
 
 
 def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
@@ -240,19 +272,19 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     leases = state.leases.rows
     namespace = operation.namespace
     clock_ms = state.clock_ms
-    braked = brakes.listens(state, namespace)
+    is_brake_waiting = brakes.listens(state, namespace)
     renewers = brakes.renewers(state, namespace)
     caller = operation.caller
-    marks = state.lockouts.rows
+    lockout_records = state.lockouts.rows
     has_kinds = state.features.lease_kinds
-    expires_ms = 0 if caller is None else caller.expires_unix_ms
+    certificate_expiry_ms = caller.expires_unix_ms if caller is not None and caller.expires_unix_ms else None
     latest_ttl_ms = 0
     deadline_ms = 0
     holder = ""
     for position, lease_id in enumerate(operation.lease_ids):
         lease = leases.get(lease_id)
         if lease is None or lease.namespace != namespace or lease.session_id:
-            answer = _renew_with_session(state, lease_id, namespace, caller)
+            answer = _renew_through_session(state, lease_id, namespace, caller)
             if isinstance(answer, Refused):
                 refusals.append((position, answer))
                 answer = -1
@@ -266,31 +298,37 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
             if _was_delayed(state, operation, lease.deadline_ms - lease.ttl_ms, 0):
                 remaining.append(lease.deadline_ms - clock_ms)
                 continue
-            state.timers.schedule(deadline_ms + 1, TimerKind.LEASE, lease_id, namespace)  # the old one is too late
+            # The deadline moves earlier, so the existing timer would fire too late.
+            state.timers.schedule(deadline_ms + 1, TimerKind.LEASE, lease_id, namespace)
         remaining.append(ttl_ms)
         if (lease.kind is not HEARTBEAT or ttl_ms > HEARTBEAT_TTL_MS_MAX) and has_kinds:
             lease = kinds.note_renewal(state, lease, ttl_ms)
         prolonged[lease_id] = replace(lease, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
-        mark = marks.get(lease_id)  # a refusal's mark has no certificate
-        if expires_ms if mark is None else not expires_ms or mark.expires_unix_ms != expires_ms:
+        # A lease needs a lockout record with the caller's certificate expiry, or no record if there is no certificate.
+        # The record of a refused call has the expiry 0, so it never matches.
+        lockout = lockout_records.get(lease_id)
+        recorded_expiry_ms = None if lockout is None else lockout.expires_unix_ms
+        if recorded_expiry_ms != certificate_expiry_ms:
             lockouts.note_accepted(state, lease.id, caller)
         if lease.holder != holder:
             holder = lease.holder
             if renewers is not None and holder not in renewers:
                 state.note_renewer(namespace, holder)
-            if braked:
+            if is_brake_waiting:
                 brakes.note_return(state, namespace, holder)
     state.leases.prolong(prolonged)
     return LeasesRenewed(tuple(remaining), tuple(refusals))
 
 
-def _was_delayed(state: State, operation: RenewLeases | ReleaseHolder, applied_ms: int, doubt_ms: int) -> bool:
-    """Whether the operation entered the cluster more than `doubt_ms` before `applied_ms`."""
-    return state.features.delay_checks and operation.entered_ms + doubt_ms < applied_ms
+def _was_delayed(state: State, operation: RenewLeases | ReleaseHolder, applied_ms: int, tolerance_ms: int) -> bool:
+    """Return True if a node received the operation more than `tolerance_ms` before the change applied at
+    `applied_ms`.
+    """
+    return state.features.delay_checks and operation.entered_ms + tolerance_ms < applied_ms
 
 
-def _renew_with_session(state: State, lease_id: str, namespace: str, caller: Caller | None) -> int | Refused:
-    """Renew a lease through its session, always with the session's TTL. Refuse a lease that has ended."""
+def _renew_through_session(state: State, lease_id: str, namespace: str, caller: Caller | None) -> int | Refused:
+    """Renew a lease by renewing its session, and return the session's TTL. Return a refusal if the lease has ended."""
     lease = state.leases.get(lease_id)
     session = state.sessions.get(lease.session_id) if lease is not None else None
     if lease is None or lease.namespace != namespace or session is None:
@@ -299,10 +337,11 @@ def _renew_with_session(state: State, lease_id: str, namespace: str, caller: Cal
 
 
 def release(state: State, operation: ReleaseLeases) -> LeasesReleased:
+    """Release the given leases. Return how many were released, and a refusal for each of the others."""
     released = 0
     refusals: list[tuple[int, Refused]] = []
     for position, lease_id in enumerate(operation.lease_ids):
-        refusal = _release_one(state, lease_id, operation)
+        refusal = _release_by_id(state, lease_id, operation)
         if refusal is None:
             released += 1
         else:
@@ -310,86 +349,99 @@ def release(state: State, operation: ReleaseLeases) -> LeasesReleased:
     return LeasesReleased(released, tuple(refusals))
 
 
-def _release_one(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
+def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
+    """Release one lease. Return None on success, or the refusal."""
     lease = state.leases.rows.get(lease_id)
     if lease is None or lease.namespace != operation.namespace or (lease.session_id and is_over(state, lease)):
         ended = state.ended_leases.get(lease_id)
         if ended is not None and ended.namespace == operation.namespace and ended.reason in RELEASES:
-            # A repeated release is the same release, as long as it asks no more than the first did.
-            return may_repeat_release(state, ended, keep=operation.keep_resource)
+            # Releasing is idempotent, unless the repeated request adds `keep_resource`.
+            return _check_repeated_release(state, ended, keep=operation.keep_resource)
         return refuse_ended_lease(state, lease_id, operation.namespace)
     if operation.keep_resource and not state.features.keep_while_in_use:
-        if refusal := may_keep(state, lease):
+        if refusal := _check_legacy_keep(state, lease):
             return refusal
-        for each in _unswept_others(state, lease):
+        for each in _other_leases_of_ended_sessions(state, lease):
             end_with_session(state, each)
     if operation.moved_away:
         transitions.mark_moved(state, state.resources[lease.namespace, lease.resource], kept_as=operation.kept_as)
-    kept = operation.keep_resource and state.features.lease_history
-    _release(state, lease, operation, EndReason.KEPT if kept else EndReason.RELEASED, keep=operation.keep_resource)
+    reason = EndReason.KEPT if operation.keep_resource and state.features.lease_history else EndReason.RELEASED
+    _end_as_released(state, lease, operation, reason, keep=operation.keep_resource)
     return None
 
 
 def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:
+    """Release a limited number of a holder's leases, oldest first, and report how many remain.
+
+    Leases that were acquired after the request was received are not released.
+    """
     key = (operation.namespace, operation.holder)
-    most = min(operation.limit, state.bounds.expirations_per_batch_max)
+    limit = min(operation.limit, state.bounds.expirations_per_batch_max)
     chosen: list[str] = []
-    is_all = True
+    includes_all = True
     for lease_id in state.leases_by_holder.values(key):
         if _was_delayed(state, operation, state.leases.rows[lease_id].created_ms, ENTRY_LAG_MS):
-            break  # the remaining leases are newer still
-        if len(chosen) == most:
-            is_all = False
+            break  # this lease and all following ones are newer than the request
+        if len(chosen) == limit:
+            includes_all = False
             break
         chosen.append(lease_id)
     released = 0
     for lease_id in chosen:
         lease = state.leases.rows[lease_id]
         if is_over(state, lease):
-            end_with_session(state, lease)  # it has ended, so it cannot be released
+            end_with_session(state, lease)  # the lease's session has ended, so this is not a release
         else:
-            _release(state, lease, operation, EndReason.RELEASED)
+            _end_as_released(state, lease, operation, EndReason.RELEASED)
             released += 1
-    # Newer leases do not count as remaining: a caller that repeats until none remain would end them, too.
-    return LeasesReleased(released, (), 0 if is_all else state.leases_by_holder.count(key))
+    # If only leases newer than the request are left, report 0. Otherwise a caller that repeats the request until
+    # none remain would release those, too.
+    remaining = 0 if includes_all else state.leases_by_holder.count(key)
+    return LeasesReleased(released, (), remaining)
 
 
-def _release(
+def _end_as_released(
     state: State, lease: Lease, operation: ReleaseLeases | ReleaseHolder, reason: EndReason, *, keep: bool = False
 ) -> None:
-    """A holder may rely until the deadline on a lease that somebody else releases. Nobody relies on a ticket."""
+    """End a lease that is released, either by its holder or by somebody else.
+
+    If somebody else releases it, the holder may still rely on the lease until its deadline, so that time is recorded.
+    Tickets are an exception, because no program relies on a ticket's deadline.
+    """
     relied_until_ms = 0
     detail = NOTHING
     why = endings.RELEASED
     is_unanswered = isinstance(operation, ReleaseLeases) and operation.unanswered
     if operation.on_behalf:
         is_ticket = state.features.lease_kinds and kinds.of(state, lease) is TICKET
-        relied_until_ms = state.clock_ms if is_ticket else _promised_ms(state, lease)
+        relied_until_ms = state.clock_ms if is_ticket else _promised_deadline_ms(state, lease)
         detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
-        why = why if is_unanswered else Why(Cause.REVOKED, operation.actor, operation.reason)
+        if not is_unanswered:
+            why = Why(Cause.REVOKED, operation.actor, operation.reason)
     end(state, lease, reason, why, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
     if is_unanswered:
         comebacks.note_absence(state, lease, reason, state.clock_ms, may_return=True)
 
 
-def _promised_ms(state: State, lease: Lease) -> int:
-    """The deadline on which the holder of an active lease may rely."""
+def _promised_deadline_ms(state: State, lease: Lease) -> int:
+    """Return the time until which the holder of an active lease was promised that the lease would last."""
     return overdue.promised_ms(state, state.sessions[lease.session_id]) if lease.session_id else lease.deadline_ms
 
 
 def end_with_session(state: State, lease: Lease) -> None:
-    """End a lease with the reason and time of its session's end."""
-    over = state.draining[lease.session_id]
+    """End a lease whose session has ended, using the session's end time and reason."""
+    ended_session = state.draining[lease.session_id]
     reason = EndReason.SESSION_EXPIRED
     why = endings.EXPIRED
-    if over.reason is not EndReason.EXPIRED:
+    if ended_session.reason is not EndReason.EXPIRED:
         reason = EndReason.SESSION_CLOSED
-        why = Why(Cause.REVOKED, over.actor) if over.relied_until_ms else endings.RELEASED
-    if over.was_silent:  # the operator has only ended the wait, so the thing is protected as after an expiry
-        why = Why(Cause.EXPIRED, over.actor)
+        why = Why(Cause.REVOKED, ended_session.actor) if ended_session.relied_until_ms else endings.RELEASED
+    if ended_session.was_silent:
+        # The operator only cut short the wait for a silent holder, so protect the resource as after an expiry.
+        why = Why(Cause.EXPIRED, ended_session.actor)
         lockouts.hold_if_locked_out(state, lease)
         witnesses.note_death(state, lease)
-    end(state, lease, reason, why, ended_ms=over.ended_ms, relied_until_ms=over.relied_until_ms)
+    end(state, lease, reason, why, ended_ms=ended_session.ended_ms, relied_until_ms=ended_session.relied_until_ms)
 
 
 def end(
@@ -403,10 +455,11 @@ def end(
     relied_until_ms: int = 0,
     detail: Sentence = NOTHING,
 ) -> None:
-    """End a lease and detach it from its resource. `ended_ms` -1 means now."""
+    """End a lease and detach it from its resource. By default (`ended_ms=-1`), the lease ends at the current time."""
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
-    kind = lease.kind or kinds.of(state, lease)  # that may ask the resource, which may go with the lease
+    # Determine the kind first: `kinds.of` may read the resource, which can be removed together with its last lease.
+    kind = lease.kind or kinds.of(state, lease)
     if kind is HEARTBEAT and reason in EXPIRY:
         witnesses.note_death(state, lease)
     close(state, lease, reason, ended_ms=ended_ms, detail=detail)
@@ -419,17 +472,20 @@ def end(
 
 
 def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, detail: Sentence = NOTHING) -> None:
-    """End a lease, and leave its resource to the caller. The event's `detail` is by default the reason."""
+    """Remove a lease, record its end and emit an event. The caller must update the lease's resource.
+
+    The event's `detail` defaults to the text for `reason`.
+    """
     state.drop_lease(lease)
     if state.lockouts.rows:
         lockouts.forget_lease(state, lease)
     ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
-    state.ended_leases.keep(lease.id, ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max)
+    state.ended_leases.keep(lease.id, _build_ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max)
     kind = _EXPIRED if reason in EXPIRY else _RELEASED
-    _emit(state, kind, lease, detail or sentences.END_REASONS[reason])
+    _emit_lease_event(state, kind, lease, detail or sentences.END_REASONS[reason])
 
 
-def _emit(state: State, kind: EventType, lease: Lease, detail: Sentence = NOTHING) -> None:
+def _emit_lease_event(state: State, kind: EventType, lease: Lease, detail: Sentence = NOTHING) -> None:
     state.emit(
         kind,
         lease.namespace,
@@ -443,16 +499,22 @@ def _emit(state: State, kind: EventType, lease: Lease, detail: Sentence = NOTHIN
 
 
 # -- Releases with `keep_resource` -------------------------------------------------------------------------------------
-# Without `Features.keep_while_in_use`, only the last holder can keep a resource, and only if it has no hold.
+# A release with `keep_resource` makes the resource permanent. Without `Features.keep_while_in_use`, this is allowed
+# only for the resource's last lease, and only if the resource has no hold.
 
 UNSWEPT_OTHERS_MAX = 32
-"""Leases of ended sessions that one keep may end; with more, all are left to the sweep. A batch may keep a thousand
-resources, and its work delays every other call.
+"""The maximum number of other leases on a resource that a release with `keep_resource` checks for ended sessions.
+
+If the resource has more, all of them are left for the sweep to end. One batch may keep a thousand resources, and its
+work delays every other request.
 """
 
 
-def _unswept_others(state: State, lease: Lease) -> list[Lease]:
-    """The resource's other leases whose sessions have ended; empty if it has too many other leases."""
+def _other_leases_of_ended_sessions(state: State, lease: Lease) -> list[Lease]:
+    """Return the other leases on this lease's resource whose sessions have ended.
+
+    Return an empty list if the resource has more than `UNSWEPT_OTHERS_MAX` other leases.
+    """
     leases = state.resources[(lease.namespace, lease.resource)].leases
     if not state.features.keep_before_sweep or len(leases) - 1 > UNSWEPT_OTHERS_MAX:
         return []
@@ -460,10 +522,13 @@ def _unswept_others(state: State, lease: Lease) -> list[Lease]:
     return [each for each in others if is_over(state, each)]
 
 
-def may_keep(state: State, lease: Lease) -> Refused | None:
-    """Why this lease may not keep its resource without that feature, or None."""
+def _check_legacy_keep(state: State, lease: Lease) -> Refused | None:
+    """Return a refusal if other leases or a hold prevent making the resource permanent, otherwise None.
+
+    This restriction applies only at feature levels without `Features.keep_while_in_use`.
+    """
     resource = state.resources[(lease.namespace, lease.resource)]
-    others = len(resource.leases) - 1 - len(_unswept_others(state, lease))
+    others = len(resource.leases) - 1 - len(_other_leases_of_ended_sessions(state, lease))
     if others:
         return Refused(
             Reason.RESOURCE_HAS_OTHER_HOLDERS,
@@ -479,13 +544,14 @@ def may_keep(state: State, lease: Lease) -> Refused | None:
     return None
 
 
-def may_repeat_release(state: State, ended: EndedLease, *, keep: bool) -> Refused | None:
-    """A repeated release is idempotent, but it cannot add `keep_resource` afterwards."""
+def _check_repeated_release(state: State, ended: EndedLease, *, keep: bool) -> Refused | None:
+    """Return a refusal if a repeated release asks for `keep_resource` although the first did not, otherwise None."""
     if not keep or ended.reason is EndReason.KEPT:
         return None
     key = (ended.namespace, ended.resource)
     record = state.resources.get(key) or state.tombstones.get(key)
-    # A record of an older feature level does not say whether the resource was kept, so infer it from what remains.
+    # Older feature levels did not record whether the release kept the resource. Assume that it did if neither the
+    # resource nor a tombstone of that generation remains.
     if not ended.created_ms and (record is None or record.generation > ended.token):
         return None
     return Refused(
@@ -501,14 +567,16 @@ def may_repeat_release(state: State, ended: EndedLease, *, keep: bool) -> Refuse
 
 
 def open_session(state: State, operation: OpenSession) -> SessionOpened | Refused:
+    """Open a new session for a holder, or return a refusal if its id is taken or a limit is reached."""
     limits = state.namespaces.rows[operation.namespace].limits
     if find_session(state, operation.session_id, state.clock_ms) is not None:
         return Refused(Reason.SESSION_ID_TAKEN, "the drawn session id exists already; try again", "session_id", 0)
     is_back = comebacks.is_comeback(state, operation)
     is_admitted = not is_back and comebacks.is_admitted(state, operation)
-    if operation.only_comeback and not (is_back or is_admitted):
+    bypasses_limits = is_back or is_admitted
+    if operation.only_comeback and not bypasses_limits:
         return comebacks.NO_ROOM
-    if state.session_tokens.counts.get(operation.namespace, 0) >= limits.sessions_max and not (is_back or is_admitted):
+    if state.session_tokens.counts.get(operation.namespace, 0) >= limits.sessions_max and not bypasses_limits:
         return over_quota(
             f"namespace {operation.namespace!r}", "sessions_max", limits.sessions_max, f"close sessions, {RAISE_IT}"
         )
@@ -535,7 +603,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
 
 
 def repeat_open(state: State, operation: OpenSession, session_id: str, first_ms: int) -> SessionOpened:
-    """Like `repeat_acquire`, for a session."""
+    """Respond to a retried `OpenSession` with the current state of the session that the first request opened."""
     ended = EndedSession(
         session_id, operation.namespace, operation.holder, operation.ttl_ms, first_ms, EndReason.RELEASED
     )
@@ -546,7 +614,7 @@ def repeat_open(state: State, operation: OpenSession, session_id: str, first_ms:
 
 
 def renew_session(state: State, session: Session, caller: Caller | None) -> Session:
-    """Give a session its full TTL again."""
+    """Extend a session's deadline to one full TTL from now, and return the updated session."""
     if state.lockouts.rows or (caller is not None and caller.expires_unix_ms):
         lockouts.note_accepted(state, lockouts.session_key(session.id), caller)
     renewers = brakes.renewers(state, session.namespace)
@@ -557,7 +625,8 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
     deadline_ms = state.clock_ms + session.ttl_ms
     if session.id in state.streams.rows:
         departures.note_heartbeat(state, session)
-    if state.overdue.rows and state.overdue.discard(session.id):  # the timer of a silence wait would be too late
+    if state.overdue.rows and state.overdue.discard(session.id):
+        # An overdue session's timer may be set to the end of the long wait for silent holders, which is too late.
         state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
     if deadline_ms == session.deadline_ms:
         return session
@@ -567,6 +636,10 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
 
 
 def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
+    """Renew the given sessions.
+
+    Return each session's remaining time, with -1 and a refusal for those that have ended.
+    """
     remaining: list[int] = []
     refusals: list[tuple[int, Refused]] = []
     namespace = operation.namespace
@@ -586,6 +659,7 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
 
 
 def close_session(state: State, operation: CloseSession) -> SessionClosed | Refused:
+    """Close a session, which ends all of its leases. Closing a session that is already closed succeeds."""
     session = state.sessions.get(operation.session_id)
     if session is None or session.namespace != operation.namespace:
         view = find_session(state, operation.session_id, state.clock_ms)
@@ -596,14 +670,14 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
     since_ms = operation.if_silent_since_ms
     if since_ms is not None and (refusal := overdue.refuse_unless_silent(state, session, since_ms)):
         return refusal
-    ending = state.leases_by_session.count(session.id)
+    lease_count = state.leases_by_session.count(session.id)
     if state.features.departures and brakes.listens(state, session.namespace) and not operation.on_behalf:
         brakes.note_return(state, session.namespace, session.holder)
     if operation.on_behalf:
         departures.note_declared_exit(state, session)
     relied_until_ms = overdue.promised_ms(state, session) if operation.on_behalf else 0
     end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor, was_silent=since_ms is not None)
-    return SessionClosed(ending)
+    return SessionClosed(lease_count)
 
 
 def end_session(
@@ -615,6 +689,9 @@ def end_session(
     *,
     was_silent: bool = False,
 ) -> None:
+    """End a session that expired or was closed. Its leases count as ended immediately, and the sweep removes them
+    later.
+    """
     heard_ms = state.heard_ms(session)
     state.drop_session(session)
     ended = EndedSession(
@@ -644,7 +721,7 @@ def end_session(
 
 
 def retire_session(state: State, ended: EndedSession) -> None:
-    """Keep only the record of an ended session that has no lease left."""
+    """Move an ended session that has no leases left to `State.ended_sessions`, and remove its other records."""
     state.draining.discard(ended.id)
     state.streams.discard(ended.id)
     state.lockouts.discard(lockouts.session_key(ended.id))
@@ -655,7 +732,7 @@ def retire_session(state: State, ended: EndedSession) -> None:
 
 
 def lease_deadline_ms(state: State, lease: Lease) -> int | None:
-    """Cluster time past which a lease may be ended; None when its session is over already."""
+    """Return the cluster time after which the lease may expire, or None if its session has already ended."""
     if not lease.session_id:
         return lease.deadline_ms
     session = state.sessions.get(lease.session_id)
@@ -663,15 +740,16 @@ def lease_deadline_ms(state: State, lease: Lease) -> int | None:
 
 
 def is_over(state: State, lease: Lease) -> bool:
-    """Whether its session is over, so that it only waits to be swept."""
+    """Return True if the lease's session has ended, so that the lease only remains until the sweep removes it."""
     return lease_deadline_ms(state, lease) is None
 
 
 def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
+    """Return the lease as clients see it, with its remaining time at `clock_ms`."""
     deadline_ms = lease_deadline_ms(state, lease)
     if deadline_ms is None:
         return view_ended_lease(state, end_of(state, lease))
-    waited = state.overdue.rows.get(lease.session_id) if state.features.silence_waits else None
+    overdue_session = state.overdue.rows.get(lease.session_id) if state.features.silence_waits else None
     return LeaseView(
         id=lease.id,
         namespace=lease.namespace,
@@ -686,13 +764,13 @@ def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
         ended_ms=0,
         labels=lease.labels,
         created_ms=lease.created_ms,
-        renewed_ms=deadline_ms - lease.ttl_ms if waited is None else waited.heard_ms,
+        renewed_ms=deadline_ms - lease.ttl_ms if overdue_session is None else overdue_session.heard_ms,
         kind=lease.kind or kinds.of(state, lease),
     )
 
 
-def ended_lease(state: State, lease: Lease, reason: EndReason, ended_ms: int) -> EndedLease:
-    """The record of a lease that ended at `ended_ms`."""
+def _build_ended_lease(state: State, lease: Lease, reason: EndReason, ended_ms: int) -> EndedLease:
+    """Build the record that is stored for a lease that ended at `ended_ms`."""
     return EndedLease(
         id=lease.id,
         namespace=lease.namespace,
@@ -710,10 +788,10 @@ def ended_lease(state: State, lease: Lease, reason: EndReason, ended_ms: int) ->
 
 
 def end_of(state: State, lease: Lease) -> EndedLease:
-    """What will be remembered of a lease whose session is over."""
+    """Build the `EndedLease` record for a lease whose session has ended, but which the sweep has not removed yet."""
     session = state.draining[lease.session_id]
     reason = EndReason.SESSION_EXPIRED if session.reason is EndReason.EXPIRED else EndReason.SESSION_CLOSED
-    return ended_lease(state, lease, reason, session.ended_ms)
+    return _build_ended_lease(state, lease, reason, session.ended_ms)
 
 
 def view_ended_lease(state: State, ended: EndedLease) -> LeaseView:
@@ -736,6 +814,7 @@ def view_ended_lease(state: State, ended: EndedLease) -> LeaseView:
 
 
 def find_lease(state: State, lease_id: str, clock_ms: int) -> LeaseView | None:
+    """Return a view of an active or recently ended lease, or None if the id is unknown."""
     lease = state.leases.get(lease_id)
     if lease is not None:
         return view_lease(state, lease, clock_ms)
@@ -772,6 +851,7 @@ def view_ended_session(state: State, ended: EndedSession) -> SessionView:
 
 
 def find_session(state: State, session_id: str, clock_ms: int) -> SessionView | None:
+    """Return a view of an active or recently ended session, or None if the id is unknown."""
     session = state.sessions.get(session_id)
     if session is not None:
         return view_session(state, session, clock_ms)
@@ -780,11 +860,25 @@ def find_session(state: State, session_id: str, clock_ms: int) -> SessionView | 
 
 
 def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
-    """Why a lease cannot be renewed or released: never known, forgotten, or over (then when and why)."""
+    """Return the refusal for renewing or releasing a lease that is not active.
+
+    If the lease's end is still on record, the refusal states when and why it ended. Otherwise it reports "not found".
+    """
     view = find_lease(state, lease_id, state.clock_ms)
-    if view is None and (gone := state.absences.get(lease_id)) is not None:
-        whose = (gone.id, gone.namespace, gone.resource, gone.holder)
-        view = view_ended_lease(state, EndedLease(*whose, 0, 0, gone.session_id, gone.ended_ms, gone.reason, ()))
+    if view is None and (absence := state.absences.get(lease_id)) is not None:
+        ended = EndedLease(
+            id=absence.id,
+            namespace=absence.namespace,
+            resource=absence.resource,
+            holder=absence.holder,
+            token=0,
+            ttl_ms=0,
+            session_id=absence.session_id,
+            ended_ms=absence.ended_ms,
+            reason=absence.reason,
+            labels=(),
+        )
+        view = view_ended_lease(state, ended)
     if view is None or view.namespace != namespace:
         return lease_not_found(lease_id, namespace)
     ago = format_remaining(state.clock_ms - view.ended_ms)
@@ -806,6 +900,7 @@ def lease_not_found(lease_id: str, namespace: str) -> Refused:
 
 
 def refuse_ended_session(state: State, session_id: str, namespace: str) -> Refused:
+    """Return the refusal for using a session that has ended or is unknown."""
     view = find_session(state, session_id, state.clock_ms)
     if view is None or view.namespace != namespace:
         return Refused(
