@@ -98,7 +98,7 @@ class Batches:
         self._free_extra_slots = EXTRA_BATCHES_MAX
 
     @contextmanager
-    def reserve_slots(self, wanted: int) -> Iterator[int]:
+    def room(self, wanted: int) -> Iterator[int]:
         """Reserve slots for up to `wanted` concurrent batches of one attempt, and yield the number reserved.
 
         This never waits. The attempt always gets at least one slot.

@@ -193,7 +193,7 @@ def _check_credentials(handler: str, options: S3Options) -> None:
             continue
         if len(value) > CREDENTIAL_BYTES_MAX or not _CREDENTIAL.fullmatch(value):
             remedy = f"use 1 to {CREDENTIAL_BYTES_MAX} printable ASCII characters"
-            raise HandlerSettingsError(handler, f"credentials.{option}", "is not a valid credential", remedy)
+            raise HandlerSettingsError(handler, f"credentials.{option}", "cannot be used as a credential", remedy)
 
 
 # -- A client's parameters ---------------------------------------------------------------------------------------------
@@ -305,7 +305,9 @@ def _validate_upload_id(parameters: Mapping[str, str], name: str) -> str:
     if name != "key":
         raise InvalidParametersError("upload_id", "can only be used with `key`", "give the key that is being uploaded")
     if not 1 <= len(upload_id.encode("utf-8", "surrogatepass")) <= UPLOAD_ID_BYTES_MAX or CONTROL.search(upload_id):
-        raise InvalidParametersError("upload_id", "is not a valid upload id", "give the id that the store returned")
+        raise InvalidParametersError(
+            "upload_id", "cannot be used as an upload id", "give the id that the store returned"
+        )
     return upload_id
 
 
