@@ -681,7 +681,7 @@ def _recompute_due_time(state: State, orphan: Resource) -> None:
 # - During an embargo, no resource can be created with that name, or take a target that overlaps an embargoed target.
 # - A name under embargo counts towards its namespace's `resources_max`, which limits the size of the embargo table.
 
-CONTAINS_EMBARGO_RETRY_MS = 10_000
+WITHIN_RETRY_MS = 10_000
 """The retry delay for a caller whose target contains a target that is under embargo.
 
 The delay is fixed because the target may contain many embargoed targets, whose latest end is not known.
@@ -728,7 +728,7 @@ def _check_target_embargo(state: State, target: str) -> Refused | None:
         overlap = targets.overlap(target)
         if overlap is None:
             return None
-        until_ms = state.clock_ms + CONTAINS_EMBARGO_RETRY_MS if overlap.owner is None else overlap.owner
+        until_ms = state.clock_ms + WITHIN_RETRY_MS if overlap.owner is None else overlap.owner
     why = f"an attempt to clean what was at {target!r} may still arrive"
     return _embargo_refusal(state, why, "cleanup", until_ms)
 
