@@ -335,11 +335,11 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         return _response_to_result(answer, self._secrets_to_redact())
 
     async def _refresh_channels(self) -> Replaceable[_Channels]:
-        """Return the channels to the service. Resolve its name again if needed, and reopen them if it has new
-        addresses.
+        """Return the channels to the service, after reopening them if its name resolves to new addresses.
 
-        Raises `AddressRefusedError`. If resolving fails, the previous addresses stay in use. If there are no previous
-        addresses, the `OSError` is raised.
+        The name is resolved again only when the cached addresses have expired. Raises `AddressRefusedError`. If
+        resolving fails, the previous addresses stay in use. If there are no previous addresses, the `OSError` is
+        raised.
         """
         now_s = self._clock_s()
         if self._channels is not None and now_s - self._resolved_s < services.RESOLVED_FOR_S:

@@ -462,7 +462,7 @@ class _CheckingResolver(AbstractResolver):
 
 
 class ConnectionBrokenError(aiohttp.ClientError):
-    """The connection broke after the request may have been sent."""
+    """Raised when the connection breaks after the request may already have been sent."""
 
 
 async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:

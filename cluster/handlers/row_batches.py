@@ -63,6 +63,6 @@ class Tally:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchedCall(CleanupCall):
-    """An attempt that may commit several batches."""
+    """A `CleanupCall` for an attempt that may commit several batches, which it counts in `tally`."""
 
     tally: Tally

@@ -48,9 +48,7 @@ class CachedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have sl
 
 
 class Locked(NotYet):
-    """Postpones a cleanup because a process still holds the file lock that a client's `with` block took on the
-    target.
-    """
+    """Postpones a cleanup because a process still holds the lock that a client's `with` block took on the target."""
 
     def __init__(self) -> None:
         super().__init__("a program still has its block open, or a child of that program", again_in_s=LOCKED_AGAIN_S)

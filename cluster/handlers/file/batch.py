@@ -88,8 +88,9 @@ class Batch:
             self.folders.clear_cache()
 
     def lock(self, fence: Fence) -> FenceTable:
-        """Take the fence's lock and return its table. If the lock is already held, reuse it unless it is due for
-        release.
+        """Take the root's lock, and return its table of fencing tokens.
+
+        A lock that is already held is reused, unless it has reached `HOLD_S_MAX` or `FILES_PER_HOLD_MAX`.
         """
         is_full = len(self._descriptors) >= FILES_PER_HOLD_MAX
         if self._table is None or fence is not self._fence or is_full or time.monotonic() >= self._hold_ends_s:
@@ -116,8 +117,9 @@ class Batch:
                 os.close(self._descriptors.pop())
 
     def _park_descriptors_in_socket(self) -> None:
-        """Send the descriptors into a socket pair, which keeps their files alive until one `close` call frees them
-        all.
+        """Send the descriptors of the removed files into a socket pair.
+
+        The socket keeps the files allocated, so that closing it later frees them all in one system call.
         """
         with contextlib.suppress(OSError):  # If this fails, each file is freed when its descriptor is closed.
             self._sockets = self._sockets or socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)

@@ -98,9 +98,7 @@ class RootTrash:
         self._trash = trash
 
     def to_relative_path(self, path: str) -> str:
-        """Convert an absolute or root-relative path to the normalized relative form in which the trash records
-        paths.
-        """
+        """Normalize an absolute or relative path to the root-relative form in which the trash records paths."""
         try:
             return locate({"path": path}, [self.root]).path
         except InvalidParametersError as error:

@@ -224,9 +224,7 @@ class Fence:
         self._file = (0, 0)
         """The device and inode of the open lock file."""
         self._checked = False
-        """True if the header has been checked since the file was opened. Once is enough, as a valid header never
-        changes.
-        """
+        """True if the header has been checked since the file was opened. A valid header never changes."""
         self._closed = False
         self._used_s = 0.0
         self._table = FenceTable(-1)

@@ -134,9 +134,7 @@ class RootTable:
         self._identities: dict[str, Mapping[str, RootIdentity]] = {}
 
     def enter(self, handler: str, paths: Sequence[str]) -> None:
-        """Register a handler's root paths, replacing its previous ones. Raises `HandlerSettingsError` if roots are
-        nested.
-        """
+        """Set the paths of a handler's roots. Raises `HandlerSettingsError` if one root is inside another."""
         present = [(owner, path) for owner, owned in self._paths.items() if owner != handler for path in owned]
         present += [(handler, path) for path in paths]
         for owner, path in present:
@@ -151,8 +149,9 @@ class RootTable:
         self._paths[handler] = tuple(paths)
 
     def identify(self, handler: str, identities: Mapping[str, RootIdentity]) -> None:
-        """Register the device and inode of a handler's roots. Raises `HandlerSettingsError` if a folder is mounted
-        twice.
+        """Set the device and inode of each of a handler's roots.
+
+        Raises `HandlerSettingsError` if two roots are the same folder, mounted twice.
         """
         entered = {**self._identities, handler: identities}
         paths: dict[RootIdentity, str] = {}
@@ -305,8 +304,9 @@ class FileHandler(BatchHandler):
 
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        """Observe a batch of targets in shared threads. Targets that need more than a quick check fall back to
-        `observe`.
+        """Observe a batch of targets in shared threads.
+
+        Targets that need more than a quick check fall back to `observe`.
         """
         async with separate_calls(answer) as start:
             with Inbox() as inbox:
@@ -327,8 +327,9 @@ class FileHandler(BatchHandler):
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-        """Remove a batch of targets in shared threads. A removal that is slow or must be retried moves to a separate
-        task.
+        """Remove a batch of targets in shared threads.
+
+        A removal that is slow, or that must be retried, continues in a separate task.
         """
         states = self._states.copy()
         removals = dict[int, Removal]()
@@ -396,8 +397,9 @@ class FileHandler(BatchHandler):
     def _make_observation_call(
         self, parameters: Mapping[str, str], place: Place, *, is_brief: bool = True
     ) -> Callable[[Batch], str]:
-        """Return a blocking function that observes the target. With `is_brief`, that function may raise
-        `LongWalkError`.
+        """Return a blocking function that observes the target and returns its identity.
+
+        With `is_brief`, that function raises `LongWalkError` instead of scanning a large or remote folder.
         """
         device, _ = self._get_root_identity(place.root.name)
         queued_s = 0.0 if is_brief else time.monotonic()
@@ -532,7 +534,7 @@ class FileHandler(BatchHandler):
                 pause_s = await self._run_blocking(partial(_run_purge_slice, purger, folders, fences))
             except RootChangedError:
                 continue  # `_watch_root` reports the change.
-            except Exception as error:  # noqa: BLE001 - the next turn may work
+            except Exception as error:  # noqa: BLE001 - the loop must continue, since the next purge may work
                 purger.record_failure(TRASH, error)
                 pause_s = CLOCK_EVERY_S
             for event, path in purger.take_lost():

@@ -35,9 +35,7 @@ class OwnChanges:
         self._spans[before.st_ino] = since_ns, after.st_ctime_ns
 
     def are_only_changes_since(self, observed: str, status: os.stat_result) -> bool:
-        """Return True if this handler's link removals are the only changes since the file had the identity
-        `observed`.
-        """
+        """Return True if only this handler's link removals have changed the file since it was `observed`."""
         match observed.split(":"):
             case [_, _, _, _, changed_ns, "file"] if changed_ns.isdecimal():
                 is_in_span = self._ctime_before_own_changes(status) <= int(changed_ns) <= status.st_ctime_ns
@@ -46,8 +44,9 @@ class OwnChanges:
                 return False
 
     def _ctime_before_own_changes(self, status: os.stat_result) -> int:
-        """Return the file's ctime before the handler's latest removals, or its current ctime if it has changed
-        since.
+        """Return the file's ctime from before this handler's latest series of link removals.
+
+        If somebody else has changed the file since, return its current ctime.
         """
         first_ns, last_ns = self._spans.get(status.st_ino, (0, 0))
         return first_ns if last_ns == status.st_ctime_ns else status.st_ctime_ns

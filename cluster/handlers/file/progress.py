@@ -114,9 +114,7 @@ class ProgressFile:
 
     @contextlib.contextmanager
     def _path_in_verified_root(self) -> Iterator[Path]:
-        """Open the root and check its id, then yield a path to the progress file that goes through the open
-        descriptor.
-        """
+        """Open the root, check its id, and yield a path to the progress file through the open descriptor."""
         with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
             if read_id(self.root, folder) != self.root_id:
                 raise RootChangedError(f"the root {self.root} has just changed")

@@ -42,8 +42,9 @@ PASS_EVERY_S = 600.0
 LISTING_SHARE_MAX = 0.01
 """The largest fraction of the time to spend on listing the trash. Scans of a large trash are spaced out to meet it."""
 RESTORED_MS = 30 * 86_400_000
-"""How long the note of a restored entry is kept after its due time, to stop a retried cleanup from deleting it
-again.
+"""How long the metadata of a restored entry is kept after its due time.
+
+While the metadata exists, a retried cleanup does not delete the restored file again.
 """
 OLDEST_MAX = 5_000
 """How many of the oldest entries are remembered for early purging. When they are gone, a new scan finds more."""
@@ -207,8 +208,9 @@ class Purger:
         return self._room.needs_purge(max(last.disk_bytes, so_far.disk_bytes), max(last.inodes, so_far.inodes))
 
     def _purge_for_free_space(self, trash: Trash) -> None:
-        """Purge the oldest entries early while the disk is short of space, and then remove empty shards if it still
-        is.
+        """Purge the oldest entries early while the disk is short of space.
+
+        If no entries are left and space is still short, remove the empty shards too.
         """
         while self._oldest and self._has_time_left() and self._needs_purge(trash):
             entry = self._oldest[0]

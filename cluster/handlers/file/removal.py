@@ -231,9 +231,7 @@ class Removal:
         return self._untouched
 
     def is_short(self) -> bool:
-        """Return True if the next `remove` should need only a few system calls, because it will not empty a
-        directory.
-        """
+        """Return True if the next `remove` call is expected to be quick, because it need not empty a directory."""
         call = self.call
         expects_no_directory = is_file_identity(call.identity) or (call.identity == ABSENT and call.attempt == 1)
         return not self._directories or (expects_no_directory and not self._progressed)
@@ -367,10 +365,10 @@ class Removal:
             self._progressed = True
 
     def _check_mounts(self, parent: int) -> None:
-        """Raise `ForbiddenError` if the target directory contains a mount point or a subvolume, before deleting any of
-        it.
+        """Raise `ForbiddenError` if the target directory contains a mount point or a subvolume.
 
-        The search for subvolumes is limited to half of the attempt's time, so that even a huge directory gets removed.
+        This runs before anything in the directory is deleted. The search for subvolumes is limited to half of the
+        attempt's time, so that even a huge directory gets removed.
         """
         status = look(parent, self.place.name)
         if status is None or not stat.S_ISDIR(status.st_mode):
@@ -643,9 +641,7 @@ class Removal:
             self._trashed_bytes = freed_file_bytes(status)
 
     def _build_trash_note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
-        """Build the metadata that is stored in the trash with the target. `running_ms` is the time on the trash's
-        clock.
-        """
+        """Build the metadata to store with the trashed target. `running_ms` is the time on the trash's clock."""
         call = self.call
         now_ms = wall_ms()
         levels_up = reversed(range(len(self.place.parents)))

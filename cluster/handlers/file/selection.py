@@ -49,8 +49,9 @@ class Selected:
     """
 
     def in_purge_order(self) -> list[Entry]:
-        """Return the entries with files before folders. On a full disk, purging files frees the space to rename a
-        folder.
+        """Return the entries with files before folders.
+
+        On a full disk, purging the files first frees the space that renaming a folder may need.
         """
         return sorted(self.entries, key=lambda each: each.size is None)
 

@@ -234,8 +234,9 @@ class Shard:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the shard's lock during the block. Raises `FenceBusyError` if the lock stays busy or the shard is
-        removed.
+        """Hold the shard's lock during the block.
+
+        Raises `FenceBusyError` if the lock stays busy, or if the shard has just been removed.
         """
         with closing(open_plain("lock", os.O_RDWR | os.O_CREAT, dir_fd=self.descriptor)) as lock:
             if os.geteuid() == 0 and self._owner != 0:
@@ -350,8 +351,9 @@ class Shard:
         return True
 
     def begin_purge(self, name: str, on_removed: OnRemoved) -> os.stat_result | None:
-        """Delete a trashed file, or mark a trashed folder as partly purged. Return its status, or None if it is
-        missing.
+        """Delete a trashed file, or mark a trashed folder as partly purged.
+
+        Returns the entry's status from before the change, or None if the entry does not exist.
         """
         key = name.partition(".")[0]
         with self.locked():

@@ -35,13 +35,13 @@ from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
 
 # -- System calls that Python lacks ------------------------------------------------------------------------------------
-# These are `renameat2` with `RENAME_NOREPLACE` (Linux 3.15, glibc 2.28) and `openat2` with `RESOLVE_NO_XDEV` (Linux
-# 5.6). Each has a fallback for a kernel, seccomp filter or file system that refuses it:
+# This section wraps `renameat2` with `RENAME_NOREPLACE` (Linux 3.15, glibc 2.28) and `openat2` with `RESOLVE_NO_XDEV`
+# (Linux 5.6). Each has a fallback for a kernel, seccomp filter or file system that refuses it:
 #
 # - `rename_no_replace` checks that the new name is free, then renames. A file created in between is overwritten. Only
-#   the handler creates tombstones, under its lock, so this window of microseconds matters only for undoing a rename.
-# - `open_directory` opens without `RESOLVE_NO_XDEV`. Another device is still detected by its number; a bind mount of
-#   the same device is not.
+#   the handler uses the reserved names, under its lock, so this brief race matters only when a rename is undone.
+# - `open_directory` opens without `RESOLVE_NO_XDEV`. A different device is still detected by its number, but a bind
+#   mount of the same device is not.
 
 _RENAME_NOREPLACE = 1
 _SYSCALL_OPENAT2 = 437  # This system call has the same number on every architecture.
@@ -242,8 +242,9 @@ class Folders:
     __slots__ = ("_confirm", "_descriptor", "_expected", "_parents", "_root", "_top", "fresh")
 
     def __init__(self, root: Root, expected: RootIdentity, confirm: Callable[[int], None] | None = None) -> None:
-        """If `confirm` is given, it is called with the open root before its first use, and may raise
-        `RootChangedError`.
+        """Prepare to open folders below `root`, which must have the device and inode `expected`.
+
+        If `confirm` is given, it is called with the open root before its first use, and may raise `RootChangedError`.
         """
         self._confirm = confirm
         self._root = root
@@ -335,9 +336,7 @@ def _open_below_root(root: int, device: int, parents: list[bytes]) -> int | None
 
 
 def _check_root(descriptor: int, root: Root, expected: RootIdentity) -> None:
-    """Raise `RootChangedError` unless the open folder is the expected root, and the configured path still leads to
-    it.
-    """
+    """Raise `RootChangedError` unless the open folder is the expected root, still at its configured path."""
     # The path that the kernel reports contains no links. If it equals the configured path, `realpath` can be skipped.
     has_no_links = root.configured == root.real and descriptor_path(descriptor) == root.real
     if identify_root(descriptor) != expected or not (has_no_links or os.path.realpath(root.configured) == root.real):

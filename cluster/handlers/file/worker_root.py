@@ -129,8 +129,9 @@ class HostRoot(Markers):
             raise HostError(f"{self.real}/{HANDLER_FILE}: {error.strerror}; let this user write to it") from error
 
     def _is_bound(self, folder: Path) -> bool:
-        """Return True if the root is bound to this worker's handler. Raises `HostError` if it is bound to a different
-        one.
+        """Return True if the root is bound to this worker's handler.
+
+        Raises `HostError` if the root is bound to a different handler.
         """
         served = self._read_trusted_file(folder, HANDLER_FILE)
         if served not in {"", self._handler}:
