@@ -607,7 +607,7 @@ def similar_name_warning(lease: Lease) -> str:
 
 def kept_note(lease: Lease) -> str:
     """Return the notice for the holder of a lease whose resource or target was kept."""
-    return f"{lease.resource!a} or one of its targets was kept, and what was kept will not be cleaned"
+    return f"{lease.resource!a} or one of its targets was kept earlier, and will not be cleaned"
 
 
 def contains_kept_warning(lease: Lease) -> str:

@@ -124,7 +124,7 @@ class Sessions(Service):
         """
         if if_silent:
             if not on_behalf:
-                problem = "does not go with on_behalf=False, because a holder that calls is not silent; leave one out"
+                problem = "cannot be combined with on_behalf=False, because a holder that calls is not silent; omit one"
                 raise InvalidArgument(f"if_silent: {problem}", violations=(FieldViolation("if_silent", problem),))
             return await self._close_if_silent(session_id, timeout)
         actor = user_at_host() if on_behalf else ""
@@ -335,7 +335,7 @@ class Resources(Service):
         """
         duration_ms = 0 if duration is None else milliseconds(duration, "duration")
         if duration is not None and duration_ms <= 0:
-            raise invalid("duration", f"is {duration!r}; give at least a millisecond, or None for a hold without end")
+            raise invalid("duration", f"is {duration!r}; give at least a millisecond, or None for an indefinite hold")
         answer = await self._caller.mutate(
             lambda stubs: stubs.resource.Hold,
             timeout,
@@ -602,9 +602,11 @@ class Cleanups(Service):
                     page_token=page_token,
                 )
             except FeatureNotBuilt as error:
-                raise FeatureNotBuilt("the node has no history; upgrade it to version 0.3, or ask another") from error
+                raise FeatureNotBuilt(
+                    "the node has no history; upgrade it to version 0.3, or use another node"
+                ) from error
             if names and not answer.message.with_causes:
-                raise FeatureNotBuilt("the node cannot search by cause; upgrade it to version 0.4, or ask another")
+                raise FeatureNotBuilt("the node cannot search by cause; upgrade it to version 0.4, or use another node")
             page = record_of(History, answer.message)
             rows += page.rows
             page_token = page.next_page_token

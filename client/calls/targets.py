@@ -61,7 +61,9 @@ class Inspection(list[TargetStanding]):
 
 
 _STANDINGS = {resource_pb2.Standing.Value(f"STANDING_{each.name}"): each for each in Standing}
-_INVALID_UTF8 = TargetStanding("", Standing.INVALID, "cleanup.parameters: is not valid UTF-8; use names that are")
+_INVALID_UTF8 = TargetStanding(
+    "", Standing.INVALID, "cleanup.parameters: is not valid UTF-8; use names that are valid UTF-8"
+)
 
 
 async def inspect_targets(
@@ -111,7 +113,9 @@ def _build_request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource
 def _append_standings(inspection: Inspection, response: resource_pb2.InspectTargetsResponse) -> None:
     """Append a response's standings to `inspection`, and update its information about remembered keeps."""
     if not response.standings or not _STANDINGS.keys() >= set(response.standings):
-        raise ServerFault(f"node {response.header.node_id} gave no standing that this client knows; upgrade the client")
+        raise ServerFault(
+            f"node {response.header.node_id} sent a result that this client cannot read; upgrade the client"
+        )
     standings = map(_STANDINGS.__getitem__, response.standings)
     inspection += map(TargetStanding._make, zip(response.targets, standings, response.problems, strict=True))
     inspection.keeps_remembered &= response.keeps_remembered

@@ -95,13 +95,13 @@ def _describe_rejected_value(make: Any, name: str, value: object, error: Excepti
         advice = "; write it as a string" if is_text else ""
         return f"cannot be of type {type(value).__name__}{advice}"
     if isinstance(error, UnicodeEncodeError):
-        return f"{error.object!r} cannot be written as UTF-8; write it in characters of Unicode"
+        return f"{error.object!r} cannot be written as UTF-8; use only valid Unicode characters"
     if isinstance(value, int):
         bounds = INTEGER_RANGES.get(make.DESCRIPTOR.fields_by_name[name].type)
         if bounds is not None:
             minimum, maximum = bounds
             bound = f"at most {maximum}" if value > maximum else f"at least {minimum}"
-            return f"is {value}, more than can be sent; write {bound}, which the server may bound further"
+            return f"is {value}, more than can be sent; write {bound} (the server's own limit may be stricter)"
     return str(error)
 
 

@@ -387,7 +387,7 @@ class Connection:
         """
         return ",".join(self._addresses), self._credentials.are_given
 
-    def sibling(self) -> "Connection":
+    def create_sibling(self) -> "Connection":
         """Create a second connection to the same cluster, with separate channels and its own current node."""
         connection = Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
         connection.members.known = self.members.known
@@ -434,7 +434,7 @@ class Connection:
                 await self._endpoints.close()
 
     @contextmanager
-    def staying_open(self) -> Iterator[None]:
+    def keep_open(self) -> Iterator[None]:
         """Keep the connection open until the `with` body has finished.
 
         Every call in the body must have a timeout. Use this only inside `run`.
@@ -863,7 +863,7 @@ class Connection:
             return None
         return Unavailable(
             f"{endpoint.address} answers for incarnation {incarnation.number} of cluster {incarnation.cluster_id}, "
-            "and a later one has answered before: stop that node"
+            "but the cluster has since been restored as a later incarnation; stop that node"
         )
 
     def _error_if_other_cluster(
@@ -945,7 +945,7 @@ def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
     is_definite = not is_undecided and last.reason not in EARLY_REFUSAL_REASONS
     if not unknown or is_definite or isinstance(last, OutcomeUnknown):
         return last
-    message = f"it may have been applied: no answer before the deadline, and then: {last.message}"
+    message = f"it may have been applied: an attempt got no answer, and the last error was: {last.message}"
     return OutcomeUnknown(message, metadata=last.metadata)
 
 

@@ -51,7 +51,7 @@ def connection_error(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls:
         cause = "the host name was not found"
         advice = "check its spelling"
     elif uses_tls:
-        advice = "check that this is a TLS port, its authority and host name, and the client's certificate"
+        advice = "check that this is a TLS port, and check the CA, the host name and the client's certificate"
     else:
         advice = "is the cluster up, and is this its API port without TLS?"
     return not_sent_error(f"cannot connect to {address} ({cause}); {advice}")

@@ -136,8 +136,11 @@ class Members:
     async def _probe_member(self, address: str) -> None:
         """Fetch the list of members from this address, and pause if the node refuses."""
         found = self._endpoints.find(address)
-        endpoint = found or self._endpoints.create_endpoint(address)
-        if not await self.fetch_from(endpoint, wait_for_ready=not found):
+        # A new endpoint is not stored in a local, so that its channel is freed before the pause.
+        may_retry_soon = await self.fetch_from(
+            found or self._endpoints.create_endpoint(address), wait_for_ready=not found
+        )
+        if not may_retry_soon:
             await asyncio.sleep(PAUSE_AFTER_REFUSAL_S)
 
     async def fetch_from(

@@ -259,7 +259,7 @@ class Portal:
             PROCESS.exits.discard(job)
             ended.release()
             if not job.task.cancelled() and (failure := job.task.exception()) is not None:
-                logger.warning("a block was ended in the background, and that failed: %s", failure)
+                logger.warning("a `with` block's exit ran in the background, and failed: %s", failure)
 
         ended = threading.Lock()
         ended.acquire()

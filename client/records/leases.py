@@ -55,7 +55,10 @@ class Cleanup:
 
 
 OneCleanup = Cleanup | str | Mapping[str, Any]
-"""A cleanup as a `Cleanup`, a string like `"file:path=a.jpg"`, or a mapping like `{"handler": "file", "path": "a"}`."""
+"""One cleanup: a `Cleanup`, a string, or a mapping.
+
+For example, `"file:path=uploads/42"` or `{"handler": "file", "path": "uploads/42"}`.
+"""
 CleanupArgument = OneCleanup | Sequence[OneCleanup] | None
 """The type of a `cleanup` argument: None, one cleanup, or up to eight cleanups that run in order."""
 Duration = float | str | dt.timedelta

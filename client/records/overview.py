@@ -170,7 +170,7 @@ class GrantsCheck:
     resources_held: int
     """The number of resources that would get a hold because their leases could not be renewed."""
     warnings: tuple[str, ...] = ()
-    """A warning for each `cleanups` entry in the file that allows nothing, for example because it matches no store."""
+    """A warning for each `cleanups` entry in the file that allows nothing, such as one that matches no store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,9 +318,7 @@ class OverdueCleanup:
     namespace: str
     """The namespace, or "" for a row that summarizes all namespaces that are not listed."""
     reason: str
-    """The cause of the delay: a value of `PendingCleanup.blocked_by`, or "due" if the cleanup only waits for its
-    turn.
-    """
+    """The cause of the delay: a value of `PendingCleanup.blocked_by`, or "due" if nothing blocks the cleanup."""
     age_ms: int
     """The time since the oldest of these cleanups first became due. A retry does not reset it."""
     severity: str
@@ -452,7 +450,7 @@ class ClusterStatus:
 
     cluster_id: str
     healthy: bool
-    """True if there is a leader, all nodes are reachable and up to date, and their digests and feature levels agree."""
+    """True if there is a leader, and all nodes are reachable, up to date, and agree on digest and feature level."""
     leader_id: str
     """The id of the leader, or "" if no leader is known."""
     term: int

@@ -96,7 +96,8 @@ class Holdings:
         # The unkeep may have been applied, so raising a refusal would wrongly suggest that nothing has changed.
         if tracked.asked.unkeep and self._state.lost.is_given_back:
             raise OutcomeUnknown(
-                f"the session was closed during the acquire of {tracked.asked.resource!r}, which may be erased now; "
+                f"the session was closed during the acquire of {tracked.asked.resource!r}, "
+                "so its keep may have been undone and it may be erased; "
                 "if you still need it, acquire it in another session and keep it"
             )
         self._require_open_session()
@@ -135,7 +136,7 @@ class Holdings:
         resumes = self._state.resumes
         tracked.apply_event(Event.KEEP_DELEGATED if keep_resource and resumes else Event.RELEASE_REQUESTED)
         if not keep_resource:
-            with self._caller.connection.staying_open():
+            with self._caller.connection.keep_open():
                 await self._registration.release(tracked, timeout, keep_resource=False)
             return
         wait_s = self._caller.within_s(timeout) if resumes and timeout is not None else None

@@ -96,8 +96,8 @@ class LeakedLeases:
             answer = await self._calls.release_acquires(self._session_id, request_ids, within_s)
         except (InvalidArgument, FeatureNotEnabled):
             logger.warning(
-                "session %s: an acquire of unknown outcome may have left a lease until the session ends; "
-                "only a cluster of version 0.3 can release it",
+                "session %s: an unanswered acquire may have created a lease that lasts until the session ends; "
+                "releasing such a lease needs a cluster of version 0.3 or later",
                 self._session_id,
             )
             for each in request_ids:

@@ -141,7 +141,7 @@ class Recovery:
             return False
         if not lease.generation:
             mark_lease_lost(
-                tracked, "its session expired, and only a cluster of version 0.3 can give its resource back"
+                tracked, "its session expired, and acquiring it again needs a cluster of version 0.3 or later"
             )
         return bool(lease.generation)
 
@@ -256,7 +256,7 @@ def loss_despite_grant(asked_generation: int, generation: int) -> str:
     """
     if asked_generation in {0, generation}:
         return ""
-    return "it expired, and an older node could not say whether the resource is still the same"
+    return "it expired, and the node is too old to confirm that the resource was not deleted in the meantime"
 
 
 def after_refusal(asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool) -> LeaseRequest | str:

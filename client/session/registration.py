@@ -421,7 +421,7 @@ class Registration:
         ):
             message = f"session {recovery.session_id} expired before the acquire was answered"
             if tracked.asked.unkeep:  # The unkeep was applied, but a refused retry would suggest that it was not.
-                raise OutcomeUnknown(f"{message}, and the resource may be erased now")
+                raise OutcomeUnknown(f"{message}, so the resource's keep may have been undone and it may be erased")
             raise SessionEnded(message, metadata={"end_reason": "expired"})
         return answer
 
@@ -502,6 +502,6 @@ class Registration:
         except Refused as error:
             if not self._state.resumes or isinstance(error, UNRELATED_REFUSALS):
                 raise
-            raise Unavailable(f"{tracked.lease.resource!r} is not leased again yet: {error.message}") from error
+            raise Unavailable(f"{tracked.lease.resource!r} could not be leased again yet: {error.message}") from error
         finally:
             tracked.leaving = True

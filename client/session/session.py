@@ -388,7 +388,7 @@ class Session(Openable):
                 tracked.lease.lost.set("its session was closed")
             else:
                 tracked.lease.lost.give_back()
-        with self._caller.connection.staying_open():
+        with self._caller.connection.keep_open():
             try:
                 await self._holdings.finish_keeps()
             finally:

@@ -59,7 +59,7 @@ REFUSED = "it has no stream, so if this program is stopped or cut off for a TTL,
 CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession"
 TOO_OLD = f"the cluster waits for silent holders only from version 0.6 on; {LOW_LEVEL_REMEDY}"
 NO_ROOM = "the node has no room for a stream; raise api.streams_max"
-NO_STREAM = "no stream could be opened; let every proxy pass AttachSession"
+NO_STREAM = "no stream could be opened; make sure that every proxy forwards the streaming RPC AttachSession"
 
 logger = logger_of("session")
 

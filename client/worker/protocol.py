@@ -119,7 +119,7 @@ async def work(client: Connection, offer: Offer) -> None:
         raise RuntimeError(NOT_CONNECTED)
     stopping = asyncio.Event()
     with _stop_before_client_closes(client, stopping), client.observer.working(offer):
-        async with client.sibling() as connection:
+        async with client.create_sibling() as connection:
             await _Worker(client, connection, offer, stopping).run()
 
 
@@ -538,7 +538,11 @@ class _Worker:
         try:
             await self._connection.call(lambda stubs: stubs.worker.Answer, request, timeout_s=CALL_S_MAX, mutates=False)
         except InvalidArgument as error:
-            logger.warning("the worker for %r drops its answers: %s", self._offer.handler, error)
+            logger.warning(
+                "the worker for %r discards task results that the cluster rejected as invalid: %s",
+                self._offer.handler,
+                error,
+            )
         except GarbageTruckError:
             return [False] * len(answers)
         return [True] * len(answers)

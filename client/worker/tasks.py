@@ -460,7 +460,7 @@ def _describe_returned_failure(result: object) -> str:
         return f"the function returned a process that {ending}"
     # The HTTP responses of requests and aiohttp have `ok`, and those of httpx have `is_success`.
     if any(getattr(result, name, None) is False for name in ("ok", "is_success")):
-        return f"the function returned a {type(result).__name__} that is no success"
+        return f"the function returned a {type(result).__name__} that reports a failure"
     if isinstance(result, list | tuple | set):
         return next(filter(None, map(_describe_returned_failure, result)), "")
     if isinstance(result, BaseException):
