@@ -598,7 +598,8 @@ class Connection:
                     answer = await attempts.one(self._send_attempt(endpoint, select, request, within_s), sent_ns)
                 else:
                     attempt = self._send_attempt(endpoint, select, request, remaining_s)
-                    answer = await attempts.first(attempt, sent_ns, within_s, partial(self._may_give_up_on, endpoint))
+                    may_give_up = partial(self._may_give_up_on, endpoint)
+                    answer = await attempts.first(attempt, sent_ns, within_s, may_give_up)
                 error = self._error_if_superseded(endpoint, incarnation_of_answer(answer[0]))
                 if error is None:
                     return _build_reply(*answer, attempts)

@@ -1,7 +1,7 @@
 """Runs calls and heartbeats on the client's background thread, where the program cannot block them.
 
-A *portal* passes work from any thread or event loop to that thread, like anyio's `BlockingPortal`. The functions
-`blocking`, `iterating` and `entering` use it to turn an asynchronous method into a synchronous one with the same types.
+A *portal* passes work from any thread or event loop to that thread, like anyio's `BlockingPortal`. Functions such as
+`blocking` use a portal to turn an asynchronous method into a synchronous one with the same types.
 
 - If a caller is interrupted, or finds that the client's thread is stuck, the work that it waits for is cancelled.
 - The exit of a `with` block always runs. If the caller cannot wait for the exit, it runs in the background.
