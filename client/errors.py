@@ -73,9 +73,9 @@ class Refused(GarbageTruckError):
 
 
 class Unavailable(GarbageTruckError):
-    """The call did not take effect, although it was retried until its timeout. Try again later.
+    """The cluster is unreachable or overloaded, or has no leader. The call did not take effect, so try again later.
 
-    Typical causes are that the cluster is unreachable or overloaded, or has no leader.
+    The client has normally already retried the call until its timeout.
     """
 
 
