@@ -35,8 +35,8 @@ class Cluster:
     """A cluster of one real node for tests, whose clock stands still until you call `advance`.
 
     Each `with` block starts with an empty cluster, and sets GARBAGETRUCK_ENDPOINTS so that your code finds it. Cleanups
-    run only during `advance`, and the grace is 2 seconds. With pytest, use the fixture `garbagetruck_cluster`. The
-    methods raise `ClusterError` if you use them outside the `with` block.
+    run only during `advance`, and the grace is 2 seconds. With pytest, use the fixture `garbagetruck_cluster`. Except
+    for `start` and `close`, the methods raise `ClusterError` outside the `with` block.
 
     Args:
         stays: Whether the node's process keeps running after the block, so that entering again is fast. You must then
