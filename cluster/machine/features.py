@@ -334,10 +334,10 @@ class Features:
     timed_waits = Since(12)
     """A handler that postpones a cleanup can state that the delay will end by itself, so that no alert is raised.
 
-    Also, a new lease does not cancel the requirement to check for recent writes before deleting a file.
+    Also, a cleanup that was postponed because its file was still being written keeps waiting after a new lease.
     """
     scale_ins = Since(12)
-    """If some holders exited while others keep renewing, a brake delays only the former's cleanups: see `scale_ins`."""
+    """After a scale-in, a brake delays only the cleanups of what the exited holders had leased: see `scale_ins`."""
     idle_holders = Since(12)
     """Brakes also count holders that have a session but no leases, and track their streams: see `idle_holders`."""
     declared_exits = Since(12)

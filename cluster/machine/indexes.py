@@ -662,8 +662,8 @@ class DelayIndex:
 # That happens no later than the real deadline, and before any later entry is taken. So a lane's timers fire in the
 # order (deadline, kind, key) on every node, even if the nodes' queues contain different outdated entries.
 #
-# An entry that is no longer needed also stays until it reaches the front, which can take 30 days. `Timers.tidy` removes
-# such entries incrementally, to keep their number proportional to the number of live entries.
+# An entry that is no longer needed also stays until it reaches the front, which can take 30 days. `Timers.tidy`
+# removes such entries incrementally, to keep their number proportional to the number of live entries.
 
 KIND_BITS = 3
 KIND_MASK = (1 << KIND_BITS) - 1

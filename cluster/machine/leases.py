@@ -458,7 +458,7 @@ def end(
     """End a lease and detach it from its resource. By default (`ended_ms=-1`), the lease ends at the current time."""
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
-    # Determine the kind first: `kinds.of` may read the resource, which can be removed together with its last lease.
+    # Determine the kind first, because that may read the resource, which can be removed along with its last lease.
     kind = lease.kind or kinds.of(state, lease)
     if kind is HEARTBEAT and reason in EXPIRY:
         witnesses.note_death(state, lease)
