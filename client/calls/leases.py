@@ -449,7 +449,7 @@ class Leases(ShortTracebacks):
             released += answer.message.released
             before = left
             left = answer.message.remaining
-            # A batch may have ended only leases whose session was over, which do not count as released.
+            # A batch that released nothing may still have ended the leases of expired sessions, which is progress.
             made_progress = answer.message.released or before is None or left < before
             if not left or not made_progress:
                 return released

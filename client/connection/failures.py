@@ -96,7 +96,7 @@ def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
     """Convert the error of a failed gRPC call to the client's exception."""
     code = int(effective_status_code(error).value[0])
     status = status_pb2.Status(code=code, message=error.details() or error.code().name)
-    # gRPC types the trailing metadata of a failed call loosely; a call that failed locally has none.
+    # A call that failed locally has no trailing metadata, and gRPC's types allow both text and binary values.
     for key, value in error.trailing_metadata() or ():
         if key == DETAILS_KEY and isinstance(value, bytes):
             with suppress(DecodeError):

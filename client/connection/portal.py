@@ -422,7 +422,7 @@ def sync_method(
 
     for name in WRAPPER_ASSIGNMENTS:
         setattr(call, name, getattr(method, name))
-    call.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]  # read by inspect
+    call.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]  # `inspect` reads this.
     return cast("SyncMethod[P, S]", call)
 
 

@@ -164,7 +164,7 @@ def _describe_program_frame(thread: threading.Thread) -> str | None:
     if pauses_collector:
         gc.disable()  # In these versions, a finalizer that runs within `_current_frames` can deadlock Python.
     try:
-        top = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - documented, despite its name
+        top = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - This function is documented.
     finally:
         if pauses_collector:
             gc.enable()

@@ -279,7 +279,7 @@ class Registration:
         except (SessionEnded, SessionNotFound) as error:
             if self._state.resumes and self._has_expired(error):
                 return
-            # Register the leases first, so that their resources are cleaned and not forgotten.
+            # A restore lost the session. Its leases are recovered before closing, so that their cleanups still run.
             await self._replace_session_or_raise(session_id, error, within_s)
             await self._calls.call_close(self.session_id, None, on_behalf=delays_cleanups)
 
