@@ -76,7 +76,7 @@ from garbagetruck.cluster.handlers.interface import (
 )
 from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdentity, Tally
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked, TimedWait
-from garbagetruck.cluster.machine.cleanups import OUTCOMES
+from garbagetruck.cluster.machine.cleanups import GONE_OUTCOMES
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import ALREADY_GONE, Bounds, ReportResult, Resource, ResourceState, is_seen
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
@@ -103,7 +103,7 @@ TIMED_OUT = TimeoutError()
 It is compared by identity, because a handler may raise a `TimeoutError` of its own much sooner.
 """
 _ENDS = {result: AttemptEnd[result.name] for result in ReportResult}
-_SUCCESSES = frozenset({*OUTCOMES, ReportResult.GOES_ON})
+_SUCCESSES = frozenset({*GONE_OUTCOMES, ReportResult.GOES_ON})
 
 _log = structlog.get_logger(__name__)
 
@@ -496,7 +496,7 @@ class Attempt:
 
     def _set_report(self, report: ReportCleanup) -> None:
         """Log a finished cleanup, and set `operation` to the report in a form that every member can read."""
-        if (outcome := OUTCOMES.get(report.result)) is not None:
+        if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
             if outcome is ALREADY_GONE and isinstance(self._observation, str):
                 outcome = self._resource.if_gone_after(self._observation)
             # Log first: if the report is lost, this line is the only record of the deletion.
@@ -537,7 +537,7 @@ class Attempt:
         report = self._report
         assert report is not None, "it was proposed"
         match outcome:
-            case CleanupReported() if report.result in OUTCOMES:
+            case CleanupReported() if report.result in GONE_OUTCOMES:
                 self._context.meter.reclaimed(self._spec.handler, (clock_ms - self._resource.due_ms) / 1_000)
                 return Next.CLEANED
             case CleanupReported(state=state) if report.result is ReportResult.KEEP:

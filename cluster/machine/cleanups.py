@@ -90,7 +90,7 @@ from garbagetruck.cluster.machine.witnesses import PAUSE_MS_PER_LOCK
 
 REVIVED_PER_SUCCESS_MAX = 8
 """The maximum number of a handler's dead letters that are retried automatically after one successful cleanup."""
-_GONE_OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE: CleanupOutcome.ALREADY_GONE}
+GONE_OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE: CleanupOutcome.ALREADY_GONE}
 """The report results which mean that the target is gone, each with the outcome that is recorded for it."""
 _DELETED_NOTHING = frozenset({CleanupOutcome.ALREADY_GONE, KEPT})
 _NO_CLEANUP_LEFT = CleanupReported(ResourceState.CLEANED, 0)
@@ -171,7 +171,7 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
         resources.lift_embargo(state, resource, current_claim.token)
     if state.batch_progress.rows and (reported := _apply_batch_report(state, operation, resource, current_claim)):
         return reported
-    if result in _GONE_OUTCOMES:
+    if result in GONE_OUTCOMES:
         _shorten_embargo(state, resource, current_claim)
         return _apply_gone_report(state, operation, resource, current_claim)
     return _apply_not_gone_report(state, operation, resource, current_claim)
@@ -298,7 +298,7 @@ def _apply_gone_report(
     state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
 ) -> CleanupReported:
     """Apply a report that the target was deleted, moved to a trash, or already gone."""
-    outcome = _GONE_OUTCOMES[operation.result] if operation.detailed else CleanupOutcome.UNREPORTED
+    outcome = GONE_OUTCOMES[operation.result] if operation.detailed else CleanupOutcome.UNREPORTED
     is_trashed = operation.trash_until_ms > 0 and operation.result is ReportResult.DONE
     until_ms = min(operation.trash_until_ms, TRASH_UNTIL_MS_MAX) if is_trashed else 0
     earlier_trash_until_ms = resource.trash[-1] if len(resource.trash) > resource.step else 0

@@ -17,7 +17,7 @@ from garbagetruck.cluster.cleanup.reports import build_keep_report, build_not_at
 from garbagetruck.cluster.cleanup.workers.assignment import claim_task_id, format_worker_reason, result_of
 from garbagetruck.cluster.cleanup.workers.dispatch import grant_covers_cleanup
 from garbagetruck.cluster.handlers.interface import Keep
-from garbagetruck.cluster.machine.cleanups import OUTCOMES
+from garbagetruck.cluster.machine.cleanups import GONE_OUTCOMES
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, CleanupSpec, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.cluster.machine.queries import Queries
@@ -56,7 +56,7 @@ def _convert_answer_to_report(
         return build_keep_report(key, token, Keep(reason))
     result = result_of(answer, reason)
     report = replace(report_of(key, token, result), removed_bytes=result.removed_bytes)
-    if (outcome := OUTCOMES.get(report.result)) is not None:
+    if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
         names = {"namespace": key[0], "resource": key[1], "handler": cleanup.handler}
         _log.info("cleanup_done", **names, target=cleanup.target, token=token, outcome=outcome.value)
     return report
