@@ -383,7 +383,7 @@ def _auto_retry_dead_letters(state: State, handler: str) -> None:
     """Retry a few dead letters of a handler that has just succeeded. Each retry that succeeds triggers more retries."""
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_PER_SUCCESS_MAX]:
         dead = state.resources.of_generation(generation)
-        _recheck_first_step_if_restored(state, transitions.revive(state, dead))
+        _ask_again(state, transitions.revive(state, dead))
         state.chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
 
 
@@ -832,10 +832,10 @@ def mark_restored(state: State) -> None:
     for resource in map(state.resources.of_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
             row_batches.end_claim(state, resource, None)  # any batches reported after the backup are unknown
-            _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
+            _ask_again(state, transitions.mark_restored(state, resource, restored=True))
 
 
-def _recheck_first_step_if_restored(state: State, resource: Resource) -> Resource:
+def _ask_again(state: State, resource: Resource) -> Resource:
     """Rewind a restored resource to its first cleanup, so that the handler can still keep or postpone the resource.
 
     This applies only while the resource is due. A dead letter stays at its failed cleanup until it is retried.
@@ -926,7 +926,7 @@ def _retry_now(state: State, resource: Resource, actor: str, reason: str) -> Res
         return _refuse_not_dead_letter(resource)
     if resource.restored and sentences.read_made_again(resource.last_error):
         resource = transitions.mark_restored(state, resource, restored=False)
-    changed = _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
+    changed = _ask_again(state, transitions.retry_now(state, resource))
     state.chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
     return ResourceChanged(changed.revision, changed.state)
 

@@ -4,7 +4,7 @@ Keeps are stored as hashes (*fingerprints*) of the resource's name and targets: 
 
 Invariants:
 - A keep is never refused, because the target would then be deleted. When the memory budget is exceeded, the oldest
-  keeps of the largest namespace are forgotten. `Keeping.since_ms` records from when on all keeps are remembered.
+  keeps of the largest namespace are forgotten. `Keeping.since_ms` is the time since which all are remembered.
 - A keep protects its target from the cleanups of every namespace. A hash collision can only protect too much.
 - While a resource owns a target, no other keep can be made of that target or of anything inside it. So if
   `keeps.blocks` was false for an orphan when it became due, it stays false.
@@ -56,9 +56,9 @@ class KeepFacts:
     one.
     """
     complete_since_ms: int = 0
-    """The time from which on no keep is missing.
+    """The time since which every keep is remembered.
 
-    `since_ms` accounts only for the memory budget. This also accounts for keeps that a restore may have lost.
+    Unlike `since_ms`, which accounts only for evictions, this also accounts for keeps that a restore may have lost.
     """
 
 

@@ -105,7 +105,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         return refusal
     was_lost = operation.lost_generation and comebacks.follows_restore(state, operation)
     if was_lost:
-        _forget_superseded_resources(state, operation)
+        _forget_earlier_lives(state, operation)
     is_back = comebacks.is_comeback(state, operation)
     is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted(state, operation)
     bypasses_limits = is_back or is_admitted
@@ -209,7 +209,7 @@ def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None
     return None
 
 
-def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
+def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
     """Forget restored resources that the holder's lost generation had already replaced before the restore (I9).
 
     The holder's generation owned this name and these targets, so any earlier owners had already been removed. Their
