@@ -508,7 +508,10 @@ class SettleCleanup(OnResource, frozen=True):
     target: str | None = None
     """The new target for a RETRY, if the cleanup's parameters resolve to a different target than they first did."""
     short: bool = False
-    """True for a plain retry or discard in the short form that every feature level can read: see `forms.shortened`."""
+    """True for a plain retry or discard in the short form that every feature level can read.
+
+    See `forms.shortened`.
+    """
 
 
 class PendingVerdict(Record, frozen=True):
