@@ -412,7 +412,10 @@ class State:
         remove.
         """
         self.blocked = MarkTable(digest, 87)
-        """The orphans whose grace is over, but whose cleanups would delete something kept. See `keeps.blocks`."""
+        """The orphans whose grace is over, but whose cleanups would delete something kept.
+
+        See `keeps.blocks`.
+        """
         self.readings = ReadingTable(digest, 88)
         self.stores = Table(digest, 89, HandlerStores, lambda each: each.handler)
         self.absences = AbsenceTable(digest, 90)
