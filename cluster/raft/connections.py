@@ -1,7 +1,8 @@
-"""Keeps one connection to each peer.
+"""Maintains one authenticated connection to each peer.
 
-`Admission` checks greetings, `Connections` owns the open connections, and `Peering` listens and reconnects, for
-one kind of connection. Every refusal is counted and logged (`Refusals`).
+`Admission` checks each peer's *greeting* (its `Hello` message), `Connections` owns the open connections, and `Peering`
+listens and reconnects. One set of these objects handles one kind of connection. `Refusals` counts and logs every
+refusal.
 
 Invariants:
 
@@ -13,7 +14,7 @@ Invariants:
 - A *stranger* has not greeted yet. There are at most `strangers_max`, each for at most `handshake_ms_max`.
 - A *guest* is admitted without being a known member (`Admission.listens_to`). There are at most `GUESTS_MAX`.
 
-Threads: that of its loop only.
+Each object may be used only on the thread of its event loop.
 """
 
 import asyncio
@@ -41,31 +42,44 @@ _log = structlog.get_logger(__name__)
 # -- Admission ---------------------------------------------------------------------------------------------------------
 
 NO_LONGER = "no longer a member"
-"""Refuses a removed node. It is logged by node id, since the number of former members is bounded."""
+"""The refusal reason for a removed node.
+
+It is logged by node id, which is safe because there are few former members.
+"""
 JOINED_AS_ANOTHER = "joined under the name of another disk"
-"""Refuses a node that joined with an empty folder under a voter's name."""
+"""The refusal reason for a node that joined with an empty data folder under the name of an existing voter."""
 FOUNDED_ANEW = "bootstrapped in the place of another disk"
-"""Refuses a founder that this node, which has a log, knows by another disk. That founder exits (`Origin.refute`)."""
+"""The refusal reason for an initial voter that was bootstrapped again on a new disk.
+
+Only a node that has a log sends it. The refused node then exits (`Origin.on_duplicate_bootstrap`).
+"""
 FOUNDED_APART = "founded apart: this is another log of the same cluster"
-"""Refuses a node that has the log of another founding. An operator has to decide which log is valid."""
+"""The refusal reason for a node whose log comes from a separate bootstrap.
+
+An operator must decide which log is valid.
+"""
 
 
 class Disks(Protocol):
-    """Which disk each peer has."""
+    """The interface for checking a peer's disk id, which is the random id of its data folder."""
 
     def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
-        """Whether `node_id` has `disk_id`, or may have it because it is new. `is_founder` is the peer's own claim."""
+        """Return True if `node_id` is on record with `disk_id`, or may use that disk because none is on record.
+
+        `is_founder` is the peer's own claim to be one of the initial voters.
+        """
 
     def has_another(self, node_id: str, disk_id: str) -> bool:
-        """Whether `node_id` is known by another disk. Records nothing."""
+        """Return True if a disk other than `disk_id` is on record for `node_id`. This never changes the record."""
 
 
 class Admission:
-    """Compares a greeting with this node's identity, its known peers and the sender's certificate. Both sides do so.
+    """Decides whether to accept a connection, by checking the peer's `Hello` and certificate. Both sides do this.
 
-    Raft's own connections pass `voters`. They also admit a node that claims to vote by a change that is not applied
-    here yet, even if the node or its disk is unknown. It may be the leader, which alone can deliver that change, or it
-    may need this node's vote. Its own votes and acknowledgements are ignored until then (`counts`).
+    For Raft's connections, `voters` is given. A node is then also admitted if it claims to have become a voter through
+    a change that this node has not applied yet, even if the node or its disk is unknown. It may be the leader, which
+    alone can deliver that change, or it may need this node's vote. Its own votes and acknowledgements are ignored until
+    the change is applied (`should_count_responses`).
     """
 
     def __init__(
@@ -88,7 +102,7 @@ class Admission:
         self._peer_ids = peer_ids
         self._disks = disks
         self._former: set[str] = set()
-        """Former peers, which are refused with `NO_LONGER`."""
+        """The ids of nodes that were once peers. They are refused with the reason `NO_LONGER`."""
 
     def set_peers(self, peer_ids: frozenset[str]) -> None:
         self._former = (self._former | self._peer_ids) - peer_ids
@@ -101,23 +115,38 @@ class Admission:
     def hello(self, *, to: str) -> Hello:
         own = self._identity
         since = 0 if self._voters is None else self._voters.voting_since
-        format_ = self._entry_format
-        place = own.cluster_id, own.incarnation, own.node_id, own.disk_id
-        mark, origin = (None, "") if self._origin is None else (self._origin.mark, self._origin.name)
-        return Hello(self._protocol, *place, to, format_, since, mark, origin, answers_checks=True)
+        return Hello(
+            protocol=self._protocol,
+            cluster_id=own.cluster_id,
+            incarnation=own.incarnation,
+            node_id=own.node_id,
+            disk_id=own.disk_id,
+            to=to,
+            format=self._entry_format,
+            voting_since=since,
+            founding=None if self._origin is None else self._origin.mark,
+            origin="" if self._origin is None else self._origin.name,
+            answers_checks=True,
+        )
 
     def yields_to(self, hello: Hello) -> bool:
-        """Whether the sender's connection wins when both nodes dial at once. The greater id wins."""
+        """Return True if the sender's connection is kept when two nodes dial each other concurrently. The greater id
+        wins.
+        """
         return hello.node_id > self._identity.node_id
 
     def counts(self, hello: Hello) -> bool:
-        """Whether the sender's votes and acknowledgements count. Raises as `reason_to_refuse` does."""
+        """Return True if the sender is a known peer with an acceptable disk, so that its votes and acknowledgements
+        count.
+
+        This may read or write the record of the peers' disks, and propagates any error from doing so.
+        """
         if hello.node_id not in self._peer_ids and not self._is_voter(hello):
             return False
         return self._disks.is_known_or_new(hello.node_id, hello.disk_id, is_founder=hello.founding != "")
 
     def listens_to(self, hello: Hello) -> bool:
-        """Whether the sender is a peer, is a voter, or claims to vote by a change that is not applied here yet."""
+        """Return True if the sender is a peer or a voter, or claims a promotion that this node has not applied yet."""
         if hello.node_id == self._identity.node_id:
             return False
         return hello.node_id in self._peer_ids or self._is_voter(hello) or self._is_newer(hello)
@@ -129,16 +158,17 @@ class Admission:
         return self._voters is not None and hello.voting_since > self._voters.index
 
     def reason_to_refuse(self, hello: Hello, expected: str | None, names: PeerNames | None) -> str | None:
-        """Why `hello` is refused, or None.
+        """Return the reason for refusing a peer's `Hello`, or None if the peer is admitted.
 
-        `expected` is the node that was dialled; None for an incoming connection. `names` come from the certificate.
-        Without TLS they are None, and the greeting is trusted: that needs loopback or `insecure_plaintext`. The first
-        greeting of a peer fixes its disk. Raises what reading and writing the known disks raises.
+        `expected` is the node that was dialled, or None for an incoming connection. `names` come from the peer's
+        certificate. Without TLS they are None, and the `Hello` is trusted, which requires loopback or
+        `insecure_plaintext`. A peer's first `Hello` fixes its disk id. Errors from reading or writing the recorded disk
+        ids are propagated.
         """
         own = self._identity
-        elsewhere = self._cluster_mismatch(hello)
-        if elsewhere is not None:
-            return elsewhere
+        mismatch = self._cluster_mismatch(hello)
+        if mismatch is not None:
+            return mismatch
         if not self.listens_to(hello):
             return NO_LONGER if hello.node_id in self._former else "not a member"
         if names is not None and not names.speak_for(cluster_id=own.cluster_id, node_id=hello.node_id):
@@ -148,7 +178,7 @@ class Admission:
         return self._disk_or_log_mismatch(hello)
 
     def _disk_or_log_mismatch(self, hello: Hello) -> str | None:
-        """Why the sender's disk or log is the wrong one, or None."""
+        """Return the refusal reason if the sender has an unexpected disk id or a different log, and otherwise None."""
         origin = self._origin
         is_apart = origin is not None and origin.is_apart(hello.origin)
         if is_apart and not self._disks.has_another(hello.node_id, hello.disk_id):
@@ -161,12 +191,13 @@ class Admission:
         return FOUNDED_ANEW if has_log and hello.founding else "another disk than before"
 
     def on_refusal(self, reason: str, by: str, names: PeerNames | None) -> None:
-        """Handle a peer's refusal of this node. Raises FoundedTwice when this node has to exit."""
-        believed = names is None or names.speak_for(cluster_id=self._identity.cluster_id, node_id=by)
-        if reason == FOUNDED_ANEW and self._origin is not None and believed:
+        """Handle the peer `by` refusing this node. Raises FoundedTwice if the reason means that this node must exit."""
+        is_authenticated = names is None or names.speak_for(cluster_id=self._identity.cluster_id, node_id=by)
+        if reason == FOUNDED_ANEW and self._origin is not None and is_authenticated:
             self._origin.refute(by)
 
     def _cluster_mismatch(self, hello: Hello) -> str | None:
+        """Return the refusal reason if the `Hello` is for another protocol, cluster or node, and otherwise None."""
         own = self._identity
         if hello.protocol != self._protocol:
             return "another protocol"
@@ -186,11 +217,13 @@ class Admission:
 
 
 GUESTS_MAX = VOTERS_MAX
-"""Further guests are refused: there cannot be more voters than this."""
+"""The maximum number of admitted nodes that are not known members. There cannot be more voters than this."""
 
 
 class PeerConnection:
-    """One link, from its opening to its end. `peer_id` is None until a stranger has introduced itself."""
+    """The state of one connection to a peer. For an incoming connection, `peer_id` is None until its `Hello` is
+    accepted.
+    """
 
     def __init__(self, link: Link, *, opened_ns: int) -> None:
         self.link = link
@@ -198,23 +231,23 @@ class PeerConnection:
         self.opened_ns = opened_ns
         self.sent_ns = opened_ns
         self.hello: wire.Hello | None = None
-        """The peer's greeting, once it is admitted."""
+        """The peer's `Hello` message, or None until the peer has been admitted."""
         self.counts = True
-        """Whether the peer's name and disk match what this node knows so far (`Admission.counts`)."""
+        """True if the peer's node id and disk id are as expected, so that its votes and acknowledgements count."""
         self.asked = self.answered = 0
-        """The numbers of the latest checks: see `Connections.check_links`."""
+        """The numbers of the last health check sent to the peer, and of the last one that it answered."""
 
     @property
     def name(self) -> str:
-        """The node id, or else the remote address, for log lines."""
+        """The peer's name for log messages: its node id if that is known, and otherwise its address."""
         return self.peer_id or self.link.address
 
 
 class ConnectionListener(Protocol):
-    """Receives the events of established connections."""
+    """The callbacks for events on connections whose peer has been admitted."""
 
     def on_connected(self, connection: PeerConnection) -> None:
-        """A connection was established, or has begun to count."""
+        """Handle a new connection. This is called again if the peer's responses start to count only later."""
 
     def on_peer_message(self, connection: PeerConnection, message: Frame) -> None: ...
 
@@ -222,7 +255,7 @@ class ConnectionListener(Protocol):
 
 
 class Connections:
-    """The owner of every link of one node."""
+    """Owns a node's open connections, and handles their handshakes, timeouts and keep-alives."""
 
     def __init__(
         self,
@@ -243,26 +276,31 @@ class Connections:
         self._greeting: dict[Link, PeerConnection] = {}
         self._established: dict[str, PeerConnection] = {}
         self._by_link: dict[Link, PeerConnection] = {}
-        self._echoed: list[Link] = []
-        self._met: set[str] = set()
+        self._probe_links: list[Link] = []
+        self._recently_connected: set[str] = set()
         self._is_closed = False
         self.connected: frozenset[str] = frozenset()
-        """The connected peers that count."""
+        """The ids of the connected peers whose node id and disk id are as expected, so that their responses count."""
         self.vacant: dict[str, asyncio.Event] = {}
-        """Set while a peer has no connection, not even one in its handshake. The dialler waits for it."""
+        """An event for each peer, which is set while it has no connection, not even in a handshake. The dialler awaits
+        it.
+        """
         self._vacant_ns: dict[str, int] = {}
-        """When each event of `vacant` was set."""
+        """The time at which each peer's event in `vacant` was last set."""
         self.set_peers(admission.peer_ids)
 
     def set_peers(self, peer_ids: frozenset[str]) -> None:
-        """Replace the peers. A node that is no longer admitted gets a refusal and is disconnected."""
+        """Replace the set of peers.
+
+        A connected node that is no longer allowed gets a `Refused`, and is disconnected.
+        """
         self._admission.set_peers(peer_ids)
         for peer_id in self.vacant.keys() - peer_ids:
             del self.vacant[peer_id]
             self._vacant_ns.pop(peer_id, None)
         for peer_id in peer_ids - self.vacant.keys():
             self.vacant[peer_id] = asyncio.Event()
-            if peer_id not in self._established:  # it was a guest
+            if peer_id not in self._established:  # a new member may already be connected as a guest
                 self._vacate(peer_id)
         for connection in [*self._by_link.values()]:
             if connection.peer_id is not None and connection.peer_id not in peer_ids and not self._may_stay(connection):
@@ -272,9 +310,9 @@ class Connections:
         return connection.hello is not None and self._admission.listens_to(connection.hello)
 
     def recheck_admission(self) -> None:
-        """Check admission again after voters or disks changed.
+        """Check every established connection again, after the voters or their disk ids have changed.
 
-        Disconnect replaced disks, and guests that do not vote.
+        This disconnects peers whose disk has been replaced, and unknown nodes that turned out not to be voters.
         """
         for connection in [*self._established.values()]:
             assert connection.hello is not None
@@ -294,23 +332,23 @@ class Connections:
         return self._established.get(peer_id)
 
     def greeting_of(self, peer_id: str) -> Hello:
-        """The greeting of a connected peer."""
+        """Return the `Hello` message that a connected peer sent."""
         hello = self._established[peer_id].hello
         assert hello is not None
         return hello
 
     def vacant_ms(self, peer_id: str) -> int:
-        """For how long a peer has been `vacant`. Valid only while it is."""
+        """Return how long a peer has been without a connection. The result is valid only while it has none."""
         return (self._monotonic_ns() - self._vacant_ns[peer_id]) // NS_PER_MS
 
     def met(self, peer_id: str) -> bool:
-        """Whether a connection with that peer was established since the last call."""
-        met = peer_id in self._met
-        self._met.discard(peer_id)
+        """Return True if a connection to this peer was established since the previous call, and reset that flag."""
+        met = peer_id in self._recently_connected
+        self._recently_connected.discard(peer_id)
         return met
 
     def send(self, connection: PeerConnection, message: Frame) -> None:
-        """Send `message`. Disconnect the peer if too many bytes wait for it."""
+        """Send `message`, and disconnect the peer if its write buffer exceeds `outgoing_bytes_max`."""
         link = connection.link
         connection.sent_ns = self._monotonic_ns()
         link.send(message)
@@ -318,7 +356,9 @@ class Connections:
             self._drop(connection, "peer does not read")
 
     def check(self) -> None:
-        """End slow handshakes and silent connections, and send keep-alives. Call it at least every `tick_ms`."""
+        """Close connections whose handshake or peer has timed out, and send keep-alives. Call this at least every
+        `tick_ms`.
+        """
         now_ns = self._monotonic_ns()
         settings = self._settings
         for connection in [*self._greeting.values()]:
@@ -331,17 +371,20 @@ class Connections:
                 self.send(connection, wire.Alive())
 
     def check_links(self, number: int) -> dict[str, int]:
-        """Ask each peer once for this check. Returns the latest check that each has answered."""
+        """Send the health check `number` to each peer, at most once.
+
+        Return the last check that each peer has answered.
+        """
         for each in [*self._established.values()]:
             if each.asked < number:
                 each.asked = number
                 self.send(each, wire.Alive(asks=number))
             if each.hello is not None and not each.hello.answers_checks:
-                each.answered = each.asked  # the connection is all that an old node can show
+                each.answered = each.asked  # an old version cannot respond, so being connected is enough
         return {peer_id: each.answered for peer_id, each in self._established.items()}
 
     def extend_timeouts(self) -> None:
-        """Extend the timeouts after a pause of this process: messages may have arrived that were not read yet."""
+        """Extend the timeouts after this process was suspended, because unread messages may have arrived meanwhile."""
         now_ns = self._monotonic_ns()
         for connection in self._by_link.values():
             connection.opened_ns = max(connection.opened_ns, now_ns - self._settings.handshake_ms_max * NS_PER_MS // 2)
@@ -350,7 +393,7 @@ class Connections:
     def close(self) -> None:
         """Abort all connections, including those that open later."""
         self._is_closed = True
-        for link in [*self._by_link, *self._echoed]:
+        for link in [*self._by_link, *self._probe_links]:
             link.abort()
 
     # -- Links ---------------------------------------------------------------------------------------------------------
@@ -361,7 +404,7 @@ class Connections:
         if connection.peer_id is None and len(strangers) >= self._settings.strangers_max:
             self._drop(stranger_to_evict(strangers), "too many strangers")
         if self._is_closed or (connection.peer_id is not None and connection.peer_id not in self.vacant):
-            link.abort()  # the peer was removed, or this node closed, while the link was opening
+            link.abort()  # the peer was removed, or this node shut down, while the link was opening
             return
         self._greeting[link] = self._by_link[link] = connection
         if connection.peer_id is not None:
@@ -370,15 +413,15 @@ class Connections:
 
     def on_message(self, link: Link, message: Frame) -> None:
         connection = self._by_link.get(link)
-        if connection is None:  # unless it is a probe, it has ended while this message was in flight
-            if link in self._echoed and isinstance(message, wire.Alive) and link.waiting_bytes < PROBE_BYTES_MAX:
+        if connection is None:  # the link is a probe, or its connection was closed while this message was in flight
+            if link in self._probe_links and isinstance(message, wire.Alive) and link.waiting_bytes < PROBE_BYTES_MAX:
                 link.send(message)
         elif connection.peer_id is None and isinstance(message, wire.Alive) and message.asks:
             self._forget(connection)
             link.allow(PROBE_BYTES_MAX)
-            self._echoed.append(link)
-            if len(self._echoed) > GUESTS_MAX:
-                self._echoed.pop(0).abort()
+            self._probe_links.append(link)
+            if len(self._probe_links) > GUESTS_MAX:
+                self._probe_links.pop(0).abort()
         elif isinstance(message, wire.Refused):
             self._on_refused(connection, message.reason)
         elif connection.hello is None:
@@ -404,7 +447,7 @@ class Connections:
         )
 
     def on_lost(self, link: Link) -> None:
-        self._echoed = [each for each in self._echoed if each is not link]
+        self._probe_links = [each for each in self._probe_links if each is not link]
         connection = self._by_link.get(link)
         if connection is not None:
             if connection.hello is None:
@@ -456,14 +499,14 @@ class Connections:
         self._send_refusal(connection, reason)
 
     def _reason_to_defer(self, connection: PeerConnection, hello: wire.Hello) -> str | None:
-        """Why an admissible node is refused for now, or None."""
+        """Return the reason for temporarily refusing a node that is otherwise allowed to connect, or None."""
         is_incoming = connection.link.expected is None
         if is_incoming and not self._admission.yields_to(hello) and self._dialled_recently(hello.node_id):
             return "connected already"
         return "too many guests" if self._is_full(hello.node_id) else None
 
     def _dialled_recently(self, peer_id: str) -> bool:
-        """Whether this node dialled the peer so recently that the two attempts may have crossed.
+        """Return True if this node dialled the peer so recently that both may have been dialling concurrently.
 
         A peer that dials later has lost that connection, or is a second process on a copy of the peer's folder. Such a
         copy is detected only if both processes are admitted.
@@ -485,13 +528,14 @@ class Connections:
         connection.hello = hello
         former = self._established.get(peer_id)
         if former is not None:
-            self._forget(former)  # messages of the two connections must not be reordered
+            # The old connection is closed first, so that messages from the two connections cannot be reordered.
+            self._forget(former)
             former.link.abort()
         del self._greeting[connection.link]
         connection.link.allow(self._wire_format.frame_bytes_max)
         self._established[peer_id] = connection
         if peer_id in self.vacant:
-            self._met.add(peer_id)
+            self._recently_connected.add(peer_id)
             self.vacant[peer_id].clear()
         connection.counts = self._admission.counts(hello)
         if connection.counts:
@@ -506,7 +550,9 @@ class Connections:
 
 
 class Peering:
-    """Listens, and dials every peer that has no connection. Call `start`, and at the end `leave` and `close`.
+    """Accepts incoming connections, and keeps dialling every peer that is not connected.
+
+    Call `start` first, and at the end `stop_connecting` and `close`.
 
     `members` are all nodes, voters or not, including this one. A member whose address is unsafe without TLS is left out
     and logged. `make_admission` builds the admission for a set of peers. `on_bug` receives unexpected exceptions.
@@ -551,9 +597,10 @@ class Peering:
         self._dialling: dict[RaftMember, asyncio.Task[None]] = {}
         self._probes: dict[str, Probe] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        """Includes cancelled tasks that have not ended yet."""
+        """All running dial and probe tasks, including cancelled ones that have not finished yet."""
 
     def _sort(self, members: Iterable[RaftMember]) -> tuple[RaftMember | None, list[RaftMember]]:
+        """Split `members` into this node and its peers. A peer whose address is unsafe is logged and left out."""
         own = None
         peers = []
         for member in members:
@@ -582,7 +629,8 @@ class Peering:
         assert self._own is not None, "this node is among its members"
         self._network = network = network or self._make_network()
         await network.listen(self._own, self.connections)
-        self._is_listening, self._began_s = True, asyncio.get_running_loop().time()
+        self._is_listening = True
+        self._began_s = asyncio.get_running_loop().time()
         self._dial(self._peers)
 
     def set_members(self, members: Iterable[RaftMember]) -> None:
@@ -592,7 +640,7 @@ class Peering:
         self._dial(self._peers)
 
     async def leave(self) -> None:
-        """Stop dialling and accepting. Idempotent."""
+        """Stop dialling peers and accepting connections. Open connections are not affected. Idempotent."""
         self._dial([])
         self._is_listening = False
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -604,12 +652,18 @@ class Peering:
         self.connections.close()
 
     def check_links(self, number: int) -> dict[str, int]:
-        """As `Connections.check_links`, but with a probe. The side that has dialled sends it, since that side can."""
+        """Send the health check `number` to each peer, and return the last check that each peer has answered.
+
+        A peer that this node has dialled must also echo a large message on a separate probe connection. The dialling
+        side runs the probe, because it is known to be able to reach the other side.
+        """
         answered = self.connections.check_links(number)
         timeout_ns = self._settings.connection_timeout_ms * NS_PER_MS
         for peer in self._dialling:
             found = self.connections.get(peer.node_id)
-            if self._network and found and found.link.expected and found.hello and found.hello.answers_checks:
+            if found is None or not found.link.expected:
+                continue  # this node has no outgoing connection to the peer
+            if self._network and found.hello and found.hello.answers_checks:
                 probe = self._probes.setdefault(peer.node_id, Probe())
                 if probe.asked < number:
                     probe.ask(number, self._monotonic_ns(), timeout_ns)
@@ -619,7 +673,7 @@ class Peering:
         return answered
 
     def _dial(self, peers: list[RaftMember]) -> None:
-        """Dial only these peers from now on. Open connections are not affected."""
+        """Start a dial task for each of `peers`, and cancel all other dial tasks. Established connections stay open."""
         if self._network is None or not self._is_listening:
             return
         for peer in [*self._dialling]:
@@ -666,7 +720,9 @@ class Peering:
             await asyncio.sleep(backoff.next_s())
 
     def _unheard_ms(self, peer: RaftMember) -> float:
-        """For how long the peer could have dialled this node. A change of its address does not reset that."""
+        """Return how long this node has been listening without a connection to `peer`. An address change does not reset
+        it.
+        """
         up_ms = (asyncio.get_running_loop().time() - self._began_s) * 1_000
         return min(up_ms, self.connections.vacant_ms(peer.node_id))
 

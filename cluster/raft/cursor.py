@@ -1,13 +1,14 @@
-"""Gives the archive access to committed entries and to snapshots.
+"""Gives the backup archive access to committed log entries and to snapshots.
 
-It reads runs of entries, delays compaction until entries were copied, and takes snapshots on demand.
+A `LogCursor` reads *runs* (batches of consecutive entries), delays compaction until the entries have been copied, and
+takes snapshots on demand.
 
-Invariants: every returned entry was applied here, so it is committed. Placeholders for entries in a snapshot
-(`snapshots.format.COMMAND`) are reported as gone. The log never waits for a reader: a run is bounded, and the journal's
-size bounds what is kept.
+Invariants: every returned entry has been applied on this node, so it is committed. Placeholders for entries in a
+snapshot (`snapshots.format.COMMAND`) are reported as compacted. The log never waits for a reader: the size of a run is
+limited, and so is the size of the journal that is kept for the reader.
 
-Threads: the coroutines run on the main loop, and do their work on the Raft thread. After that thread has ended they
-never return, so a caller needs a deadline or has to be cancelled.
+The coroutines run on the main loop, and do their work on the Raft thread. After that thread has ended they never
+return, so a caller needs a timeout or has to be cancelled.
 """
 
 from collections.abc import Sequence
@@ -20,12 +21,12 @@ from garbagetruck.cluster.raft.wire import REGULAR
 
 RUN_ENTRIES_MAX = 2_000
 RUN_BYTES_MAX = 2 * 1024 * 1024
-"""A run ends with the entry that exceeds this size."""
+"""The size limit for one batch of entries. The entry that exceeds the limit is the last one in the batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommittedEntry:
-    """One entry. Raft's own have no payload."""
+    """A committed log entry. Raft's internal entries (no-ops and voter changes) have an empty payload."""
 
     index: int
     term: int
@@ -34,26 +35,28 @@ class CommittedEntry:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Consecutive entries."""
+    """A batch of consecutive committed entries, as returned by `LogCursor.read`."""
 
     entries: Sequence[CommittedEntry]
     available_from: int
-    """Where to continue after an empty run. It is above the requested index if that entry was compacted away."""
+    """The first index that can be read. It is greater than the requested index if that entry has been compacted."""
     applied_index: int
-    """The last index that can be read."""
+    """The last index that this node has applied. Later entries cannot be read yet."""
 
 
 class LogCursor(Protocol):
-    """The node's interface for copying the log."""
+    """The interface through which the backup archive copies log entries and snapshots."""
 
     async def read(self, from_index: int) -> Run:
-        """A run from `from_index` on. It is empty when that entry is not applied yet, or was compacted away."""
+        """Return a batch of entries starting at `from_index`. It is empty if that entry is unapplied or compacted."""
 
     async def take_snapshot(self) -> SnapshotHeader | None:
-        """Take a snapshot of the current state or a later one. Return the newest snapshot then, if there is any."""
+        """Take a snapshot that includes at least the current state. Return the newest snapshot's header, if any."""
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
-        """Keep entries from `index` on, until the journal is larger than `journal_bytes_max` on disk."""
+        """Keep the entries from `index` onwards from being compacted, unless the journal exceeds
+        `journal_bytes_max`.
+        """
 
     @property
     def newest_snapshot(self) -> SnapshotHeader | None:
@@ -61,7 +64,10 @@ class LogCursor(Protocol):
 
 
 def read_run(journal: Journal, from_index: int, applied_index: int) -> Run:
-    """The work of `LogCursor.read`, on the Raft thread."""
+    """Read a batch of applied entries, starting at `from_index`.
+
+    This implements `LogCursor.read` on the Raft thread.
+    """
     applied_index = min(applied_index, journal.last_index)
     available_from = max(from_index, journal.last_index - len(journal) + 1)
 

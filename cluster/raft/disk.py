@@ -1,18 +1,19 @@
 """The disk interface, and its implementations for the operating system.
 
-It has few operations, so that a simulated disk can lose power between any two (`garbagetruck.chaos.simulator.disk`).
+The interface has few operations, so that a simulated disk can lose power between any two of them
+(`garbagetruck.chaos.simulator.disk`).
 
 Callers may rely only on this:
 
 - Written bytes survive a power loss once `sync` or `sync_all` has returned.
-- A created, renamed or removed name survives it once `sync_folder` has returned.
+- A created, renamed or removed name survives a power loss once `sync_folder` has returned.
 - Before that, any subset of the sectors may be on the disk.
 - Durable bytes in a sector survive when that sector is written again (SQLite's "powersafe overwrite").
 
 Every failure is an OSError, and is never retried: after a failed sync the kernel may have dropped the unwritten pages,
 and a second sync would succeed.
 
-Threads: any, one at a time for each file.
+Any thread may use a file, but only one thread at a time.
 """
 
 import errno
@@ -24,11 +25,11 @@ from typing import Protocol
 from garbagetruck.base.files import PRIVATE, sync_folder
 from garbagetruck.base.platforms import IS_LINUX
 
-_NOT_TAKEN = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
+_UNSUPPORTED_ERRNOS = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
 
 
 class DiskFile(Protocol):
-    """One open file. Offsets and lengths are bytes."""
+    """An open file. Offsets and lengths are in bytes."""
 
     @property
     def path(self) -> Path:
@@ -37,43 +38,46 @@ class DiskFile(Protocol):
     def size(self) -> int: ...
 
     def read(self, length: int, offset: int) -> bytes:
-        """Read `length` bytes; fewer only at the end of the file."""
+        """Read `length` bytes at `offset`. Fewer bytes are returned only at the end of the file."""
 
     def write(self, data: bytes, offset: int) -> None:
-        """Write all of `data`. The file grows as needed."""
+        """Write all of `data` at `offset`, extending the file if necessary."""
 
     def write_durably(self, data: bytes, offset: int) -> None:
         """Write `data` and make it durable, in one blocking call. Earlier writes may still need a `sync`."""
 
     def allocate(self, size: int) -> None:
-        """Reserve room up to `size`, so that writing there cannot fail for lack of it. New bytes read as zeros."""
+        """Preallocate the file up to `size`, so that writes there cannot run out of space. New bytes read as zeros."""
 
     def truncate(self, size: int) -> None:
-        """Shorten the file to `size`. The removed bytes read as zeros if it grows again."""
+        """Shorten the file to `size`. If the file grows again, the removed bytes read as zeros."""
 
     def sync(self) -> None:
-        """Make what was written durable, and as much about the file as is needed to read it."""
+        """Flush the written data to disk, along with the metadata that is needed to read it back (`fdatasync`)."""
 
     def sync_all(self) -> None:
-        """Like `sync`, and also make the size after a `truncate` durable."""
+        """Flush the written data and all metadata to disk, including the size after a `truncate` (`fsync`)."""
 
     def close(self) -> None: ...
 
 
 class Disk(Protocol):
-    """One file system."""
+    """The file system operations that the Raft log needs."""
 
     def make_folder(self, path: Path) -> bool:
-        """Create `path` and its parents; False if it exists. Raises FileExistsError if it is a file."""
+        """Create a folder and its parents. Return False if it already exists.
+
+        Raises FileExistsError if `path` is a file.
+        """
 
     def names(self, folder: Path) -> list[str]:
-        """The names in `folder`, sorted."""
+        """Return the sorted names of the entries in `folder`."""
 
     def create(self, path: Path) -> DiskFile:
-        """A new, empty file. Raises FileExistsError."""
+        """Create and open an empty file. Raises FileExistsError if the file exists."""
 
     def open(self, path: Path) -> DiskFile:
-        """An existing file, to read and to write. Raises FileNotFoundError."""
+        """Open an existing file for reading and writing. Raises FileNotFoundError if it is missing."""
 
     def rename(self, source: Path, target: Path) -> None:
         """Rename `source` atomically, replacing any `target`."""
@@ -81,18 +85,18 @@ class Disk(Protocol):
     def unlink(self, path: Path) -> None: ...
 
     def sync_folder(self, folder: Path) -> None:
-        """Make the names in `folder` durable."""
+        """Sync `folder`, so that files created, renamed or removed in it stay that way after a power loss."""
 
     def free_bytes(self, folder: Path) -> int:
-        """How much can still be written on the file system of `folder`, without the superuser's reserve."""
+        """Return the free space on the file system of `folder`, excluding the space that is reserved for root."""
 
 
 class RealFile:
-    """A `DiskFile` of the operating system."""
+    """The `DiskFile` implementation for real files, on top of a file descriptor."""
 
     def __init__(self, path: Path, flags: int, *, access: int = os.O_RDWR) -> None:
         self.path = path
-        self._takes_dsync = hasattr(os, "RWF_DSYNC")  # conda-forge builds Python without it
+        self._supports_dsync = hasattr(os, "RWF_DSYNC")  # conda-forge builds Python without it
         self._fd = os.open(path, flags | access | os.O_CLOEXEC, PRIVATE)
 
     def size(self) -> int:
@@ -112,21 +116,24 @@ class RealFile:
             written += os.pwrite(self._fd, memoryview(data)[written:], offset + written)
 
     def write_durably(self, data: bytes, offset: int) -> None:
-        # One system call, and so one wait for the interpreter's lock instead of two.
+        # Writing and syncing in one system call means that the thread waits for the GIL once instead of twice.
         if self._pwrite_durably(data, offset) < len(data):
             self.write(data, offset)
             self.sync()
 
     def _pwrite_durably(self, data: bytes, offset: int) -> int:
-        """Return the bytes made durable: 0 if Python or the kernel (gVisor, for one) lacks RWF_DSYNC."""
-        if not self._takes_dsync:
+        """Write and sync `data` in one system call, and return the number of bytes written.
+
+        Returns 0 if Python or the kernel (gVisor, for example) does not support RWF_DSYNC.
+        """
+        if not self._supports_dsync:
             return 0
         try:
             return os.pwritev(self._fd, [data], offset, os.RWF_DSYNC)
         except OSError as error:
-            if error.errno not in _NOT_TAKEN:
+            if error.errno not in _UNSUPPORTED_ERRNOS:
                 raise
-            self._takes_dsync = False
+            self._supports_dsync = False
             return 0
 
     def allocate(self, size: int) -> None:
@@ -146,7 +153,7 @@ class RealFile:
 
 
 class RealDisk:
-    """The `Disk` of the operating system."""
+    """The `Disk` implementation for the real file system."""
 
     def make_folder(self, path: Path) -> bool:
         if path.is_dir():
@@ -173,12 +180,16 @@ class RealDisk:
         sync_folder(folder)
 
     def free_bytes(self, folder: Path) -> int:
-        lacks_inodes = IS_LINUX and (found := os.statvfs(folder)).f_files > 0 and found.f_favail == 0
-        return 0 if lacks_inodes else shutil.disk_usage(folder).free
+        if IS_LINUX:
+            stats = os.statvfs(folder)
+            is_out_of_inodes = stats.f_files > 0 and stats.f_favail == 0
+            if is_out_of_inodes:
+                return 0
+        return shutil.disk_usage(folder).free
 
 
 class ReadOnlyDisk:
-    """The real disk, read-only. Every change raises OSError (EROFS or EBADF)."""
+    """A read-only view of the real file system. Any attempt to modify it raises OSError (EROFS or EBADF)."""
 
     def make_folder(self, path: Path) -> bool:
         if path.is_dir():

@@ -4,20 +4,21 @@ pysyncobj 0.3.17 raises its term as soon as its timer expires and any peer is co
 pause or a partition would depose a healthy leader. The adapter disables that timer, and these rules replace it:
 
 - **PreVote** (Ongaro's dissertation, section 9.6): a node first asks whether it would get the votes, which changes no
-  term. A peer grants it if it has heard no leader for the minimum timeout and its own log is not ahead. A round expires
-  one minimum timeout after it was sent, or when a leader is heard.
-- **Stickiness** (section 6 of the paper): a node that heard a leader within the minimum timeout ignores vote requests,
-  unless that leader asked for the election (a transfer).
-- When two nodes ask at once, the more recent log wins, then the greater id. A node that grants delays its own round.
-  This makes split votes rare.
-- A node whose term or vote is not durable yet neither asks nor grants. A higher term would abort the running election,
-  so disks that are slower than the timeouts would never elect a leader.
+  term. A peer agrees if it has had no message from a leader for the minimum timeout, and its own log is not ahead. A
+  round expires one minimum timeout after it was sent, or when a leader's message arrives.
+- **Stickiness** (section 6 of the paper): a node that received a leader's message within the minimum timeout ignores
+  vote requests, unless that leader asked for the election (a leadership transfer).
+- When two nodes run PreVote rounds concurrently, the more recent log wins, then the greater id. A node that grants a
+  PreVote delays its own round. This makes split votes rare.
+- A node whose term or vote is not durable yet neither requests nor grants PreVotes. A higher term would abort the
+  running election, so disks that are slower than the timeouts would never elect a leader.
 - A leader whose connection breaks is probably dead, so its followers wait little more than the minimum timeout. PreVote
   makes a wrong guess harmless.
 
 `Journal.setCurrentTerm` stores the vote itself, and `transport` sends it once it is durable.
 
-Pure: time and randomness are passed in. Must not know: connections, pysyncobj.
+This module does no I/O: the clock and the random generator are passed in. It must not depend on connections or on
+pysyncobj.
 """
 
 import random
@@ -44,18 +45,20 @@ class ElectionState:
 
 @dataclass(slots=True)
 class _Round:
+    """A PreVote round that this node has started and that is still in progress."""
+
     term: int
     number: int
     sent_ns: int
-    silent: set[str]
-    """The voters that were asked and have not answered yet."""
+    pending_voters: set[str]
+    """The voters that have not responded to the PreVote request yet."""
     granted: set[str]
 
 
 class Election:
-    """One node's election timer and PreVote rounds. Only voters ask, and only voters' answers count.
+    """One node's election timer and PreVote rounds. Only voters start rounds, and only voters' responses count.
 
-    `serves` returns whether this node could work as a leader. While it could not, it votes but starts no election.
+    `serves` returns whether this node is healthy enough to lead. While it is not, it votes but starts no election.
     """
 
     def __init__(
@@ -78,48 +81,52 @@ class Election:
         self._maximum_ns = settings.election_timeout_ms_max * NS_PER_MS
         self._leader: str | None = None
         self._heard_ns = monotonic_ns()
-        """When a leader was last heard. Start-up counts as such a moment, because there may be a leader."""
+        """The time of the last message from a leader. It starts as the start-up time, because a leader may exist."""
         self._deadline_ns = self._heard_ns + self._drawn_ns()
         self._round: _Round | None = None
         self._rounds = 0
-        self._gave_way = False
+        self._has_deferred = False
         self._transfer_term: int | None = None
 
     # -- Events --------------------------------------------------------------------------------------------------------
 
     def heard(self, leader: str) -> None:
-        """A leader of this term, or a later one, was heard."""
+        """Record a message from the leader of the current or a later term, and reset the election timer."""
         self._leader = leader
         self._heard_ns = self._monotonic_ns()
         self._wait(self._heard_ns)
 
     def hears(self, leader: str) -> bool:
-        """Whether this leader was heard within the longest timeout."""
+        """Return True if the last leader message came from `leader`, and arrived within the maximum election
+        timeout.
+        """
         return leader == self._leader and self._monotonic_ns() - self._heard_ns < self._maximum_ns
 
     def disconnected(self, peer_id: str) -> None:
-        """A connection broke."""
+        """Shorten the election timer if the peer that disconnected is the leader, which has then probably died."""
         if peer_id == self._leader:
             spread_ns = self._random.random() * self._settings.lost_leader_spread_ms * NS_PER_MS
             self._deadline_ns = min(self._deadline_ns, self._heard_ns + self._minimum_ns + int(spread_ns))
 
     def voted(self) -> None:
-        """This node gave its vote to another."""
+        """Reset the election timer, because this node has voted for another candidate."""
         self._wait(self._monotonic_ns())
 
     def led(self) -> None:
-        """This node leads."""
+        """Reset the election timer and forget the previous leader, because this node is the leader."""
         self._leader = None
         self._wait(self._monotonic_ns())
 
     def paused(self) -> None:
-        """Delay the timer after a pause of this process, so that pending messages are read first."""
+        """Extend the election timer after this process was suspended, so that pending messages are read first."""
         listen_ns = self._settings.heartbeat_ms * NS_PER_MS
         self._deadline_ns = max(self._deadline_ns, self._monotonic_ns() + listen_ns)
         self._round = None
 
     def asked_to_stand(self, leader: str, term: int, now: ElectionState) -> bool:
-        """Handle a leadership transfer. True when this node should start an election at once, without PreVote."""
+        """Handle a leader's `TimeoutNow`. Return True if this node should start an election immediately, without
+        PreVote.
+        """
         if leader != self._leader or term != now.term or now.role is not Role.FOLLOWER or not self._voters.votes:
             return False
         if not self._serves():
@@ -128,15 +135,19 @@ class Election:
         return True
 
     def is_transfer(self, term: int) -> bool:
-        """Whether the election of `term` is one that the former leader asked this node for."""
+        """Return True if this node started the election for `term` because the previous leader asked it to."""
         return term == self._transfer_term
 
     # -- This node's rounds --------------------------------------------------------------------------------------------
 
     def ask(self, now: ElectionState, reachable: frozenset[str]) -> PreVote | None:
-        """Begin a round and return its request, if the timer has expired and a majority is `reachable`."""
+        """Start a PreVote round if the election timer has expired and a majority is `reachable`.
+
+        Returns the request to send to the other voters, or None if no round was started.
+        """
         now_ns = self._monotonic_ns()
-        founds_alone = self._voters.is_alone and now.term == 0  # no leader can exist that it should wait for
+        # The only voter of a new cluster need not wait for its timer, because no leader can exist yet.
+        founds_alone = self._voters.is_alone and now.term == 0
         is_due = founds_alone or now_ns >= self._deadline_ns
         if now.role is Role.LEADER or not now.term_and_vote_durable or not is_due or not self._serves():
             return None
@@ -148,18 +159,21 @@ class Election:
         return PreVote(now.term, self._rounds, now.last_index, now.last_term)
 
     def answered(self, peer_id: str, answer: PreVoteAnswer) -> None:
-        """Count an answer. A round that cannot be won any more ends, so that it blocks no other candidate."""
+        """Count a PreVote response. End the round if it can no longer be won, so that it blocks no other candidate."""
         current = self._round
-        if current is None or answer.round_ != current.number or peer_id not in current.silent:
+        if current is None or answer.round_ != current.number or peer_id not in current.pending_voters:
             return
-        current.silent.remove(peer_id)
+        current.pending_voters.remove(peer_id)
         if answer.granted:
             current.granted.add(peer_id)
-        elif not self._voters.is_majority(current.granted | current.silent):
+        elif not self._voters.is_majority(current.granted | current.pending_voters):
             self._round = None
 
     def stands(self, now: ElectionState) -> bool:
-        """Whether the current round was won, so that the election should start. True at most once for a round."""
+        """Return True if the current PreVote round has been won, so that the real election should start.
+
+        A round that is won or has expired ends here, so this returns True at most once for each round.
+        """
         current = self._round
         if current is None or now.role is Role.LEADER:
             return False
@@ -172,18 +186,20 @@ class Election:
         return True
 
     def hurry(self) -> None:
-        """Begin a new round at once, because an answer carried a higher term."""
+        """Abandon the current PreVote round and expire the timer, so that a new round starts immediately."""
         self._round = None
         self._deadline_ns = self._monotonic_ns()
 
     # -- Other nodes' rounds -------------------------------------------------------------------------------------------
 
     def sticks(self, candidate: str) -> bool:
-        """Whether another leader was heard so recently that `candidate` gets no vote."""
+        """Return True if a leader other than `candidate` was heard from so recently that `candidate` must get no
+        vote.
+        """
         return self._leader != candidate and self._monotonic_ns() - self._heard_ns < self._minimum_ns
 
     def answer(self, candidate: str, request: PreVote, now: ElectionState) -> PreVoteAnswer:
-        """Whether `candidate` would get this node's vote."""
+        """Build the response to a PreVote request, which states whether this node would vote for `candidate`."""
         granted = (
             now.role is not Role.LEADER
             and now.term_and_vote_durable
@@ -197,24 +213,27 @@ class Election:
         return PreVoteAnswer(now.term, request.round_, granted)
 
     def _goes_first(self, candidate: str, request: PreVote, now: ElectionState) -> bool:
-        """Whether this node asks, too, and is the better candidate."""
+        """Return True if this node is running its own PreVote round, and outranks `candidate` by log and then by id."""
         if self._round is None or self._monotonic_ns() - self._round.sent_ns > self._minimum_ns:
             return False
         own = (now.last_term, now.last_index, self._node_id)
         return own > (request.last_term, request.last_index, candidate)
 
     def _give_way(self) -> None:
-        """Let the other candidate go first. The timer is delayed only once, since that candidate may never win."""
+        """Abandon this node's PreVote round and delay its timer, so that another candidate can go first.
+
+        The timer is delayed only once, because that candidate may never win.
+        """
         self._round = None
-        if not self._gave_way:
-            self._gave_way = True
+        if not self._has_deferred:
+            self._has_deferred = True
             pause_ns = self._settings.heartbeat_ms * NS_PER_MS
             self._deadline_ns = max(self._deadline_ns, self._monotonic_ns() + pause_ns)
 
     def _wait(self, since_ns: int) -> None:
         self._deadline_ns = since_ns + self._drawn_ns()
         self._round = None
-        self._gave_way = False
+        self._has_deferred = False
 
     def _drawn_ns(self) -> int:
         settings = self._settings

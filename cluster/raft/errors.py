@@ -1,6 +1,7 @@
-"""What can go wrong in the replicated log.
+"""The exceptions of the replicated log.
 
-Operating errors, under one root. A bug is not here: it reaches `LogListener.on_fatal` and the process ends.
+These are expected operational errors, and all derive from `RaftError`. An exception that is caused by a bug is passed
+to `LogListener.on_fatal`, and the process exits.
 """
 
 import errno
@@ -8,13 +9,13 @@ from pathlib import Path
 
 
 class RaftError(Exception):
-    """Root of the replicated log's operating errors."""
+    """The base class of the replicated log's operational errors."""
 
 
 class NotLeader(RaftError):
-    """This node does not lead, or stopped leading before a majority answered.
+    """This node is not the leader, or lost its leadership before a majority responded.
 
-    `leader` is the id of the node believed to lead, or None.
+    `leader` is the id of the node that is believed to be the leader, or None.
     """
 
     def __init__(self, leader: str | None) -> None:
@@ -23,14 +24,14 @@ class NotLeader(RaftError):
 
 
 class ProposalTooLarge(RaftError):
-    """A proposal is larger than the log accepts; nothing was proposed. Sizes in bytes."""
+    """A proposal exceeds the log's size limit, and was not proposed."""
 
     def __init__(self, size_bytes: int, size_bytes_max: int) -> None:
         super().__init__(f"a proposal of {size_bytes} bytes exceeds the limit of {size_bytes_max} bytes; split it")
 
 
 class ChangeRefused(RaftError):
-    """A voter change was not proposed. `reason` is meant for the operator."""
+    """A request to add or remove a voter was refused before it was proposed. `reason` explains why to the operator."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the voters were not changed: {reason}")
@@ -45,13 +46,13 @@ class ChangeUnknown(RaftError):
 
 
 class LogStopped(RaftError):
-    """The log has not been started, or has been stopped, or died."""
+    """The log is not running: it has not been started, has been stopped, or has failed."""
 
 
 class StorageRefused(RaftError):
-    """The content of the data folder must not be served. Nothing was changed.
+    """The data folder is unsafe to use, for example because a file in it is damaged. The folder was not modified.
 
-    `offset` is the position in the file, in bytes, if it is known.
+    `offset` is the byte position of the problem in the file, if it is known.
     """
 
     def __init__(self, path: Path, message: str, offset: int | None = None) -> None:
@@ -81,7 +82,10 @@ class JournalDamaged(_Damaged):
 
 
 class SnapshotDamaged(_Damaged):
-    """The newest snapshot is damaged. The node must not start without it: it could be elected with an empty state."""
+    """A snapshot file is damaged.
+
+    The node must not start without the snapshot's state, because it could be elected leader with an empty state.
+    """
 
     risk = "its journal no longer has what the snapshot held"
 
@@ -91,7 +95,7 @@ class SnapshotUnfit(RaftError):
 
 
 class StateTooNew(SnapshotUnfit):
-    """What a snapshot holds was written by a version, or at a feature level, that this node does not read."""
+    """The state in a snapshot was written by a newer version, or at a higher feature level, than this node can read."""
 
 
 class SnapshotTooNew(StorageRefused):
@@ -124,7 +128,10 @@ class JournalTooNew(StorageRefused):
 
 
 class FoundedTwice(RaftError):
-    """This node was bootstrapped as a founder, but a peer that has the log knows that founder by another disk."""
+    """This node was bootstrapped a second time, after losing its disk.
+
+    A peer that has the log detected this, because it has a different disk id on record for this founding member.
+    """
 
     def __init__(self, cluster_id: str, node_id: str, by: str) -> None:
         super().__init__(
@@ -139,16 +146,16 @@ class FoundedTwice(RaftError):
 
 
 class DiskFailed(RaftError):
-    """The disk refused to read, to write or to sync. Nothing that it refused was acknowledged; the node must end.
+    """A read, write or sync failed, and the node must exit. The data that was not written was never acknowledged.
 
-    It is not tried again: after a failed sync the kernel may have dropped what it could not write.
+    The operation is not retried, because after a failed sync the kernel may have dropped the unwritten pages.
     """
 
     def __init__(self, path: Path, doing: str, error: OSError) -> None:
         remedy = (
             "Free some space, or move the data folder to a larger disk"
             if error.errno in (errno.ENOSPC, errno.EDQUOT)
-            else "Look at the disk (the kernel's log names it)"
+            else "Check the disk for errors (see the kernel log)"
         )
         super().__init__(
             f"{doing} {path} failed: {error.strerror or error}. The node exits; "
@@ -159,4 +166,7 @@ class DiskFailed(RaftError):
 
 
 class LogDiverged(RaftError):
-    """What a leader sent contradicts what this node knows to be committed. Fatal: the history would fork."""
+    """A change to the log contradicts entries that this node knows to be committed, or a vote that it has cast.
+
+    This error is fatal, because the nodes' logs would diverge.
+    """

@@ -1,13 +1,13 @@
 """Passes requests from the main loop to pysyncobj, and results back, once in every tick.
 
 `Exchange` takes proposals, leadership transfers, confirmations (`EchoRound`) and voter changes (`VoterChanger`). It
-hands over results in this order: entries, status, replies. `Watchdog` makes a leader step down when its main loop or
-its disk hangs.
+sends the results to the main loop in batches, called *hand-offs*, each in this order: entries, status, replies.
+`Watchdog` makes a leader step down when its main loop or its disk hangs.
 
 Invariants: a proposal is appended only while this node leads the proposal's term and no transfer is under way.
 Otherwise it is dropped. It is never forwarded, or appended under a later term.
 
-Threads: the Raft thread only, except for `Exchange.put` and `LivenessPing.answered`.
+This code runs on the Raft thread. The main loop only calls `Exchange.put`, and sets `LivenessPing.answered`.
 """
 
 from collections import deque
@@ -34,7 +34,9 @@ _log = structlog.get_logger(__name__)
 
 
 class EchoRound:
-    """Counts the echoes to the probe (`term`, `sequence`), which was sent when `commit_index` was committed.
+    """One round in which the leader confirms its leadership, by sending a `Probe` and counting the `Echo` responses.
+
+    `term` and `sequence` identify the probe, and `commit_index` is the leader's commit index when it was sent.
 
     The majority is that of the current `voters`, connected or not. The leader counts as one echo.
 
@@ -51,13 +53,13 @@ class EchoRound:
         self._echoed: set[str] = set()
 
     def echo(self, node_id: str, *, term: int, sequence: int) -> None:
-        """Count an echo, once for each peer, if it answers this very probe."""
+        """Record a peer's response if it belongs to this round's probe. Each peer counts only once."""
         if term == self.term and sequence == self.sequence:
             self._echoed.add(node_id)
 
     @property
     def silent(self) -> frozenset[str]:
-        """The voters that have not answered yet, to be asked again."""
+        """The voters that have not responded yet, to which the probe is resent."""
         return self._voters.others - self._echoed
 
     @property
@@ -69,24 +71,27 @@ class EchoRound:
 
 
 DISK_MS_MAX = 10_000
-"""A leader steps down when pending writes make no progress for this long.
+"""The time for which pending disk writes may make no progress before a leader steps down.
 
-A merely slow disk syncs much sooner, which matters because all disks may be slow at once.
+A disk that is merely slow syncs much sooner. That matters, because all nodes' disks may be slow at the same time.
 """
 
 
 @dataclass(slots=True, eq=False)
 class LivenessPing:
-    """A ping to the main loop. The main loop sets `answered`, which does not wake the Raft thread."""
+    """A ping that checks whether the main loop is responsive. The main loop sets `answered`, and the Raft thread polls
+    it.
+    """
 
     answered: bool = False
 
 
 class Watchdog:
-    """Detects a hanging disk and, by a ping that travels with the hand-offs, a hanging main loop.
+    """Detects a hung disk, and a hung main loop. It pings the main loop along with the results that are sent there.
 
-    A leader with either serves no calls (hazard 5), while its heartbeats prevent an election. So it steps down, and
-    starts no election until the ping is answered and the new term is durable. Pauses of the Raft thread do not count.
+    A leader with either problem serves no calls (hazard 5), while its heartbeats prevent an election. So it steps down,
+    and starts no election until the ping is answered and the new term is durable. Time during which the Raft thread
+    itself was suspended is not counted.
     """
 
     def __init__(self, settings: RaftSettings, monotonic_ns: Callable[[], int]) -> None:
@@ -98,7 +103,7 @@ class Watchdog:
         self._since_ping_ns = self._since_progress_ns = self._durable_index = 0
 
     def turn(self, durable_index: int, last_index: int) -> None:
-        """Count the elapsed time. Call it first in every turn."""
+        """Advance the timers for the main loop and the disk by the elapsed time. Call this first in every tick."""
         now_ns = self._monotonic_ns()
         passed_ns = min(now_ns - self._turned_ns, self._turn_ns_max)
         self._turned_ns = now_ns
@@ -109,7 +114,7 @@ class Watchdog:
             self._since_progress_ns = 0
 
     def ping(self) -> LivenessPing | None:
-        """A new ping for the next hand-off; None while the last one is unanswered."""
+        """Return a new ping to send to the main loop, or None while the previous ping is unanswered."""
         if not self._ping.answered:
             return None
         self._ping = LivenessPing()
@@ -118,7 +123,7 @@ class Watchdog:
 
     @property
     def is_ping_due(self) -> bool:
-        """Whether there was no hand-off for so long that a ping needs one of its own."""
+        """True if no results have carried a ping to the main loop for so long that one must be sent separately."""
         return self._ping.answered and self._since_ping_ns > self._silence_ns_max // 2
 
     @property
@@ -134,7 +139,7 @@ class Watchdog:
 
 
 HAND_OVER_ENTRIES_MAX = 1_000
-"""Entries in one hand-off; more, as after a restart, become several."""
+"""The maximum number of entries passed to the main loop in one call. A backlog, as after a restart, is split."""
 
 
 class Propose(msgspec.Struct, frozen=True):
@@ -143,7 +148,7 @@ class Propose(msgspec.Struct, frozen=True):
 
 
 class Confirm(msgspec.Struct, frozen=True):
-    """Begin a round; there is never another under way. `sequence` rises."""
+    """A request to confirm this node's leadership. Only one is in progress at a time, and `sequence` increases."""
 
     sequence: int
 
@@ -153,7 +158,7 @@ class Transfer(msgspec.Struct, frozen=True):
 
 
 class Confirmed(msgspec.Struct, frozen=True):
-    """The end of the round that `Confirm` began; None when this node does not lead, or no longer."""
+    """The reply to `Confirm`. `confirmation` is None if this node is not the leader, or has lost its leadership."""
 
     confirmation: Confirmation | None
 
@@ -166,23 +171,26 @@ Request = Propose | Confirm | Transfer | ChangeVoters
 
 
 class SnapshotDue(msgspec.Struct, frozen=True):
-    """Asks the main loop for a snapshot of the current state or a later one."""
+    """A message that asks the main loop to take a snapshot."""
 
 
 Reply = Confirmed | Transferred | Changed | SnapshotDue
 
 
 class HandOff(msgspec.Struct, frozen=True):
-    """Results for the main loop, to be processed in field order. `applied_index` covers all `entries`."""
+    """A batch of results from the Raft thread for the main loop. `applied_index` covers all `entries`.
+
+    The main loop processes `restored`, `entries`, `status` and `replies`, in that order.
+    """
 
     entries: Sequence[Entry]
     applied_index: int
     status: LogStatus | None
     replies: Sequence[Reply]
     restored: Restored | None = None
-    """The state of a snapshot. It has a hand-off of its own, before the entries that follow it."""
+    """A state that was loaded from a snapshot. It is sent in a separate batch, before the entries that follow it."""
     ping: LivenessPing | None = None
-    """The main loop answers it at once."""
+    """The watchdog's ping, which the main loop marks as answered as soon as it receives this batch."""
 
 
 @dataclass(slots=True)
@@ -191,7 +199,7 @@ class _PendingTransfer:
     term: int
     deadline_ns: int
     ask_ns: int
-    """When the target is asked next."""
+    """The earliest time at which the next `TimeoutNow` is sent to the intended new leader."""
 
 
 class Exchange:
@@ -218,17 +226,22 @@ class Exchange:
         self._replies: list[Reply] = []
         self._restored: Restored | None = None
         self._low_on_space: set[str] = set()
-        """The peers whose last echo reported low disk space."""
+        """The peers that reported low disk space in their last `Echo`."""
         self._reported: object = None
-        """The fields of the last status, except for `last_index`."""
+        """The last reported status without its `last_index`, which is kept in order to detect changes."""
         self._round: EchoRound | None = None
         self._probed_ns = 0
         self._transfer: _PendingTransfer | None = None
         self.dropped_proposals = 0
-        """Proposals that were not appended; written by both threads, so only nearly exact."""
+        """The number of proposals that were dropped.
+
+        It is approximate, because two threads update it without a lock.
+        """
 
     def put(self, request: Request) -> bool:
-        """Enqueue for the next tick. False for a proposal past `proposals_waiting_max` requests: it is dropped."""
+        """Queue a request for the next tick. Return False if it is a proposal and was dropped because the queue is
+        full.
+        """
         if isinstance(request, Propose) and len(self._requests) >= self._settings.proposals_waiting_max:
             self.dropped_proposals += 1
             return False
@@ -236,20 +249,27 @@ class Exchange:
         return True
 
     def restore(self, restored: Restored) -> None:
-        """Hand a state over, before the entries that are applied from now on."""
+        """Queue a snapshot's state for the main loop, which receives it before any entries that are applied later."""
         self._restored = restored
 
     def ask_for_snapshot(self) -> None:
-        """Add `SnapshotDue` to the next hand-off."""
+        """Ask the main loop to take a snapshot, along with the next batch of results."""
         self._replies.append(SnapshotDue())
 
     def between(self, consensus: Consensus, transport: GuardedTransport) -> None:
-        """Once in every tick, after applying and before sending."""
+        """Check the watchdog, process the queued requests, and send new results to the main loop.
+
+        This runs once in every tick, after pysyncobj has applied entries and before it sends messages.
+        """
         self.watchdog.turn(consensus.journal.durable_index, consensus.journal.last_index)
         if consensus.role is Role.LEADER:
             if self.watchdog.is_ping_due:
                 self._hand_over(HandOff((), consensus.applied_index, None, (), ping=self.watchdog.ping()))
-            hangs = "main loop" if self.watchdog.loop_hangs else "disk" if self.watchdog.disk_hangs else None
+            hangs = None
+            if self.watchdog.loop_hangs:
+                hangs = "main loop"
+            elif self.watchdog.disk_hangs:
+                hangs = "disk"
             if hangs is not None and self._voters.others and self._voters.is_majority(transport.connected):
                 _log.warning("leadership_given_up", reason=f"the {hangs} hangs", term=consensus.term)
                 consensus.learn_term(consensus.term + 1)
@@ -266,6 +286,7 @@ class Exchange:
             self._hand_over_changes(consensus, transport)
 
     def _hand_over_changes(self, consensus: Consensus, transport: GuardedTransport) -> None:
+        """Send any restored state, applied entries, changed status and replies to the main loop."""
         entries = consensus.applied
         consensus.applied = []
         restored = self._restored
@@ -284,11 +305,13 @@ class Exchange:
         self._hand_over(HandOff(entries, consensus.applied_index, status, replies, ping=self.watchdog.ping()))
 
     def _changed_status(self, consensus: Consensus, transport: GuardedTransport) -> LogStatus | None:
+        """Return the log's status if it has changed since the last call, or None. `last_index` is not compared."""
         leads = consensus.role is Role.LEADER
         leader = consensus.leader
         connected = transport.connected
         if not leads and leader is not None and not transport.election.hears(leader):
-            leader = None  # pysyncobj keeps the name until the next term, which needs a majority
+            # pysyncobj keeps reporting a dead leader until a new term starts, which never happens without a majority.
+            leader = None
         low_on_space = connected & self._low_on_space if leads else frozenset()
         if consensus.journal.is_space_low:
             low_on_space |= {self._node_id}
@@ -317,8 +340,9 @@ class Exchange:
                     transport.hurry_notices()  # a follower's read waits for this commit index
                     self._probe(self._round, transport)
             case Transfer(to):
-                able = transport.connected & self._voters.others
-                if consensus.role is not Role.LEADER or not (able if to is None else to in able):
+                candidates = transport.connected & self._voters.others
+                has_target = bool(candidates) if to is None else to in candidates
+                if consensus.role is not Role.LEADER or not has_target:
                     self._replies.append(Transferred(done=False))
                     return
                 now_ns = self._monotonic_ns()
@@ -337,7 +361,7 @@ class Exchange:
             transport.say(node_id, wire.Probe(echo_round.term, echo_round.sequence))
 
     def on_echo(self, node_id: str, echo: wire.Echo) -> None:
-        """A peer answered a probe."""
+        """Count a peer's response to a leadership probe, and record whether that peer is low on disk space."""
         if echo.space_low:
             self._low_on_space.add(node_id)
         else:
@@ -368,7 +392,7 @@ class Exchange:
         elif (
             consensus.leads(transfer.term)
             and now_ns >= transfer.ask_ns
-            and consensus.send_timeout_now(transfer.to)  # denied until the target has the whole log
+            and consensus.send_timeout_now(transfer.to)  # this fails until the target has the whole log
         ):
             # Repeat the request: a new voter ignores it until it has applied its own promotion. A target that is
             # already a candidate has a later term, and ignores the repetition.

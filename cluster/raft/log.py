@@ -10,7 +10,7 @@ Every implementation guarantees:
   committed. It may serve once an entry that it proposed in this term has been applied.
 - All calls and callbacks run on the node's main loop.
 
-Must not know: what a payload means, and pysyncobj.
+This module must not depend on the meaning of payloads, or on pysyncobj.
 """
 
 import enum
@@ -22,7 +22,7 @@ from garbagetruck.cluster.raft.settings import RaftMember
 
 
 class Role(enum.Enum):
-    """What this node is in its current term."""
+    """A node's Raft role in its current term."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -31,32 +31,35 @@ class Role(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class LogStatus:
-    """One consistent view of the log, as of the hand-off that carried it."""
+    """A consistent view of the log's state, taken when the Raft thread last reported to the main loop."""
 
     role: Role
     term: int
-    """The highest term this node has seen; it never falls."""
+    """The highest term that this node has seen. It never decreases."""
     leader: str | None
     """Id of the node believed to lead `term` (this node's own id when it leads), or None."""
     commit_index: int
     """The highest index known to be committed."""
     applied_index: int
-    """The highest index that was handed to `LogListener.on_entries`, or that carries no payload; <= commit_index."""
+    """The index up to which all payloads have been passed to `LogListener.on_entries`. At most `commit_index`."""
     last_index: int
-    """The end of this node's own log; uncommitted entries included."""
+    """The index of the last entry in this node's log, whether or not it is committed."""
     connected: frozenset[str]
-    """Ids of the peers with a live connection; this node is not among them."""
+    """The ids of the peers that this node is connected to."""
     low_on_space: frozenset[str] = frozenset()
     """Ids of the nodes that are low on disk space. Covers this node and, on a leader, its connected peers."""
     voters: frozenset[str] = frozenset()
     """Ids of all voters in the configuration at `applied_index`."""
     removed: bool = False
-    """Whether this node's own removal was applied. It will never lead or start an election again."""
+    """True if this node has applied its own removal from the voters. It will never lead or start an election again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A committed payload. Indexes rise, but are not contiguous: some entries are Raft's own."""
+    """A committed payload and its log index.
+
+    The indexes of successive entries may have gaps, because Raft's internal entries are left out.
+    """
 
     index: int
     payload: bytes
@@ -64,10 +67,11 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Confirmation:
-    """A majority, this node included, answered in `term` a message that was sent after `confirm` was called.
+    """Proof that this node was still the leader after `confirm` was called, for use as Raft's read index.
 
-    `commit_index` is the leader's commit index when that message was sent, or later: what was acknowledged before the
-    call by any leader of this or an earlier term is at or below it, provided that an entry of `term` had been applied.
+    A majority, including this node, responded in `term` to a message that was sent after the call. `commit_index` is at
+    least the leader's commit index when that message was sent. Provided that an entry of `term` had been applied, it
+    covers every write that a leader of this or an earlier term acknowledged before the call.
     """
 
     term: int
@@ -76,7 +80,7 @@ class Confirmation:
 
 @dataclass(frozen=True, slots=True)
 class AddVoter:
-    """Promote the learner `node_id`, which has the disk `disk_id`."""
+    """A request to promote the learner `node_id`, whose data folder has the id `disk_id`, to a voter."""
 
     node_id: str
     disk_id: str
@@ -84,16 +88,16 @@ class AddVoter:
 
 @dataclass(frozen=True, slots=True)
 class RemoveVoter:
-    """Remove `node_id` from the voters."""
+    """A request to remove `node_id` from the voters."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class SealVoters:
-    """Repeat the current voters in a new entry, which proves that the previous change is committed.
+    """A request to repeat the current voters in a new entry, which proves that the previous change is committed.
 
-    Once it is applied here, no majority counts votes by an older configuration.
+    Once this node has applied that entry, no majority counts votes by an older configuration.
     """
 
 
@@ -101,60 +105,73 @@ Change = AddVoter | RemoveVoter | SealVoters
 
 
 class LogListener(Protocol):
-    """The node's side. All are called on the main loop, in the order things happened; they must not raise."""
+    """The callbacks through which the log reports to the rest of the node.
+
+    They are called on the main loop, in the order of the events, and must not raise.
+    """
 
     def on_restored(self, state: object, index: int) -> None:
-        """Replace the node's state by `state`, which its machine decoded from a snapshot at `index`.
+        """Replace the node's state with `state`, which was decoded from a snapshot at `index`.
 
-        The entries that this skips are never handed to this listener. The applied index never falls.
+        The entries that the snapshot covers are not passed to `on_entries`. The applied index never decreases.
         """
 
     def on_entries(self, entries: Sequence[Entry], applied_index: int) -> None:
-        """Apply `entries`, which is not empty and ascends.
+        """Apply newly committed `entries`. There is at least one, and they are in ascending order.
 
-        With them everything up to `applied_index` has been handed over; it is at or above the last of `entries`.
+        After this call, all payloads up to `applied_index` have been delivered. That index is at least the last
+        entry's.
         """
 
     def on_status(self, status: LogStatus) -> None:
-        """A field other than `last_index` changed. All entries up to `applied_index` have been handed over."""
+        """Handle a change in the log's status. A change of `last_index` alone is not reported.
+
+        All entries up to `status.applied_index` have already been delivered.
+        """
 
     def on_fatal(self, error: BaseException) -> None:
-        """The log has failed, and no call follows. The process must exit promptly with an error."""
+        """Handle a fatal failure of the log. No further callbacks follow, and the process must exit with an error."""
 
 
 class ReplicatedLog(Protocol):
-    """The log of one node."""
+    """One node's interface to the replicated Raft log."""
 
     @property
     def status(self) -> LogStatus:
-        """The last status that was handed to the listener; at first, that of an empty follower in term 0."""
+        """The last status that was passed to the listener. Initially, a follower in term 0 with an empty log."""
 
     async def start(self, listener: LogListener) -> None:
-        """Open the log and begin to take part. Once only. Raises what opening the disk or the port raises."""
+        """Open the log and start participating in Raft. Call this only once.
+
+        Errors from opening the data folder or the listening port are propagated.
+        """
 
     async def stop(self) -> None:
-        """Leave: no listener call follows, waiting confirmations fail with `LogStopped`. Idempotent."""
+        """Stop the log.
+
+        The listener is not called again, and pending `confirm` calls raise `LogStopped`. Idempotent.
+        """
 
     def propose(self, payload: bytes, *, term: int) -> None:
-        """Append `payload` if this node still leads `term` when the log takes it. Otherwise drop it silently.
+        """Queue `payload` for appending. It is silently dropped unless this node is still the leader of `term` then.
 
-        It is also dropped during a transfer, and when the queue is full. Never blocks. Proposals of one term are
-        appended in the order of the calls.
+        The payload is also dropped during a leadership transfer, and when the queue is full. This never blocks.
+        Proposals of one term are appended in the order of the calls.
 
-        Raises `ProposalTooLarge`, and `LogStopped` unless started.
+        Raises `ProposalTooLarge`, and `LogStopped` if the log is not running.
         """
 
     async def confirm(self) -> Confirmation:
-        """Prove that this node still leads: a majority's echo, in this term, to a message sent after this call.
+        """Confirm that this node is still the leader, by waiting for a majority to respond to a new message.
 
-        Callers that wait together share one round. Waits as long as this node leads; the caller sets a deadline.
-        Raises `NotLeader` as soon as this node does not lead, `LogStopped` when it stops.
+        Concurrent callers share one round of messages. There is no timeout, so the caller must set one. Raises
+        `NotLeader` as soon as this node is not the leader, and `LogStopped` when the log stops.
         """
 
     async def transfer_leadership(self, to: str | None = None) -> bool:
         """Stop proposing, let `to` (or the most advanced connected peer) catch up, and make it start an election.
 
-        Returns True once another node leads a higher term. Returns False when this node does not lead, `to` is not a
+        Returns True once another node leads a later term. Returns False when this node does not lead, `to` is not a
         connected peer, the log stops, or the transfer times out. Proposals are then accepted again. Concurrent calls
         share one outcome.
         """

@@ -1,6 +1,6 @@
-"""Keeps voters, members and their disks consistent, and proposes voter changes.
+"""Keeps the voters, the members and their disk ids consistent, and proposes voter changes.
 
-Threads: the Raft thread only.
+Only the Raft thread may use this module.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -22,10 +22,10 @@ _log = structlog.get_logger(__name__)
 
 
 class Membership:
-    """The voters, which the log changes; the members, which the main loop sets; and the disk of each.
+    """Tracks the voters (set by the log), the members to connect to (set by the main loop), and their disk ids.
 
-    The constructor opens the folder, which must precede opening the journal. It raises StorageRefused, FoundedTwice,
-    DiskFailed and OSError. `founders` are the voters of a new log; None for a node that joins.
+    The constructor opens the data folder, and must run before the journal is opened. It raises StorageRefused,
+    FoundedTwice, DiskFailed and OSError. `founders` are the initial voters of a new log, or None for a joining node.
     """
 
     def __init__(
@@ -47,9 +47,12 @@ class Membership:
         self.voters.begin(dict.fromkeys(founding.voters, ""), is_founder=founding.is_founder)
         self._identity = identity
         self._recorded: Mapping[str, str] = {}
-        """The disk of each member, according to the cluster's member records."""
+        """The disk id of each member, according to the cluster's member records."""
         self.recheck_admission: Callable[[], None] = lambda: None
-        """Checks the admission of all open connections again."""
+        """A callback that checks whether each open connection is still allowed.
+
+        It runs after voters or members change.
+        """
 
     def admission(self, peer_ids: frozenset[str], entry_format: int) -> Admission:
         disks = VoterDisks(self.voters, self.met, lambda node_id: self._recorded.get(node_id, ""))
@@ -58,16 +61,21 @@ class Membership:
         )
 
     def disk_of(self, node_id: str) -> str:
-        """The disk with which a node first connected; empty if it never did."""
+        """Return the disk id with which a node first connected (this node's own for itself), or "" if none is on
+        record.
+        """
         own = self._identity
         return own.disk_id if node_id == own.node_id else self.met.load().get(node_id, "")
 
     def was_removed(self, node_id: str, disk_id: str) -> bool:
-        """Whether that disk belonged to a removed voter."""
+        """Return True if `node_id` was a voter with this disk, and has been removed from the cluster."""
         return self.met.was_removed(node_id, disk_id)
 
     def follow(self, peering: Peering, members: Sequence[RaftMember]) -> None:
-        """Connect to `members` from now on. Forget the disks of former members, so that their names can be reused."""
+        """Replace the members to connect to.
+
+        Forget the disk ids of former members, so that their names can be reused.
+        """
         self._recorded = {each.node_id: each.disk_id for each in members if each.disk_id}
         peering.set_members(members)
         self.recheck_admission()
@@ -76,7 +84,10 @@ class Membership:
             self.met.forget(node_id)
 
     def on_change(self, index: int, change: VoterChange) -> None:
-        """A change of the voters was applied, or a seal."""
+        """Update the voters after a voter change was applied, and recheck the connections.
+
+        Log it if the voters differ.
+        """
         former = self.voters.ids
         self.voters.apply(index, change)
         if change.kind == "remove":
@@ -94,7 +105,10 @@ class Membership:
         )
 
     def on_snapshot(self, index: int, disks: Mapping[str, str] | None, leaders_origin: str) -> None:
-        """Take the voters of a snapshot from the leader. None means that they are still the founders."""
+        """Update the voters from a snapshot that the leader sent.
+
+        If `disks` is None, the initial voters still apply.
+        """
         former = self.voters.disks
         self.origin.on_snapshot(leaders_origin)
         self.voters.restore(index, disks)
@@ -110,7 +124,7 @@ Failure = NotLeader | ChangeRefused | ChangeUnknown
 
 @dataclass(frozen=True, slots=True)
 class ChangeVoters:
-    """A request of the main loop, identified by `sequence`."""
+    """A request from the main loop to change the voters. `sequence` matches it with its `Changed` reply."""
 
     sequence: int
     change: Change
@@ -119,7 +133,7 @@ class ChangeVoters:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """The reply to `ChangeVoters`. Without a `failure`, the change was applied."""
+    """The reply to `ChangeVoters`. `failure` is None if the change was applied."""
 
     sequence: int
     failure: Failure | None = None
@@ -157,7 +171,10 @@ class VoterChanger:
     def take(
         self, request: ChangeVoters, consensus: Consensus, transport: GuardedTransport, *, is_transferring: bool
     ) -> Changed | None:
-        """Propose the change, or return its refusal. `advance` returns the outcome of a proposed change."""
+        """Propose a voter change and return None, or return a failure reply if the change is refused.
+
+        `poll_outcome` later returns the result of a change that was proposed.
+        """
         if not consensus.leads(request.term):
             return Changed(request.sequence, NotLeader(consensus.leader))
         try:
@@ -171,7 +188,10 @@ class VoterChanger:
         return None
 
     def advance(self, consensus: Consensus) -> Changed | None:
-        """The outcome of the pending change, once it is known. Call it in every tick."""
+        """Return the result of the pending voter change once it is known, and otherwise None.
+
+        Call this in every tick.
+        """
         pending = self._pending
         if pending is None:
             return None
@@ -179,13 +199,14 @@ class VoterChanger:
         if not consensus.leads(pending.term):
             failure = ChangeUnknown()
         elif consensus.applied_index < pending.index or not consensus.journal.metadata_durable:
-            # The removed node may be shut down after the reply. This node must not need its vote after a restart.
+            # The reply waits until the commit index is durable. The removed node may be shut down after the reply, so
+            # this node must not need its vote after a restart.
             return None
         self._pending = None
         return Changed(pending.sequence, failure)
 
     def _entry_for(self, change: Change, consensus: Consensus, transport: GuardedTransport) -> VoterChange:
-        """Check the change, and build its entry. Raises ChangeRefused."""
+        """Validate a requested voter change, and build its log entry. Raises ChangeRefused."""
         if not _has_applied_its_own(consensus):
             raise ChangeRefused("this leader has not applied an entry of its own term yet")
         if _is_under_way(consensus):
@@ -202,7 +223,7 @@ class VoterChanger:
             disk_id = self._check_removal(change.node_id, disks)
             rest = {each: disk for each, disk in disks.items() if each != change.node_id}
             proposed = VoterChange("remove", change.node_id, disk_id, rest)
-        else:  # a seal: adding an existing voter changes nothing, in pysyncobj either
+        else:  # `SealVoters` adds the leader again, which changes neither our voters nor pysyncobj's
             proposed = VoterChange("add", self._node_id, disks[self._node_id], disks)
         reachable = 1 + len(transport.connected & proposed.voters.keys())
         if reachable * 2 <= len(proposed.voters):
@@ -212,6 +233,10 @@ class VoterChanger:
         return proposed
 
     def _check_removal(self, node_id: str, disks: Mapping[str, str]) -> str:
+        """Return the disk id of the voter to be removed.
+
+        Raise ChangeRefused if it is not a voter, or is this leader.
+        """
         if node_id not in disks:
             raise ChangeRefused(f"{node_id} does not vote")
         if node_id == self._node_id:
@@ -224,13 +249,16 @@ def _has_applied_its_own(consensus: Consensus) -> bool:
 
 
 def _is_under_way(consensus: Consensus) -> bool:
-    """Whether this node's log has an unapplied change, from any leader."""
+    """Return True if this node's log contains a voter change, from any leader, that has not been applied yet."""
     return bool(consensus.journal.changes_after(consensus.applied_index))
 
 
 def _check_promotion(
     change: AddVoter, disks: Mapping[str, str], consensus: Consensus, transport: GuardedTransport
 ) -> None:
+    """Raise ChangeRefused unless the learner can be promoted: connected with the expected disk, and nearly caught
+    up.
+    """
     node_id = change.node_id
     if node_id in disks:
         raise ChangeRefused(f"{node_id} votes already")

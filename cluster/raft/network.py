@@ -8,10 +8,10 @@ Invariants:
 - A link's owner gets `on_open` first and `on_lost` last, each once. An exception of the owner goes to `on_bug`, because
   asyncio would only log it.
 - A malformed frame ends its link. The owner bounds the write buffer by checking `waiting_bytes` after every message.
-- No failed connection stops the accepting. A slow TLS handshake is aborted. Beyond `strangers_max` handshakes at once,
+- A failed connection never stops the listener. A slow TLS handshake is aborted. Beyond `strangers_max` handshakes,
   one of them is ended (`stranger_to_evict`).
 
-Threads: that of its loop, and one for each name that is being looked up.
+Each object is used on the thread of its event loop. Each DNS lookup runs on a thread of its own.
 """
 
 import asyncio
@@ -55,22 +55,23 @@ _log = structlog.get_logger(__name__)
 
 
 class LinkOwner(Protocol):
-    """Receives the events of links."""
+    """The callbacks through which a `Link` reports that it has opened, received a message, or closed."""
 
     def on_open(self, link: "Link") -> None: ...
 
     def on_message(self, link: "Link", message: Frame) -> None: ...
 
     def on_malformed(self, link: "Link", error: FrameRefusedError) -> None:
-        """A frame could not be decoded. `on_lost` follows."""
+        """Handle a frame that could not be decoded. The link is then aborted, and `on_lost` is called."""
 
     def on_lost(self, link: "Link") -> None: ...
 
 
 class Link(asyncio.Protocol):
-    """One socket. With TLS it opens after the handshake, and `names` are those of the peer's certificate.
+    """The asyncio protocol for one TCP connection between nodes, which sends and receives framed messages.
 
-    `expected` is the node that was dialled; None for an incoming connection. `address` is the remote host, for logs.
+    With TLS, the link opens after the handshake, and `names` are the names in the peer's certificate. `expected` is the
+    node that was dialled, or None for an incoming connection. `address` is the remote host, for log messages.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class Link(asyncio.Protocol):
         self._reader = FrameReader(GREETING_BYTES_MAX, wire_format)
         self._transport: asyncio.Transport | None = None
         self._drained: asyncio.Future[None] | None = None
-        """Exists while the other side does not read as fast as this one writes."""
+        """A future that exists while the write buffer is too full, and completes when writing may resume."""
 
     # -- The owner -----------------------------------------------------------------------------------------------------
 
@@ -174,7 +175,7 @@ class Link(asyncio.Protocol):
     def _call(self, callback: Callable[[Any], None], argument: object) -> None:
         try:
             callback(argument)
-        except BaseException as error:  # noqa: BLE001  # ends the node
+        except BaseException as error:  # noqa: BLE001  # `on_bug` stops the node, whereas asyncio would only log it
             self._on_bug(error)
 
 
@@ -186,14 +187,14 @@ ACCEPT_PAUSE_S = 0.1
 BACKLOG = 64
 
 LOOKUPS_MAX = 1_024
-"""Different look-ups that one loop waits for at once. Another one fails at once."""
+"""The maximum number of distinct DNS lookups in progress on one loop. Further lookups fail immediately."""
 
-_GONE = (errno.ECONNABORTED, errno.EINTR, errno.EPROTO)
-"""Failures of the connection that was to be accepted, not of the listening socket."""
+_TRANSIENT_ACCEPT_ERRNOS = (errno.ECONNABORTED, errno.EINTR, errno.EPROTO)
+"""The `accept` errors that affect only the incoming connection, and not the listening socket."""
 
 
 class ResolvingLoop(Loop):
-    """A uvloop on which a hanging name look-up delays no other.
+    """A uvloop event loop on which a hanging DNS lookup does not delay other lookups.
 
     libuv runs two look-ups at a time for all loops of a process, and cannot cancel one. Retries would fill a larger
     pool, too. Here each look-up has its own thread, and identical concurrent look-ups share it.
@@ -233,7 +234,9 @@ class ResolvingLoop(Loop):
             options["server_hostname"] = host
         failure = OSError(f"{host} has no address")
         for *_, place in await self.getaddrinfo(host, port, family=options.get("family", 0), type=socket.SOCK_STREAM):
-            address, _ = socket.getnameinfo(place, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)  # with its scope
+            address, _ = socket.getnameinfo(
+                place, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+            )  # keeps the IPv6 scope id
             try:
                 return await super().create_connection(protocol_factory, address, port, **options)
             except ssl.SSLError:
@@ -243,11 +246,11 @@ class ResolvingLoop(Loop):
         raise failure
 
     def _look_up(self, query: tuple[Any, ...]) -> None:
-        """Runs on the look-up's thread."""
+        """Call the blocking `getaddrinfo` on the lookup's own thread, and pass the result or exception to the loop."""
         answer: object
         try:
             answer = socket.getaddrinfo(*query)
-        except Exception as error:  # noqa: BLE001  # raised in the callers
+        except Exception as error:  # noqa: BLE001  # it is re-raised in the coroutines that await the lookup
             answer = error
         with suppress(RuntimeError):  # the loop has been closed
             self.call_soon_threadsafe(lambda: self._lookups.pop(query).set_result(answer))
@@ -262,26 +265,32 @@ def _is_name(host: Any) -> bool:
 
 
 def stranger_to_evict(addresses: Mapping[StrangerT, str]) -> StrangerT:
-    """The oldest connection of the address that has the most. Refusing the newest would let silent ones bar a peer."""
+    """Choose an unauthenticated connection to close: the oldest one from the address that has the most.
+
+    Refusing the newest connection instead would let idle connections lock out a real peer.
+    """
     counts = Counter(addresses.values())
     return max(addresses, key=lambda each: counts[addresses[each]])
 
 
 class Network(Protocol):
-    """Opens links. Simulators have their own implementation."""
+    """The interface for accepting and opening connections between nodes. Simulators have their own implementation."""
 
     async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
-        """Accept from now on. Raises OSError."""
+        """Start accepting connections at the address of `own`. Raises OSError."""
 
     async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
-        """Open a link to `peer`, or fail. Raises OSError, TimeoutError."""
+        """Open a connection to `peer`, whose events go to `owner`. Raises OSError or TimeoutError on failure."""
 
     async def close(self) -> None:
-        """Stop accepting. The owner has to close the open links."""
+        """Stop accepting connections. Links that are already open must be closed by their owner."""
 
 
 class TcpNetwork:
-    """Real sockets. `refuse` gets (cause, address, details) for connections that fail before they reach the owner."""
+    """The `Network` implementation for real TCP sockets, with optional TLS.
+
+    `refuse` is called with (cause, address, details) for each incoming connection that fails before it opens.
+    """
 
     def __init__(
         self,
@@ -345,7 +354,7 @@ class TcpNetwork:
             try:
                 accepted, address = await self._accept_one(listening)
             except OSError as error:
-                if error.errno not in _GONE:
+                if error.errno not in _TRANSIENT_ACCEPT_ERRNOS:
                     self._refuse("accept failed", "", str(error))
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
@@ -353,7 +362,7 @@ class TcpNetwork:
                 evicted = stranger_to_evict(self._strangers)
                 self._refuse("too many strangers", self._strangers.pop(evicted), "")
                 with suppress(OSError):
-                    evicted.shutdown(socket.SHUT_RDWR)  # its handshake fails, and closes it
+                    evicted.shutdown(socket.SHUT_RDWR)  # this makes its handshake fail, which closes the socket
             self._strangers[accepted] = str(address[0])
             task = loop.create_task(
                 self._secure(accepted, str(address[0]), owner), name=f"{self._wire_format.name}-secure"
@@ -363,7 +372,7 @@ class TcpNetwork:
 
     @staticmethod
     async def _accept_one(listening: socket.socket) -> tuple[socket.socket, Any]:
-        """Accept with no await afterwards. The loop's `sock_accept` leaks the socket when it is cancelled."""
+        """Wait for a connection and accept it. Unlike the loop's `sock_accept`, this leaks no socket when cancelled."""
         while True:
             await _until_readable(listening)
             with suppress(BlockingIOError):  # the client has already disconnected
@@ -404,7 +413,7 @@ class TcpNetwork:
 
     def _on_secured(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled():
-            accepted.close()  # a task that is cancelled before its first step cannot close it
+            accepted.close()  # a task that is cancelled before its first step cannot close the socket
         self._securing.discard(task)
         self._strangers.pop(accepted, None)
         self._report(task)
@@ -428,28 +437,33 @@ async def _until_readable(listening: socket.socket) -> None:
 
 REPEAT_AFTER_S = 60
 PEERS_MAX = 256
-"""The pairs of cause and peer that are logged separately. Further pairs share one line, which bounds memory."""
+"""The maximum number of (cause, peer) pairs that are logged separately. Further pairs share a line, to limit memory."""
 
 _OTHERS = ("several causes", "several peers")
 
 
 class Refusals:
-    """Counts refusals by cause, of which there are few, and logs them at a rate that cannot fill the disk.
+    """Counts refused connections and messages by cause, and logs them with a rate limit.
 
-    A pair of cause and peer is logged once in `REPEAT_AFTER_S`, with the number of suppressed lines.
+    Each pair of cause and peer is logged at most once in `REPEAT_AFTER_S`, with the number of suppressed lines.
     """
 
     def __init__(self, node_id: str, monotonic_ns: Callable[[], int], *, event: str = "raft_refused") -> None:
-        """`event` names the line in the log."""
+        """Create the counters. `event` is the event name under which refusals are logged."""
         self._event = event
         self._node_id = node_id
         self._monotonic_ns = monotonic_ns
         self.counts: Counter[str] = Counter()
         self._logged: dict[tuple[str, str], tuple[int, int]] = {}
-        """When it was logged last, and how often it happened since."""
+        """For each (cause, peer), the time at which it was last logged, and the number of refusals suppressed since
+        then.
+        """
 
     def refuse(self, cause: str, peer: str, **details: object) -> None:
-        """Count, and log unless that was done lately. `peer` is a node id, or the address of a stranger, no port."""
+        """Count a refusal, and log it unless the same cause and peer were logged recently.
+
+        `peer` is a node id, or the address (without the port) of a peer that has not identified itself.
+        """
         self.counts[cause] += 1
         key = (cause, peer)
         if key not in self._logged and len(self._logged) >= PEERS_MAX:

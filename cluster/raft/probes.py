@@ -1,7 +1,9 @@
-"""Tries whether large messages pass between two nodes, on a connection that carries nothing else.
+"""Checks whether large messages can pass between two nodes, using a dedicated connection.
 
-A lost packet holds up all that follows it. On a working connection, it would stop heartbeats and renewals that are
-small enough to pass, and so lose leases. Threads: that of its loop only.
+A lost TCP packet blocks everything behind it. On the regular connection, a large message that cannot pass would block
+the heartbeats and renewals that are small enough to pass, and leases would expire.
+
+A probe may be used only on the thread of its event loop.
 """
 
 import asyncio
@@ -13,11 +15,14 @@ from garbagetruck.cluster.raft.wire import Alive, Frame, FrameRefusedError
 
 LARGER_THAN_JUMBO_FRAME = bytes(10 * 1024)
 PROBE_BYTES_MAX = 1 << 20
-"""Of one frame, and of the echoes that wait to be sent."""
+"""The size limit on a probe connection, both for a single frame and for the echoes that are waiting to be sent."""
 
 
 class Probe:
-    """The dialling side, and the owner of its link. After a small first frame, the peer sends each frame back."""
+    """The client side of a connection that tests whether large messages reach a peer.
+
+    The probe opens the connection and sends a small first frame. The peer then echoes every later frame.
+    """
 
     def __init__(self) -> None:
         self.asked = self.answered = 0
@@ -26,13 +31,20 @@ class Probe:
         self._waits_since_ns = 0
 
     def ask(self, number: int, now_ns: int, timeout_ns: int) -> None:
-        """TCP may take minutes to send a lost packet again, so a link that stays silent is ended."""
+        """Send a large message for the health check `number`, if the connection is open.
+
+        If the peer has not responded for `timeout_ns`, abort the connection instead, because TCP may take minutes to
+        retransmit a lost packet.
+        """
         if self.link is None or self.answered == self.asked:
             self._waits_since_ns = now_ns
         self.asked = number
-        if self.link is not None and now_ns - max(self._waits_since_ns, self.link.read_ns) > timeout_ns:
+        if self.link is None:
+            return
+        silence_ns = now_ns - max(self._waits_since_ns, self.link.read_ns)
+        if silence_ns > timeout_ns:
             self.link.abort()
-        elif self.link is not None:
+        else:
             self.link.send(Alive(asks=number, padding=LARGER_THAN_JUMBO_FRAME))
 
     async def dial(self, network: Network, peer: RaftMember) -> None:
@@ -56,7 +68,7 @@ class Probe:
             self.answered = message.asks
 
     def on_malformed(self, link: Link, error: FrameRefusedError) -> None:
-        """The check fails."""
+        """Ignore a malformed frame. The health check then gets no response, and fails."""
 
     def on_lost(self, link: Link) -> None:  # noqa: ARG002 - as `LinkOwner`
         self.link = None

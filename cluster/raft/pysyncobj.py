@@ -1,12 +1,13 @@
-"""The one adapter around pysyncobj 0.3.17. No other module imports the library.
+"""The adapter around the Raft library pysyncobj 0.3.17. No other module imports the library.
 
 The library is used as published: nothing is copied from it, and no name-mangled attribute is read or written.
 
-Its hazards follow, each with the place that closes it. Line numbers are of `syncobj.py` unless a file is named. Other
-modules cite the hazards by number, and cluster/raft/README.md lists the tests of each.
+The list below has the library's *hazards* (bugs and unsafe behaviour), each with the code that closes it. Line numbers
+refer to `syncobj.py` unless another file is named. Other modules cite the hazards by number, and
+cluster/raft/README.md lists the tests for each.
 
 1.  A follower truncates entries that a message repeats (991). A leader resends after every answer (1080).
-    Closed: `transport.fit` on the follower; `transport.SentEntries` on the leader.
+    Closed: `transport.drop_known_entries` on the follower; `transport.SentEntries` on the leader.
 2.  A dump that is newer than the journal's start clears the whole journal (1489).
     Closed: `storage.open_log` aligns the journal to a durable snapshot; `Journal.clear` removes nothing.
 3.  Removing a prefix rewrites the journal in place (journal.py 252).
@@ -14,7 +15,7 @@ modules cite the hazards by number, and cluster/raft/README.md lists the tests o
 4.  Nothing is synced or verified. A torn vote reads as term 0.
     Closed: `journal` checksums and syncs entries, terms and votes; `transport` holds messages back until then.
 5.  A leader counts itself for entries that are not durable. A stored commit index can pass the journal's end (176).
-    Closed: `GuardedTransport._count`; `Journal.getRaftCommitIndex`; a lone voter waits for its disk.
+    Closed: `GuardedTransport._count_acknowledgement`; `Journal.getRaftCommitIndex`; a lone voter waits for its disk.
 6.  A corrupt dump is silently ignored (1510).
     Closed: `storage.open_log` first verifies the whole snapshot, including the machine's digest.
 7.  A failed installation of a snapshot is acknowledged (1023).
@@ -71,7 +72,7 @@ The adapter relies on these unpublished parts:
 
 Importing this module sets the globals for the whole process, so nothing else in the process may use pysyncobj.
 
-Threads: the Raft thread only.
+Only the Raft thread may use this module.
 """
 
 import _socket
@@ -97,12 +98,12 @@ from garbagetruck.cluster.raft.log import Entry, Role
 from garbagetruck.cluster.raft.settings import APPEND_BATCH_BYTES, RaftSettings
 from garbagetruck.cluster.raft.voters import MARK, VoterChange, Voters, committed_voters, decode_change, encode_change
 
-NEVER_S = 10.0**9  # for pysyncobj's own election timer: `election` decides
+NEVER_S = 10.0**9  # this timeout disables pysyncobj's election timer, which `election` replaces
 
 _REGULAR = bytes([wire.REGULAR])
 _MEMBERSHIP = bytes([wire.MEMBERSHIP])
 _APPEND_METHOD = 0
-_ROLES = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)  # by pysyncobj's own numbers
+_ROLES = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)  # indexed by pysyncobj's state numbers
 
 
 class Compaction:
@@ -110,7 +111,7 @@ class Compaction:
 
     `snapshots` takes, sends and receives snapshots, and makes them durable first. So this class never forks, blocks or
     touches a file. It always reports that it is busy, which keeps pysyncobj from taking a snapshot itself. After
-    `forget_before` it reports success once, and pysyncobj drops the log's prefix.
+    `compact_before` it reports success once, and pysyncobj drops the log's prefix.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -120,7 +121,7 @@ class Compaction:
         self._forget_before: int | None = None
 
     def continue_from(self, previous: LogTuple, last: LogTuple, voters: Sequence[Node] = ()) -> None:
-        """Set the last two entries and the voters of the dump that pysyncobj loads next."""
+        """Set the last two entries and the voters of the snapshot that pysyncobj will load next."""
         self._snapshot = (previous, last)
         self._voters = voters
 
@@ -129,7 +130,7 @@ class Compaction:
         self._forget_before = index
 
     def __fspath__(self) -> str:
-        """Name an existing file when there is a snapshot. pysyncobj checks that it exists, and never opens it.
+        """Return the path of any existing file if there is a snapshot. pysyncobj only checks that its dump file exists.
 
         The executable exists as long as the process runs, whereas the modules of a frozen program are not files.
         """
@@ -141,7 +142,11 @@ class Compaction:
         return (SERIALIZER_STATE.SERIALIZING if index is None else SERIALIZER_STATE.SUCCESS), index
 
     def deserialize(self) -> tuple[None, list[Any], list[Any], Sequence[Node]]:
-        """Return the entries as lists. These equal no tuple in the log, so pysyncobj always clears and re-adds them."""
+        """Return the snapshot's last two entries and its voters, in the form that pysyncobj expects from a dump file.
+
+        The entries are lists, which never equal the tuples in the log, so pysyncobj always clears the log and adds them
+        again.
+        """
         assert self._snapshot is not None
         previous, last = self._snapshot
         self._journal.expect_reload(previous, last)
@@ -158,21 +163,25 @@ class Compaction:
 
 
 class NoPoller(Poller):  # type: ignore[misc]  # pysyncobj is published without annotations
-    """Replaces pysyncobj's poller, and never waits. The event loop owns the sockets, and calls the tick."""
+    """A replacement for pysyncobj's poller that does nothing. Our event loop owns the sockets and drives the ticks."""
 
     def poll(self, timeout: float) -> None:
         assert timeout == 0.0, "pysyncobj must never sleep on the event loop's thread"
 
 
 class _Commands:
-    """Replaces `pickle` in pysyncobj. A command is the one method's payload, or a voter change (syncobj.py 1361)."""
+    """A replacement for the `pickle` module in pysyncobj, which decodes log commands without unpickling them.
+
+    A command is either a payload for `Consensus.append`, or a voter change (syncobj.py 1361).
+    """
 
     @staticmethod
     def loads(data: bytes) -> tuple[int, tuple[bytes]] | list[Any]:
         if data[:1] != MARK:
             return _APPEND_METHOD, (data,)
         change = decode_change(data)
-        return ["add" if change.kind == "add" else "rem", change.node_id, Node(change.node_id)]
+        action = "add" if change.kind == "add" else "rem"
+        return [action, change.node_id, Node(change.node_id)]
 
 
 _stock_create_journal = pysyncobj.syncobj.createJournal
@@ -202,12 +211,13 @@ socket.inet_pton, socket.inet_ntop = _socket.inet_pton, _socket.inet_ntop
 
 @contextmanager
 def virtual_time(monotonic_s: Callable[[], float], chance: random.Random) -> Iterator[None]:
-    """For simulators: temporarily replace the clock and the randomness of every pysyncobj in this process.
+    """Temporarily replace pysyncobj's clock and random generator in the whole process, for deterministic simulation.
 
     pysyncobj iterates over sets of nodes when it sends, so nodes also get hashes that are equal in every process.
     """
     stock = pysyncobj.syncobj.monotonicTime, pysyncobj.syncobj.random, Node.__hash__
-    pysyncobj.syncobj.monotonicTime, pysyncobj.syncobj.random = monotonic_s, chance
+    pysyncobj.syncobj.monotonicTime = monotonic_s
+    pysyncobj.syncobj.random = chance
     Node.__hash__ = lambda node: crc32(node.id.encode())
     try:
         yield
@@ -216,7 +226,7 @@ def virtual_time(monotonic_s: Callable[[], float], chance: random.Random) -> Ite
 
 
 def from_stock(message: Mapping[str, Any], term: int) -> wire.RaftMessage | None:
-    """Translate a message that pysyncobj sends in its current `term`; None if it must be dropped.
+    """Convert a message that pysyncobj sends in `term` to our wire format. Return None if it must be dropped.
 
     `apply_command` and its response are dropped: they forward a command after leadership was lost. A part of an entry
     fails an assertion, since no entry is large enough to be split. Snapshots do not pass through here.
@@ -247,7 +257,7 @@ def from_stock(message: Mapping[str, Any], term: int) -> wire.RaftMessage | None
 
 
 def to_stock(message: wire.RaftMessage) -> dict[str, Any]:
-    """Translate what a peer sent into what pysyncobj takes."""
+    """Convert a wire message from a peer into the dictionary that pysyncobj expects."""
     match message:
         case wire.AppendEntries(term, commit_index, prev_index, prev_term, entries):
             return {
@@ -269,10 +279,10 @@ def to_stock(message: wire.RaftMessage) -> dict[str, Any]:
 
 
 class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published without annotations
-    """What pysyncobj asks of a transport, in terms of node ids and `wire` messages."""
+    """A base class that adapts pysyncobj's `Transport` interface to node ids and `wire` messages."""
 
     inject = Transport._onMessageReceived  # noqa: SLF001
-    """Passes (sender, message) to pysyncobj."""
+    """Deliver a message to pysyncobj as if it had been received. The arguments are the sender and the message."""
 
     def __init__(self, consensus: "Consensus") -> None:
         super().__init__(consensus, None, ())
@@ -294,22 +304,29 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         return translated is not None and self.send_to(node.id, translated)
 
     def send_to(self, node_id: str, message: wire.RaftMessage) -> bool:
-        """Send a message of pysyncobj. False when there is no connection."""
+        """Send one of pysyncobj's messages to a peer. Return False if the peer is not connected."""
         raise NotImplementedError
 
     def snapshot_due(self, node_id: str) -> None:
-        """A peer needs compacted entries. This must `withdraw` the peer, or pysyncobj keeps asking."""
+        """Handle a peer that needs a snapshot, because the entries that it lacks have been compacted.
+
+        The implementation must call `mark_disconnected` for the peer, or pysyncobj calls this again and again.
+        """
         raise NotImplementedError
 
     def addNode(self, node: Node) -> None:  # noqa: N802  # pysyncobj's name
-        """The node has become a voter."""
+        """Tell pysyncobj that a node which has just become a voter is connected, if it is."""
         if node.id in self._consensus.sendable:
             self._onNodeConnected(node)
 
     def dropNode(self, node: Node) -> None:  # noqa: N802  # pysyncobj's name
-        """The node is no longer a voter. It gets entries while it is connected, so that it learns of its removal."""
-        is_connected = node.id in self._consensus.sendable
-        (self._onReadonlyNodeConnected if is_connected else self._onReadonlyNodeDisconnected)(node)
+        """Turn a removed voter into a read-only node, which gets entries while connected and so learns of its
+        removal.
+        """
+        if node.id in self._consensus.sendable:
+            self._onReadonlyNodeConnected(node)
+        else:
+            self._onReadonlyNodeDisconnected(node)
 
     def follow(self, node_id: str, term: int) -> None:
         """Make pysyncobj follow `node_id` as the leader of `term`, which is the current term or a later one."""
@@ -317,9 +334,9 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         self.inject(Node(node_id), message)
 
     def install(self, leader_id: str, previous: LogTuple, last: LogTuple) -> None:
-        """Make pysyncobj continue from a durable snapshot, and acknowledge it. The journal must be aligned to it.
+        """Make pysyncobj load a durable snapshot and acknowledge it. The journal must already be aligned to it.
 
-        pysyncobj takes the current `Consensus.voters` as its voters.
+        This also replaces pysyncobj's voters with the current `Consensus.voters`.
         """
         consensus = self._consensus
         consensus.compaction.continue_from(previous, last, [Node(each) for each in sorted(consensus.voters.others)])
@@ -334,30 +351,37 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         assert consensus.voters_match, "pysyncobj did not take the voters"
 
     def deliver(self, node_id: str, message: wire.RaftMessage) -> None:
-        """Pass a peer's message to pysyncobj. Drop acknowledgements of peers that it does not track."""
+        """Pass a peer's message to pysyncobj, unless it is an acknowledgement from a peer that pysyncobj does not
+        track.
+        """
         consensus = self._consensus
         is_answer = isinstance(message, wire.NextIndex)
         if not is_answer or node_id in consensus.sendable or consensus.is_other_voter(node_id):
             self.inject(Node(node_id), to_stock(message))
 
     def announce(self, node_id: str) -> None:
-        """Let pysyncobj send to a peer. It starts no election while it can send to none."""
+        """Tell pysyncobj that a peer is connected. pysyncobj starts no election while it has no connected peer."""
         self._consensus.sendable.add(node_id)
-        votes = self._consensus.is_other_voter(node_id)
-        (self._onNodeConnected if votes else self._onReadonlyNodeConnected)(Node(node_id))
+        if self._consensus.is_other_voter(node_id):
+            self._onNodeConnected(Node(node_id))
+        else:
+            self._onReadonlyNodeConnected(Node(node_id))
 
     def withdraw(self, node_id: str) -> None:
-        """Stop pysyncobj from sending to a peer."""
+        """Tell pysyncobj that a peer is disconnected, so that it stops sending to that peer."""
         self._consensus.sendable.discard(node_id)
-        votes = self._consensus.is_other_voter(node_id)
-        (self._onNodeDisconnected if votes else self._onReadonlyNodeDisconnected)(Node(node_id))
+        if self._consensus.is_other_voter(node_id):
+            self._onNodeDisconnected(Node(node_id))
+        else:
+            self._onReadonlyNodeDisconnected(Node(node_id))
 
 
 class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published without annotations
-    """pysyncobj's Raft, with one replicated method. The constructor raises what `make_transport` raises.
+    """pysyncobj's Raft implementation, with a single replicated method that collects the committed payloads.
 
-    `between` is called once in every tick, after applying and before sending. `voters` start as those of the log's
-    snapshot or founding. This class applies later changes to them.
+    `between` is called once in every tick, after committed entries are applied and before messages are sent. `voters`
+    must start as the voters of the log's snapshot, or as the initial voters; this class applies later changes to them.
+    The constructor propagates any exception from `make_transport`.
     """
 
     def __init__(
@@ -375,13 +399,14 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         self.role = Role.FOLLOWER
         self.applied: list[Entry] = []
         self.sendable: set[str] = set()
-        """Peers that pysyncobj believes to be connected."""
+        """The ids of the peers that pysyncobj considers connected."""
         self.compaction = Compaction(journal)
         self.on_change: Callable[[int, VoterChange], None] = voters.apply
-        """Called for each applied voter change. `on_snapshot` is called with the voters of an installed snapshot."""
+        """The callback for each applied voter change. It receives the entry's index and the change."""
         self.on_snapshot: Callable[[int, Mapping[str, str] | None], None] = voters.restore
+        """The callback for each installed snapshot. It receives the snapshot's index and voters."""
         self.voters_differ = False
-        """Set while `voters_match` is false. An `install` at the applied index corrects pysyncobj's voters."""
+        """True while pysyncobj's voters differ from the log's. `load_snapshot` at the applied index corrects them."""
         self._between = between
         self.transport = make_transport(self)
         voting = committed_voters(journal.changes_after(voters.index), journal.getRaftCommitIndex())
@@ -399,9 +424,9 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
             appendEntriesPeriod=settings.heartbeat_ms / 1_000,
             raftMinTimeout=NEVER_S,
             raftMaxTimeout=2 * NEVER_S,
-            connectionTimeout=2 * NEVER_S,  # tied to the above by pysyncobj; no transport of ours reads it
+            connectionTimeout=2 * NEVER_S,  # unused, but pysyncobj requires it to be at least raftMaxTimeout
             leaderFallbackTimeout=settings.leader_fallback_ms / 1_000,
-            appendEntriesUseBatch=False,  # True sends entries with the heartbeats only
+            appendEntriesUseBatch=False,  # if True, entries would wait for the next heartbeat
             appendEntriesBatchSizeBytes=APPEND_BATCH_BYTES,
             commandsWaitLeader=False,
             dynamicMembershipChange=False,
@@ -416,7 +441,10 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
 
     @replicated  # type: ignore[untyped-decorator]  # pysyncobj is published without annotations
     def append(self, payload: bytes) -> None:
-        """The one replicated method. It must not fail: pysyncobj would apply the entry again, for ever."""
+        """Collect a committed payload in `applied`.
+
+        This is the only replicated method. It must not raise, because pysyncobj would retry the entry for ever.
+        """
         self.applied.append(Entry(self.raftLastApplied + 1, payload))
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802  # pysyncobj's name
@@ -430,11 +458,16 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         self._between()
 
     def propose(self, payload: bytes) -> None:
-        """As leader, append `payload` to the log now, and send it. To be called within `between` only."""
+        """Append `payload` to the log and send it to the followers. Call this only on the leader, from within
+        `between`.
+        """
         self._append(_REGULAR + payload)
 
     def propose_change(self, change: VoterChange) -> None:
-        """Like `propose`. The caller must ensure that no other change is pending (hazard 17, `VoterChanger`)."""
+        """Append a voter change to the log and send it. Call this only on the leader, from within `between`.
+
+        The caller must ensure that no other change is pending (hazard 17, `VoterChanger`).
+        """
         self._append(_MEMBERSHIP + encode_change(change))
 
     def _append(self, command: bytes) -> None:
@@ -446,26 +479,29 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
             super()._checkCommandsToApply()
 
     def stand(self) -> None:
-        """Start an election now: raise the term, and request votes.
+        """Start an election now: increment the term, and request votes.
 
-        It does nothing while none of the peers is reachable: pysyncobj would remember the request, and act on it when
-        it is out of date. Committed voter changes are applied first, and a node that is no voter then does nothing.
+        This does nothing while no peer is reachable, because pysyncobj would remember the request and act on it when it
+        is out of date. Committed voter changes are applied first, and a node that is then not a voter does nothing.
         """
         if self.commit_index > self.applied_index:
             self.doTick(0.0)
         if self.voters.votes and not self.voters_differ and (self.sendable or self.voters.is_alone):
-            # pysyncobj obeys only its leader, even if that is None.
+            # pysyncobj accepts `timeout_now` only from its current leader, so the sender is that leader, or None.
             self.transport.inject(self._getLeader(), {"type": "timeout_now", "term": self.term})
             self.doTick(0.0)
 
     def learn_term(self, term: int) -> None:
-        """Take a later term than the present one: a leader steps down, a candidate gives up. No vote is given."""
+        """Move to a later term without casting a vote. A leader or candidate becomes a follower."""
         assert term > self.term
         request = {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
         self.transport.inject(self.selfNode, request)
 
     def send_timeout_now(self, node_id: str | None) -> bool:
-        """On the leader, ask a peer that has the whole log to start an election. False if that is not possible now."""
+        """Ask a follower to start an election, in order to transfer the leadership to it.
+
+        Returns False if that is not possible now, for example because the follower does not have the whole log yet.
+        """
         outcomes: list[int] = []
         node = None if node_id is None else Node(node_id)
         self.transferLeadership(node, lambda _result, reason: outcomes.append(reason))
@@ -475,16 +511,16 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         return self.role is Role.LEADER and self.term == term
 
     def matched_index(self, node_id: str) -> int:
-        """On the leader, the index up to which that node's log is known to match; 0 if unknown."""
+        """Return the leader's match index for a peer: how far the peer's log is known to match. It is 0 if unknown."""
         return int(self.getStatus().get(f"match_idx_server_{node_id}", 0))
 
     def is_other_voter(self, node_id: str) -> bool:
-        """Whether pysyncobj counts that node's votes and acknowledgements."""
+        """Return True if `node_id` is a peer whose votes and acknowledgements pysyncobj counts."""
         return Node(node_id) in self.otherNodes
 
     @property
     def voters_match(self) -> bool:
-        """Whether pysyncobj's voters equal the log's.
+        """True if pysyncobj's set of voters equals the set in the last applied voter change.
 
         They can differ on a node that joins. pysyncobj applies each change to the list that the node was started with,
         while each entry holds the complete set.

@@ -1,11 +1,12 @@
-"""One node's replica of the log, on both of its threads.
+"""One node's replica of the Raft log, which spans the node's main loop and a dedicated Raft thread.
 
-`Replica` implements `ReplicatedLog` and `LogCursor` on the loop that called `start`. `Engine` runs on the Raft thread:
-it builds the log's parts, and runs one *turn* after every event and at least every `tick_ms`.
+`Replica` implements `ReplicatedLog` and `LogCursor` on the loop that called `start`. `Engine` runs on the Raft thread.
+It builds the log's components, and runs one *turn* (a tick of pysyncobj and the work around it) after every event and
+at least every `tick_ms`.
 
-Invariants: the listener is not called before the log is open, after `stop`, or after `on_fatal`. An exception of the
-Raft thread or of the listener is reported once, and ends the replica. After a pause of the process, pending messages
-are read before any timeout is evaluated. A lone voter blocks the Raft thread on its disk.
+Invariants: the listener is not called before the log is open, after `stop`, or after `on_fatal`. An exception from the
+Raft thread or from the listener is reported once, and stops the replica. After the process was suspended, pending
+messages are read before any timeout is evaluated. A cluster's only voter blocks the Raft thread while it syncs.
 """
 
 import asyncio
@@ -55,22 +56,29 @@ _log = structlog.get_logger(__name__)
 ResultT = TypeVar("ResultT")
 
 READ_AFTER_PAUSE_S = 0.002
-"""How long a node waits after a pause, so that its sockets are read first."""
+"""The delay before the next tick after the process was suspended, which lets pending messages be read first."""
 STARVED_S = 10
+"""The period within which two long stalls of the Raft thread count as CPU starvation. See `Vitals.is_starved`."""
 
 
 @dataclass(slots=True)
 class Vitals:
-    """What checks have shown so far. Their numbers rise. The Raft thread writes this, and the main loop reads it."""
+    """The results of the Raft thread's health checks, which the main loop reads.
+
+    Checks have increasing numbers. `synced` is the last check whose disk write completed, and `answered` is the last
+    check that each peer responded to.
+    """
 
     synced: int = 0
     answered: Mapping[str, int] = field(default_factory=dict)
     matched: Mapping[str, int] = field(default_factory=dict)
-    """On the leader: how far each voter that is too old to check itself has made the log durable."""
+    """On the leader, the match index of each voter that runs a version without health checks of its own."""
     is_space_low: bool = False
     is_full: bool = False
     is_starved: bool = False
-    """The thread stood still for an election timeout twice within `STARVED_S`. It may pass a check in between."""
+    """True if the Raft thread stalled for an election timeout twice within `STARVED_S`, even if checks passed
+    between.
+    """
 
 
 class Replica:
@@ -80,7 +88,7 @@ class Replica:
     `set_members` replaces them. `founders` are the voters of a new log, or None for a node that joins. They are used
     and stored only when the folder has no log yet. `disk` and `network` are for simulators.
 
-    Raises ValueError when `check_members` does.
+    The constructor raises ValueError if `check_members` rejects `members`.
     """
 
     def __init__(  # noqa: PLR0913  # all dependencies of the log are passed in here
@@ -125,13 +133,13 @@ class Replica:
         self._running = False
         self._stop_requested = False
         self._asking: list[asyncio.Future[Confirmation]] = []
-        """Callers of `confirm` whose round is under way."""
+        """The futures of the `confirm` calls whose round of confirmation is in progress."""
         self._waiting: list[asyncio.Future[Confirmation]] = []
-        """Callers of `confirm` that arrived during a round, and share the next one."""
+        """The futures of the `confirm` calls that arrived during a round of confirmation. They share the next round."""
         self._sequence = 0
         self._transfer: asyncio.Future[bool] | None = None
         self._changes: dict[int, asyncio.Future[None]] = {}
-        """Callers of `change_voters`, by the sequence number of their request."""
+        """The futures of the pending `change_voters` calls, by the sequence number of the request."""
         self._snapshots = snapshots
         self._capturing: asyncio.Task[None] | None = None
 
@@ -144,7 +152,7 @@ class Replica:
     async def start(self, listener: LogListener) -> None:
         """Open the log, and connect to the peers.
 
-        Raises StorageRefused when the folder's content must not be served, DiskFailed when it cannot be read, and
+        Raises StorageRefused when the data folder is unsafe to use, DiskFailed when it cannot be read, and
         OSError when the port cannot be used.
         """
         assert self._thread is None, "a replica is started once"
@@ -161,7 +169,7 @@ class Replica:
             raise
 
     async def stop(self) -> None:
-        """Stop the replica. Raises what closing the network or the journal raises."""
+        """Stop the replica and its threads. Any error from closing the network or the journal is propagated."""
         if self._thread is None:
             return
         error = await self._end()
@@ -208,7 +216,7 @@ class Replica:
 
     @property
     def dropped_proposals(self) -> int:
-        """Proposals that were not appended: another term, a transfer, or too many at once."""
+        """The number of proposals that were dropped because of a term change, a leadership transfer or a full queue."""
         return 0 if self._engine is None else self._engine.exchange.dropped_proposals
 
     @property
@@ -218,16 +226,25 @@ class Replica:
 
     @property
     def journal_bytes(self) -> int:
-        """The size of the log on disk. About as much is held in memory. Snapshots bound both."""
+        """The size of the log on disk. About as much is held in memory, until a snapshot allows it to be compacted."""
         return 0 if self._engine is None else self._engine.journal.size_bytes
 
     @property
     def free_bytes(self) -> int:
-        """The free space on the journal's disk, as of the last second; 0 before the first measurement."""
-        return 0 if self._engine is None else self._engine.journal.writer.free_bytes or 0
+        """The free space on the journal's disk, which is measured every second.
+
+        It is 0 before the first measurement.
+        """
+        if self._engine is None:
+            return 0
+        return self._engine.journal.writer.free_bytes or 0
 
     def check(self, number: int) -> Vitals:
-        """Sync a new record, and send each peer a large message, once for each `number`. Repeat it for the results."""
+        """Start the health check `number` unless it has started already, and return the results so far.
+
+        A check syncs a new record to disk, and sends each peer a large message. Call this repeatedly to poll for the
+        results.
+        """
         self._call_in(lambda engine: engine.check(number))
         return self._open_engine.vitals
 
@@ -257,28 +274,30 @@ class Replica:
         try:
             with asyncio.Runner(loop_factory=lambda: ResolvingLoop(self._thread_factory)) as runner:
                 runner.run(self._serve())
-        except BaseException as raised:  # noqa: BLE001  # handed to the main loop, which ends the process
+        except BaseException as raised:  # noqa: BLE001  # it is passed to the main loop, which exits
             error = raised
         self._post(self._on_ended, error)
 
     async def _serve(self) -> None:
-        loop = self._raft_loop = RaftLoop()  # set first, so that no `stop` or `set_members` is missed
+        # `_raft_loop` is set before anything else, so that no concurrent `stop` or `set_members` is missed.
+        loop = self._raft_loop = RaftLoop()
         try:
             if not self._stop_requested:
                 self._engine = self._make_engine(members=self._members, loop=loop)
                 await self._engine.run(self._thread_factory, self._network, partial(self._post, self._on_opened))
         finally:
             loop.end()
-            await asyncio.sleep(0)  # closed connections release their sockets in the loop's next turn
+            await asyncio.sleep(0)  # closed connections release their sockets in the loop's next iteration
 
     def _post(self, callback: Callable[..., None], *arguments: Any) -> None:
+        """Schedule `callback` on the main loop, from the Raft thread."""
         assert self._loop is not None
         try:
             self._loop.call_soon_threadsafe(callback, *arguments)
         except RuntimeError:
             if not self._loop.is_closed():
                 raise
-            self._call_in(Engine.stop)  # the main loop is closed
+            self._call_in(Engine.stop)  # the main loop has been closed, so the Raft thread must stop too
 
     # -- The main loop -------------------------------------------------------------------------------------------------
 
@@ -288,15 +307,21 @@ class Replica:
         return self._engine
 
     def _call_in(self, callback: "Callable[[Engine], None]") -> None:
-        """Run `callback` on the Raft thread once the log is open; not at all unless that thread runs."""
+        """Schedule `callback` on the Raft thread, to run once the log is open. Do nothing if that thread is not
+        running.
+        """
         if self._raft_loop is not None:
             self._raft_loop.call_in(lambda: callback(self._open_engine))
 
     async def _ask(self, query: "Callable[[Engine], ResultT]") -> ResultT:
+        """Run `query` on the Raft thread, and return its result."""
         answer: Future[ResultT] = Future()
-        self._call_in(
-            lambda engine: answer.set_result(query(engine)) if answer.set_running_or_notify_cancel() else None
-        )
+
+        def run_query(engine: Engine) -> None:
+            if answer.set_running_or_notify_cancel():
+                answer.set_result(query(engine))
+
+        self._call_in(run_query)
         return await asyncio.wrap_future(answer)
 
     def _require_running(self) -> asyncio.AbstractEventLoop:
@@ -335,7 +360,7 @@ class Replica:
             if hand_off.status is not None:
                 self._status = hand_off.status
                 self._listener.on_status(hand_off.status)
-        except Exception as error:  # noqa: BLE001  # a node that could not apply an entry must not go on
+        except Exception as error:  # noqa: BLE001  # a node that fails to apply an entry must stop
             self._die(error)
             return
         for reply in hand_off.replies:
@@ -408,7 +433,7 @@ class Replica:
             self._transfer.set_result(False)
 
     async def _end(self) -> BaseException | None:
-        """End the Raft thread, and return its exception unless that was already reported."""
+        """Stop the Raft thread and wait for it. Return its exception, unless that has already been reported."""
         assert self._thread is not None
         assert self._ended is not None
         self._request_stop()
@@ -417,13 +442,17 @@ class Replica:
             await asyncio.wait({self._capturing})
         error = await asyncio.shield(self._ended)
         self._thread.join()
-        if self._snapshots is not None:  # wait for the queued jobs, which still use the folder
+        if self._snapshots is not None:
+            # Queued snapshot jobs still use the folder. This empty job finishes after all of them.
             await asyncio.wrap_future(self._snapshots.executor.submit(lambda: None))
         return error
 
 
 class RaftLoop:
-    """The running loop of the Raft thread. A callback that raises ends the node, and none runs after the end."""
+    """A wrapper around the Raft thread's event loop, which makes an exception in any callback fatal.
+
+    The exception is stored in the future `ended`. Once that future is done, no further callbacks run.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -431,7 +460,7 @@ class RaftLoop:
         self.ended: asyncio.Future[None] = self._loop.create_future()
 
     def call_in(self, callback: Callable[[], None]) -> None:
-        """Schedule `callback` from any thread."""
+        """Schedule `callback` on the Raft thread. This may be called from any thread."""
         try:
             self._loop.call_soon_threadsafe(self._run, callback)
         except RuntimeError:
@@ -456,16 +485,21 @@ class RaftLoop:
         if not self.ended.done():
             try:
                 callback()
-            except BaseException as error:  # noqa: BLE001  # asyncio would only log it
+            except BaseException as error:  # noqa: BLE001  # asyncio would only log the exception and continue
                 self.end(error)
 
     def _log_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-        """Log an error that asyncio has no caller for. These occur while a connection opens or closes."""
+        """Log an error that asyncio passes to the loop's exception handler, which happens when connections open or
+        close.
+        """
         _log.warning("raft_connection_trouble", reason=str(context.get("exception") or context.get("message")))
 
 
 class Engine:
-    """An open log, on the Raft thread. The constructor raises StorageRefused, FoundedTwice, DiskFailed and OSError."""
+    """The Raft thread's half of a replica, which opens the log, connects its components and drives pysyncobj's ticks.
+
+    The constructor raises StorageRefused, FoundedTwice, DiskFailed and OSError.
+    """
 
     def __init__(
         self,
@@ -505,7 +539,8 @@ class Engine:
             node_id=node_id,
             voters=voters,
             settings=settings,
-            random=Random(random.getrandbits(64)),  # the system's generator would cost a system call for every message
+            # A seeded generator is used, because the system's generator would cost a system call for every message.
+            random=Random(random.getrandbits(64)),
             monotonic_ns=monotonic_ns,
             serves=lambda: not self.exchange.watchdog.loop_hangs,
         )
@@ -538,7 +573,8 @@ class Engine:
             make_transport=make_transport,
             between=self._between,
         )
-        self.consensus.on_change, self.consensus.on_snapshot = membership.on_change, self._on_snapshot
+        self.consensus.on_change = membership.on_change
+        self.consensus.on_snapshot = self._on_snapshot
         self.transport = cast("GuardedTransport", self.consensus.transport)
         self.peering = Peering(
             identity=self._identity,
@@ -551,7 +587,8 @@ class Engine:
             listener=self.transport,
             on_bug=self._loop.end,
         )
-        self.transport.connections, self.transport.on_echo = self.peering.connections, self.exchange.on_echo
+        self.transport.connections = self.peering.connections
+        self.transport.on_echo = self.exchange.on_echo
         membership.recheck_admission = self.transport.connections.recheck_admission
 
     def _build_snapshots(self, restored: Restored | None, random: Random) -> None:
@@ -582,11 +619,11 @@ class Engine:
         )
 
     async def run(self, thread_factory: ThreadFactory, network: Network | None, on_open: Callable[[], None]) -> None:
-        """Open the port, call `on_open`, run until `stop`, and close everything. Raises what a turn raises."""
+        """Start listening, call `on_open`, run Raft until `stop` or a fatal error, and then close everything."""
         try:
             self.journal.writer.start(thread_factory, f"journal-{self._identity.node_id}")
             await self.peering.start(network)
-            on_open()  # before the first turn, which may have entries to hand over
+            on_open()  # this must precede the first tick, which may already deliver entries to the main loop
             self._turned_ns = self._monotonic_ns()
             self._on_timer()
             await self._loop.ended
@@ -600,26 +637,31 @@ class Engine:
         self._loop.end()
 
     def submit(self, request: Request) -> None:
-        """On the main loop: queue a request, and wake the Raft thread unless a turn is already due."""
+        """Queue a request from the main loop, and wake the Raft thread unless a tick is already scheduled."""
         if self.exchange.put(request) and not self._turn_due:
             self._turn_due = True
             self._loop.call_in(self.turn)
 
     def check(self, number: int) -> None:
+        """Start the health check `number` if it is new, and update `vitals` with the results so far."""
         if self._checked < number:
             self._checked = number
             self.journal.writer.measure_space()
             self.journal.store_commit_index(even_if_same=True)
             self.journal.when_durable(partial(setattr, self.vitals, "synced", number))
         self.vitals.answered = self.peering.check_links(number)
-        peers = self.vitals.answered.keys() & self.consensus.voters.others if self.consensus.role is Role.LEADER else ()
-        old = (each for each in peers if not self.peering.connections.greeting_of(each).answers_checks)
-        self.vitals.matched = {each: self.consensus.matched_index(each) for each in old}
-        self.vitals.is_space_low, self.vitals.is_full = self.journal.is_space_low, self.journal.writer.free_bytes == 0
-        self.vitals.is_starved = sum(self._turned_ns - each < STARVED_S * NS_PER_S for each in self._pauses_ns) > 1
+        followers: set[str] = set()
+        if self.consensus.role is Role.LEADER:
+            followers = self.vitals.answered.keys() & self.consensus.voters.others
+        outdated = (each for each in followers if not self.peering.connections.greeting_of(each).answers_checks)
+        self.vitals.matched = {each: self.consensus.matched_index(each) for each in outdated}
+        self.vitals.is_space_low = self.journal.is_space_low
+        self.vitals.is_full = self.journal.writer.free_bytes == 0
+        recent_pauses = [each for each in self._pauses_ns if self._turned_ns - each < STARVED_S * NS_PER_S]
+        self.vitals.is_starved = len(recent_pauses) > 1
 
     def _turn_soon(self) -> None:
-        """Schedule a turn after the events that are already queued."""
+        """Schedule `run_turn` after the events that are already queued, unless it is scheduled already."""
         if not self._turn_due:
             self._turn_due = True
             self._loop.call_soon(self.turn)
@@ -630,7 +672,9 @@ class Engine:
         self.turn()
 
     def turn(self) -> None:
-        self._turn_due = False  # before the requests are read, so that a later `submit` wakes the thread again
+        """Run one tick of pysyncobj, along with the snapshot schedule. After a stall, postpone the tick briefly."""
+        # The flag is cleared before the requests are read, so that a later `submit` wakes this thread again.
+        self._turn_due = False
         passed_ns = self._monotonic_ns() - self._turned_ns
         self._turned_ns += passed_ns
         if passed_ns > self._settings.heartbeat_ms * NS_PER_MS:
@@ -642,7 +686,8 @@ class Engine:
             self._loop.call_later(READ_AFTER_PAUSE_S, self.turn)
             return
         if self.consensus.voters.is_alone:
-            self.journal.wait_durable()  # in its next tick pysyncobj commits all that a lone node has in its log
+            # With only one voter, pysyncobj commits the whole log in its next tick, so the log must be synced first.
+            self.journal.wait_durable()
         if self._snapshots is not None:
             self.schedule.turn(self.consensus.applied_index)
         self.transport.tick()
@@ -652,20 +697,26 @@ class Engine:
         self.exchange.between(self.consensus, self.transport)
 
     def _on_progress(self) -> None:
-        """On the thread that wrote: records became durable, or writing failed."""
+        """Notify the Raft thread that journal records became durable, or that a write failed. Runs on the writing
+        thread.
+        """
         if not self._advance_due:
             self._advance_due = True
             self._loop.call_in(self._advance)
 
     def _advance(self) -> None:
-        self._advance_due = False  # before the journal is read, so that later progress calls again
+        # The flag is cleared before the writer's progress is read, so that later progress schedules another call.
+        self._advance_due = False
         self.journal.advance()
         if self.consensus.role is Role.LEADER and self.consensus.voters.is_alone:
-            self._turn_soon()  # no acknowledgement will cause the turn that commits
+            self._turn_soon()  # without followers, no acknowledgement would trigger the tick that commits
 
     def _on_snapshot(self, index: int, disks: Mapping[str, str] | None) -> None:
         leader = self.transport.connections.get(self.consensus.leader or "")
-        self.membership.on_snapshot(index, disks, "" if leader is None or leader.hello is None else leader.hello.origin)
+        leaders_origin = ""
+        if leader is not None and leader.hello is not None:
+            leaders_origin = leader.hello.origin
+        self.membership.on_snapshot(index, disks, leaders_origin)
 
     def _in_background(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         assert self._snapshots is not None, "a log without a machine has no snapshots"

@@ -13,25 +13,28 @@ from garbagetruck.base.addresses import AddressError, split_address
 from garbagetruck.cluster.raft.tls import TlsFiles
 
 APPEND_BATCH_BYTES = 4 * 1024 * 1024
-"""The size of the entries in one message. It is fixed: pysyncobj splits and corrupts an entry this large."""
+"""The size limit for the entries in one `AppendEntries`.
+
+It is not configurable, because pysyncobj splits and corrupts any single entry that reaches this size.
+"""
 
 PROPOSAL_BYTES_MAX = 1024 * 1024
-"""The highest `proposal_bytes_max`. Never lower it below what a journal may already hold."""
+"""The upper limit for `proposal_bytes_max`. Never lower it, because existing journals may hold entries this large."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimingRule:
-    """The field `name` must be at least, or at most, `factor` times the field `other`."""
+    """A constraint between two timing settings: `name` must be at least, or at most, `factor` times `other`."""
 
     name: str
     limit: Literal["at least", "at most"]
     factor: float
     other: str
     harm: str
-    """What would happen without the rule."""
+    """The consequence of violating the rule, for use in the error message."""
 
     def bound_ms(self, timing: object) -> int:
-        """`timing` is `RaftSettings`, or a record with the same fields."""
+        """Return the rule's limit in milliseconds, computed from `timing` (a `RaftSettings`, or an object like it)."""
         return int(self.factor * getattr(timing, self.other))
 
 
@@ -48,54 +51,62 @@ TIMING_RULES = (
         "a leader that is cut off would continue while another is elected",
     ),
 )
-"""The relations between the timeouts. `RaftSettings` enforces them, and the configuration reports them by its keys."""
+"""The constraints between the Raft timeouts. Both `RaftSettings` and the configuration file's checks enforce them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSettings:
-    """Timing and bounds. Raises ValueError that names the field, its value and the remedy."""
+    """The timeouts and size limits of the Raft log. An invalid value raises a ValueError that names the field."""
 
     heartbeat_ms: int = 100
-    """How often an idle leader sends to its followers."""
+    """The interval at which an idle leader sends heartbeats to its followers."""
     election_timeout_ms_min: int = 500
-    """A follower that hears no leader for a random time between these two stands for election."""
+    """The lower limit of the randomised election timeout, after which a follower without a leader starts an
+    election.
+    """
     election_timeout_ms_max: int = 1_000
     leader_fallback_ms: int = 500
-    """A leader that a majority has not answered for this long steps down (I8)."""
+    """The time after which a leader steps down if a majority has not responded to it (I8)."""
     connection_timeout_ms: int = 3_000
-    """A connection on which nothing was read for this long is closed."""
+    """The time after which a connection is closed if nothing was received on it."""
     connection_retry_ms: int = 100
     """The delay after the first failed attempt to connect. It doubles with each failure, less some jitter."""
     connection_retry_ms_max: int = 1_000
-    """The longest wait between two attempts."""
+    """The maximum delay between two attempts to connect to a peer."""
     proposal_bytes_max: int = PROPOSAL_BYTES_MAX
-    """The largest payload `propose` accepts."""
+    """The largest payload that `propose` accepts."""
     proposals_waiting_max: int = 1_024
-    """The length of the queue to the Raft thread. Further proposals are dropped."""
+    """The capacity of the request queue to the Raft thread. Proposals are dropped while the queue is full."""
     outgoing_bytes_max: int = 24 * 1024 * 1024
-    """The write buffer for one peer.
+    """The size limit of each peer's write buffer.
 
-    Above half of it the peer gets no entries, and Raft resends them later. Above all of it the connection is closed.
+    Above half of the limit, the peer gets no entries, and Raft resends them later. Above the limit, the connection is
+    closed.
     """
     strangers_max: int = 16
-    """The number of connections that have not greeted yet. Each further one ends an older one."""
+    """The maximum number of incoming connections that have not sent a `Hello` yet. Each further one evicts an older
+    one.
+    """
     segment_bytes: int = 64 * 1024 * 1024
     """The size of a journal segment. It is preallocated, and deleted only as a whole."""
     free_bytes_alarm: int = 512 * 1024 * 1024
-    """With less free space on the disk than this, new leases and sessions are refused; renewals still find room."""
+    """The free disk space below which new leases and sessions are refused, so that there is still room for renewals."""
     snapshot_entries: int = 100_000
-    """A snapshot is taken after this many entries, or up to a quarter fewer."""
+    """The number of new log entries that triggers a snapshot. It is randomly lowered by up to a quarter."""
     snapshot_log_bytes: int = 32 * 1024 * 1024
-    """A snapshot is also taken after this much payload, which a restart replays in a few seconds.
+    """The amount of new log payload that triggers a snapshot. A restart replays the default in a few seconds.
 
-    The log of up to two such intervals is kept on disk and in memory.
+    Up to twice this much of the log is kept on disk and in memory.
     """
     snapshot_interval_ms: int = 60_000
-    """When the last snapshot is this old, an eighth of either bound is enough. So an idle node restarts quickly."""
+    """The age of the last snapshot after which an eighth of the usual log growth triggers a new one.
+
+    This keeps the restart of an idle node fast.
+    """
     tls: TlsFiles | None = None
     """Certificates for the connections between nodes. Without them, members need loopback or `insecure_plaintext`."""
     entry_format: int = 3
-    """The newest format of entries that this node reads. It is only announced to the peers."""
+    """The newest format version of log entries that this node can read. It is only used to inform the peers."""
     insecure_plaintext: bool = False
     """Allow any address without TLS. Anyone who reaches a Raft port can then read and write the cluster's state."""
 
@@ -124,7 +135,8 @@ class RaftSettings:
         for rule in TIMING_RULES:
             value_ms = getattr(self, rule.name)
             bound_ms = rule.bound_ms(self)
-            if value_ms < bound_ms if rule.limit == "at least" else value_ms > bound_ms:
+            is_violated = value_ms < bound_ms if rule.limit == "at least" else value_ms > bound_ms
+            if is_violated:
                 reason = f"that is {rule.factor} x {rule.other}; otherwise {rule.harm}"
                 raise self._out_of_bounds(rule.name, f"{rule.limit} {bound_ms}", reason)
         if self.tls is not None and self.insecure_plaintext:
@@ -135,40 +147,48 @@ class RaftSettings:
 
     @property
     def tick_ms(self) -> int:
-        """The longest that the Raft thread sleeps; it bounds how late a heartbeat or an election can be."""
+        """The longest time that the Raft thread sleeps between ticks, which limits how late a heartbeat or election can
+        be.
+        """
         return max(1, self.heartbeat_ms // 5)
 
     @property
     def handshake_ms_max(self) -> int:
-        """A connection that is not admitted within this time is closed."""
+        """The time that a new connection gets for its TLS handshake, and again for its `Hello`, before it is closed."""
         return self.election_timeout_ms_max
 
     @property
     def keep_alive_ms(self) -> int:
-        """A connection that was idle for this long carries an `Alive`."""
+        """The idle time after which a keep-alive message is sent on a connection."""
         return self.connection_timeout_ms // 4
 
     @property
     def unheard_ms_max(self) -> int:
-        """The longest time between two attempts of a peer to connect. After it, this node dials that peer itself."""
+        """How long this node waits for a peer to connect to it, before dialling that peer itself.
+
+        This is the longest possible time between two of the peer's connection attempts.
+        """
         return self.handshake_ms_max + self.connection_retry_ms_max
 
     @property
     def lost_leader_spread_ms(self) -> int:
-        """The random delay, after the minimum timeout, of followers that lost the connection to their leader."""
+        """The maximum random delay that a follower adds to the minimum election timeout when its leader disconnects."""
         return self.election_timeout_ms_min // 4
 
     @property
     def main_loop_ms_max(self) -> int:
-        """A leader steps down when its main loop has hung for this long.
+        """The time for which a leader's main loop may be unresponsive before the leader steps down.
 
-        It exceeds the election timeout: a long turn is usually over by then, and an election would take as long.
+        It exceeds the election timeout, because a slow callback has usually finished by then, and an election would
+        take just as long.
         """
         return 2 * self.election_timeout_ms_max
 
     @property
     def transfer_ms_max(self) -> int:
-        """The bound on a transfer of leadership: the target catches up, is elected, and is heard from."""
+        """The timeout for a leadership transfer, within which the target must catch up, win the election and report
+        back.
+        """
         return 2 * self.election_timeout_ms_max
 
 
@@ -191,12 +211,12 @@ class RaftMember:
             self.host.encode("idna")
         except AddressError as error:
             raise ValueError(f"raft address of {self.node_id}: {error}") from error
-        except UnicodeError as error:  # a look-up would raise this in place of an OSError
+        except UnicodeError as error:  # a later DNS lookup would raise this too, where only OSError is handled
             raise ValueError(f"raft address of {self.node_id}: {self.host!r} is not a valid host name") from error
 
     @property
     def host(self) -> str:
-        """An IP address or a name; `localhost` stands for 127.0.0.1."""
+        """The IP address or host name in `address`. `localhost` is replaced by 127.0.0.1."""
         host, _ = split_address(self.address)
         return "127.0.0.1" if host == "localhost" else host
 
@@ -206,7 +226,9 @@ class RaftMember:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether the address is certain to be on this machine. The only name that counts is localhost."""
+        """True if the address is a loopback IP address or `localhost`. Other host names are not resolved, and give
+        False.
+        """
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
@@ -215,16 +237,17 @@ class RaftMember:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """This node's identity, as it is sent in the greeting.
+    """The ids that identify this node to its peers when it connects.
 
-    `disk_id` is the random id of its data folder. A peer that knows this node by another one refuses it.
+    `disk_id` is the random id of the node's data folder. A peer that has another disk id on record for this node
+    refuses it.
     """
 
     cluster_id: str
     node_id: str
     disk_id: str
     incarnation: int = 1
-    """A restore begins a new incarnation, whose nodes refuse those of earlier ones."""
+    """The cluster's incarnation number, which increases with each restore. Nodes refuse peers with another number."""
 
 
 def check_members(identity: Identity, members: Sequence[RaftMember], settings: RaftSettings) -> None:
@@ -250,5 +273,5 @@ def check_members(identity: Identity, members: Sequence[RaftMember], settings: R
 
 
 def is_address_allowed(member: RaftMember, settings: RaftSettings) -> bool:
-    """Whether the address may be used: with TLS, on loopback, or with `insecure_plaintext`."""
+    """Return True if the member's address may be used: with TLS, on loopback, or with `insecure_plaintext`."""
     return settings.tls is not None or settings.insecure_plaintext or member.is_loopback

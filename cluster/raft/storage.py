@@ -1,4 +1,6 @@
-"""A replica's folder, and the small files that identify its log and its peers' disks.
+"""Manages a replica's data folder, including the small JSON files that identify its log and its peers' disks.
+
+A *disk id* is the random id of a node's data folder. A *founder* is one of the voters that bootstrapped the cluster.
 
 - `journal/` and `snapshots/` hold the log.
 - `founding.json` records how the log began (`Founding`), and which log it is (`Origin`).
@@ -7,7 +9,7 @@
 Invariants: each small file is replaced atomically. It has a checksum, because a damaged byte could name another node or
 disk and still be valid JSON. A disk error raises DiskFailed, which ends the node.
 
-Threads: the Raft thread. The functions may run on any thread, one at a time for each file.
+The classes are used on the Raft thread. The functions may run on any thread, but only one at a time for each file.
 """
 
 import hashlib
@@ -43,7 +45,7 @@ ContentT = TypeVar("ContentT")
 
 
 def _read_json(disk: Disk, path: Path, type_: type[ContentT]) -> ContentT | None:
-    """The file's content; None if it does not exist. Raises JournalDamaged and DiskFailed."""
+    """Read a JSON file as `type_`, or return None if it does not exist. Raises JournalDamaged and DiskFailed."""
     with disk_errors("reading", path):
         try:
             file = disk.open(path)
@@ -73,7 +75,7 @@ def _write_json(disk: Disk, path: Path, content: object) -> None:
 
 
 def checksum_of(content: object) -> str:
-    """A checksum of decoded content, so that white space does not matter."""
+    """Return the CRC32 of `content` as canonical JSON, so that whitespace and key order in the file do not matter."""
     return f"{crc32(msgspec.json.encode(content, order='sorted')):08x}"
 
 
@@ -87,24 +89,33 @@ def verify_checksum(path: Path, content: object, checksum: str) -> None:
 
 
 class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The voters before the log's first entry. Later edits of the node's configuration do not affect them.
+    """The content of `founding.json`: the cluster's initial voters, from before the log's first entry.
 
-    It is stored before the journal is created. Only `origin` and `refuted_by` are added later, each once.
+    It is stored before the journal is created, and later edits of the node's configuration do not affect it. Only
+    `origin` and `refuted_by` are filled in later, each at most once.
     """
 
     voters: list[str]
     is_founder: bool
-    """Whether this node is one of them. A joining node has an unverified list, and counts no votes by it."""
+    """True if this node is one of the initial voters.
+
+    If the node joined later, its `voters` list is unverified, and is not used for counting votes.
+    """
     origin: str = ""
-    """A digest of the first applied entry. Empty until one is applied, or if it was compacted away before."""
+    """A hash of the log's first applied entry, which identifies the log.
+
+    It is empty until an entry is applied, or if the first entry had already been compacted.
+    """
     refuted_by: str = ""
-    """The peer that has a log and knows this founder by another disk. If it is set, the node does not start."""
+    """The id of a peer that has a log and has another disk id on record for this founder. If set, the node cannot
+    start.
+    """
     checksum: str = ""
-    """The checksum of the other fields. It is set only in the file."""
+    """The checksum of the other fields. It is set only in the stored file, and is empty in memory."""
 
     @property
     def mark(self) -> str:
-        """A digest of the founders' names. Empty for a node that joins."""
+        """A hash of the initial voters' names, or "" if this node joined the cluster later."""
         names = msgspec.json.encode(sorted(self.voters))
         return hashlib.blake2b(names, digest_size=8).hexdigest() if self.is_founder else ""
 
@@ -112,9 +123,10 @@ class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def open_founding(
     disk: Disk, folder: Path, *, node_id: str, members: Iterable[str], founders: Sequence[str] | None, has_log: bool
 ) -> Founding:
-    """Load the founding, or store a new one: of `founders`, or with None, of the members in `members` but this node.
+    """Load `founding.json`, or create it if this is the node's first start.
 
-    Raises JournalDamaged, DiskFailed, and ValueError when the founders do not include this node.
+    In a new file the initial voters are `founders`. If that is None, the node is joining, and they are the other
+    `members`. Raises JournalDamaged, DiskFailed, and ValueError if `founders` does not include this node.
     """
     path = folder / "founding.json"
     if (stored := _read_json(disk, path, Founding)) is not None:
@@ -125,17 +137,16 @@ def open_founding(
         raise JournalDamaged(path, "it is gone, and every node writes it before its log")
     if founders is not None and node_id not in founders:
         raise ValueError(f"the founders of a log, {[*founders]}, do not include the node that begins it, {node_id}")
-    founding = (
-        Founding(sorted({*members} - {node_id}), is_founder=False)
-        if founders is None
-        else Founding(sorted(founders), is_founder=True)
-    )
+    if founders is None:
+        founding = Founding(sorted({*members} - {node_id}), is_founder=False)
+    else:
+        founding = Founding(sorted(founders), is_founder=True)
     store_founding(disk, folder, founding)
     return founding
 
 
 def store_founding(disk: Disk, folder: Path, founding: Founding) -> None:
-    """Raises DiskFailed."""
+    """Write `founding.json` atomically, with its checksum. Raises DiskFailed."""
     stored = replace(founding, checksum=checksum_of(founding))
     _write_json(disk, folder / "founding.json", stored)
 
@@ -144,13 +155,13 @@ def store_founding(disk: Disk, folder: Path, founding: Founding) -> None:
 
 
 CHECKSUM_KEY = ""
-"""The key under which the files store their checksums. No node has this name."""
+"""The key of the checksum in `peers.json` and `removed.json`. It cannot clash with a node id, which is never empty."""
 REMOVED_MAX = 256
-"""Removed disks that are remembered; past it the oldest is forgotten."""
+"""The maximum number of removed voters' disks to remember. Beyond this, the oldest is forgotten."""
 
 
 class PeerDisks:
-    """The disk with which each peer first connected, and the disks of removed voters.
+    """A persistent record of the disk id with which each peer first connected, and of removed voters' disk ids.
 
     `peers.json` is `{"n2": "6f0c…", "": CHECKSUM}`, and is synced before a new peer is admitted. `removed.json` lists
     pairs of name and disk, and last the checksum.
@@ -167,9 +178,10 @@ class PeerDisks:
         self._removed: list[tuple[str, str]] = []
 
     def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
-        """Whether `node_id` has `disk_id`. A new node's disk is recorded. Raises JournalDamaged, DiskFailed.
+        """Return True if `disk_id` is the disk on record for `node_id`, or if that node has no disk on record yet.
 
-        Always False for a node that does not claim to be a founder.
+        A new node's disk is recorded, unless it belonged to a removed voter. The result is always False for a node that
+        does not claim to be a founder. Raises JournalDamaged and DiskFailed.
         """
         if not is_founder:
             return False
@@ -182,18 +194,22 @@ class PeerDisks:
         return known == disk_id
 
     def has_another(self, node_id: str, disk_id: str) -> bool:
-        """Whether another disk is recorded for `node_id`. Raises JournalDamaged, DiskFailed."""
+        """Return True if a disk other than `disk_id` is on record for `node_id`.
+
+        Raises JournalDamaged and DiskFailed.
+        """
         return self.load().get(node_id, disk_id) != disk_id
 
     def was_removed(self, node_id: str, disk_id: str) -> bool:
-        """Whether that disk was a voter's, and its removal was applied."""
+        """Return True if `node_id` was a voter with this disk, and has been removed from the cluster."""
         self.load()
         return (node_id, disk_id) in self._removed
 
     def record_removal(self, node_id: str, disk_id: str) -> None:
-        """Record the removal of a voter. Raises JournalDamaged, DiskFailed.
+        """Record that a voter was removed, and free its name for reuse. Raises JournalDamaged and DiskFailed.
 
-        `disk_id` is empty if the log names no disk. Then none is marked: the recorded one may be a successor's.
+        `disk_id` is empty if the log does not name the voter's disk. In that case no disk is marked as removed, because
+        the disk on record may already belong to a new member with the same name.
         """
         known = self.load().get(node_id)
         removed = (node_id, disk_id)
@@ -209,14 +225,20 @@ class PeerDisks:
             self._store({each: disk for each, disk in self.load().items() if each != node_id})
 
     def load(self) -> dict[str, str]:
-        """The recorded disks. The files are read only once. Raises JournalDamaged, DiskFailed."""
+        """Return the recorded disk id of each peer, reading the files on first use.
+
+        Raises JournalDamaged, DiskFailed.
+        """
         if self._disk_ids is None:
             disk_ids = _read_json(self._disk, self._path, dict[str, str]) or {}
             verify_checksum(self._path, disk_ids, disk_ids.pop(CHECKSUM_KEY, ""))
             removed = _read_json(self._disk, self._removed_path, list[tuple[str, str]]) or []
-            checksum = removed.pop()[1] if removed and removed[-1][0] == CHECKSUM_KEY else ""
+            checksum = ""
+            if removed and removed[-1][0] == CHECKSUM_KEY:
+                _, checksum = removed.pop()
             verify_checksum(self._removed_path, removed, checksum)
-            self._disk_ids, self._removed = disk_ids, [each for each in removed if each[0] != CHECKSUM_KEY]
+            self._disk_ids = disk_ids
+            self._removed = [each for each in removed if each[0] != CHECKSUM_KEY]
         return self._disk_ids
 
     def _store(self, disk_ids: dict[str, str]) -> None:
@@ -225,7 +247,7 @@ class PeerDisks:
 
 
 class VoterDisks:
-    """Decides which disk a peer may have.
+    """Checks that a connecting peer still has the data folder (identified by its disk id) that the cluster expects.
 
     A voter that returns with another disk has lost its votes and acknowledged entries. Counting it could elect a leader
     that lacks committed entries. So:
@@ -246,9 +268,10 @@ class VoterDisks:
         self._record_of = record_of
 
     def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
-        """Whether `node_id` may have `disk_id`. Raises JournalDamaged, DiskFailed.
+        """Return True if `disk_id` is acceptable for `node_id`. Raises JournalDamaged and DiskFailed.
 
-        While the voters are not certain, this node counts no votes. It then admits a joined disk without recording it.
+        A joining node that does not know the real voters yet counts no votes. It can therefore accept a non-founder
+        under a founder's name, and does not record that disk.
         """
         known = self._voters.disks.get(node_id)
         if known is None:
@@ -260,11 +283,13 @@ class VoterDisks:
         return self._met.is_known_or_new(node_id, disk_id)
 
     def has_another(self, node_id: str, disk_id: str) -> bool:
-        """Whether `node_id` votes, and is known by another disk. Raises JournalDamaged, DiskFailed."""
+        """Return True if `node_id` is a voter with a different disk on record. Raises JournalDamaged and DiskFailed."""
         known = self._voters.disks.get(node_id)
         if known is None:
             return False
-        return known != disk_id if known else self._met.has_another(node_id, disk_id)
+        if known:
+            return known != disk_id
+        return self._met.has_another(node_id, disk_id)
 
 
 # -- The folder --------------------------------------------------------------------------------------------------------
@@ -275,7 +300,7 @@ JOURNAL = "journal"
 
 @dataclass(frozen=True, slots=True)
 class Storage:
-    """A folder on a disk, and the machine to take snapshots of, if any."""
+    """A replica's data folder and the disk that it is on. `snapshots` is None if the replica takes no snapshots."""
 
     folder: Path
     disk: Disk
@@ -288,7 +313,7 @@ class Storage:
     def journal(
         self, identity: Identity, settings: RaftSettings, random: Random, on_progress: Callable[[], None]
     ) -> Journal:
-        """The journal, not opened."""
+        """Create the `Journal` object for this folder, without opening it."""
         owner = Owner(identity.cluster_id, identity.disk_id)
         site = Site(
             self.disk, self.folder / JOURNAL, owner, settings.segment_bytes, lambda: random.randbytes(NONCE_BYTES)
@@ -297,10 +322,11 @@ class Storage:
 
 
 def open_log(store: SnapshotStore, journal: Journal, decode: Callable[[Iterator[bytes]], object]) -> Restored | None:
-    """Load the newest intact snapshot, open the journal, and align it, before pysyncobj is created (hazards 2 and 6).
+    """Load the newest intact snapshot, open the journal, and align the journal to the snapshot.
 
-    A damaged snapshot is skipped only if nothing is lost: the journal must reach from an older snapshot, or from the
-    first entry, to the damaged one's index. Returns None without a snapshot. Raises StorageRefused and DiskFailed.
+    This must happen before pysyncobj is created (hazards 2 and 6). A damaged snapshot is skipped only if no data is
+    lost: the journal must reach from an older snapshot, or from the first entry, to the damaged snapshot's index.
+    Returns None if there is no snapshot. Raises StorageRefused and DiskFailed.
     """
     header, state, damaged = store.load_newest_intact(decode)
     index = 0 if header is None else header.index
@@ -326,11 +352,14 @@ def open_log(store: SnapshotStore, journal: Journal, decode: Callable[[Iterator[
 
 
 class Origin:
-    """Distinguishes logs that were founded under the same names. Raises FoundedTwice for a refuted folder.
+    """Identifies this node's log, to tell it apart from another log that was bootstrapped with the same node names.
 
-    A founder that lost its disk and is bootstrapped again can form a majority with a founder that never ran. They begin
-    a second log, and the nodes of the two logs must not mix. The origin is a digest of the first entry. That entry
-    names the proposer's disk, so it differs for every founding.
+    A founder that lost its disk and is bootstrapped again can form a majority with a founder that never ran. They start
+    a second log, and the nodes of the two logs must not mix. A log's *origin* is a hash of its first entry. That entry
+    names the proposer's disk, so it differs for every bootstrap.
+
+    A peer *refutes* a founder by reporting that it has another disk on record for it. The constructor raises
+    FoundedTwice if this has happened to the folder before.
 
     Invariants: a known origin never changes, and is durable before it is sent in a greeting. Only a peer with an origin
     can refute a founder. A folder is marked as refuted only while it has no origin itself.
@@ -345,28 +374,31 @@ class Origin:
             raise self._founded_twice(founding.refuted_by)
 
     def begin(self, *, at_first: bool) -> None:
-        """Prepare for applying entries. `at_first` means that they start with the log's first entry."""
+        """Prepare to compute the origin from the first applied entry.
+
+        `at_first` is True if the node will apply the log from its start, rather than from a snapshot.
+        """
         self._awaits_first = at_first and not self.name
 
     @property
     def name(self) -> str:
-        """Empty as long as it is not known."""
+        """The hash that identifies this node's log, or "" if it is not known yet."""
         return self._founding.origin
 
     @property
     def mark(self) -> str:
-        """The digest of the founders' names (`Founding.mark`)."""
+        """A hash of the initial voters' names, or "" if this node joined the cluster later."""
         return self._founding.mark
 
     def on_applied(self, entries: Sequence[Entry]) -> None:
-        """Take the origin from the first applied entry. Raises DiskFailed."""
+        """Compute and store the origin if `entries` starts with the log's first payload. Raises DiskFailed."""
         if self._awaits_first and entries:
             self._awaits_first = False
             salt = entries[0].index.to_bytes(8, "big")
             self.adopt(hashlib.blake2b(entries[0].payload, digest_size=16, salt=salt).hexdigest())
 
     def on_snapshot(self, name: str) -> None:
-        """Take the origin, if any, from the greeting of the leader that sent a snapshot. Raises DiskFailed."""
+        """Store the origin `name` of the leader that sent a snapshot, unless this node has one. Raises DiskFailed."""
         self._awaits_first = False
         self.adopt(name)
 
@@ -375,11 +407,18 @@ class Origin:
             self._store(replace(self._founding, origin=name))
 
     def is_apart(self, name: str) -> bool:
-        """Whether a peer with that origin has another log than this node."""
+        """Return True if a peer's origin `name` shows that it has a different log.
+
+        False if either origin is unknown.
+        """
         return bool(self.name and name) and name != self.name
 
     def refute(self, by: str) -> None:
-        """The peer `by` has a log, and knows this node by another disk. Raises FoundedTwice on a founder."""
+        """Handle a report from the peer `by`, which has a log, that it has another disk on record for this node.
+
+        If this node is a founder, raise FoundedTwice. If it also has no origin yet, first record the report, so that
+        later starts fail too.
+        """
         founding = self._founding
         if not founding.is_founder:
             return
@@ -396,40 +435,41 @@ class Origin:
 
 
 # -- Salvage -----------------------------------------------------------------------------------------------------------
-# Reads and verifies a replica's folder after a disaster, without changing it.
+# `read_log` reads and verifies a replica's folder after a disaster, without changing the folder.
 #
 # It returns the newest intact snapshot and all later entries, as the replica's next start would find them. The stored
 # commit index is reported, but does not limit the entries: see docs/decisions/0020.
 #
 # Invariants: damage is never skipped, except for a snapshot that an older one and the log can replace.
 #
-# Must not know: what states and entries mean. Threads: any, while no process serves the folder.
+# This code must not depend on the meaning of states and entries. It may run on any thread, while no node uses the
+# folder.
 
 StateT = TypeVar("StateT")
 
 
 @dataclass(frozen=True, slots=True)
 class SavedLog(Generic[StateT]):
-    """The content of a replica's folder."""
+    """The snapshot and log entries that were read from a stopped replica's folder, for disaster recovery."""
 
     state: StateT | None
-    """What the snapshot holds; None when the log goes back to its first entry."""
+    """The state decoded from the snapshot, or None if there is no snapshot and the log starts at its first entry."""
     snapshot_index: int
-    """The index of the snapshot; 0 without one."""
+    """The last log index that the snapshot covers, or 0 if there is no snapshot."""
     entries: Sequence[Entry]
     """The entries after the snapshot that carry a payload."""
     last_index: int
     last_term: int
     term: int
-    """The highest term on this disk; at least `last_term`."""
+    """The highest term that this replica has stored. It is at least `last_term`."""
     commit_index: int
-    """A lower bound of the commit index, which is stored about once a second."""
+    """The last stored commit index. The real one may be higher, because it is stored only about once a second."""
 
 
 def read_log(
     folder: Path, owner: Owner, decode: Callable[[Iterator[bytes]], StateT], *, disk: Disk = READ_ONLY_DISK
 ) -> SavedLog[StateT]:
-    """Read the replica in `folder`. Raises StorageRefused and DiskFailed."""
+    """Read a stopped replica's snapshot and log, without modifying `folder`. Raises StorageRefused and DiskFailed."""
     storage = Storage(folder, disk)
     store = SnapshotStore(disk, storage.snapshots_folder, cluster_id=owner.cluster_id)
     has_snapshots = _has(disk, folder, storage.snapshots_folder)
@@ -461,7 +501,7 @@ def read_log(
 
 
 def _read_journal(storage: Storage, owner: Owner, header: SnapshotHeader | None) -> Replay:
-    """The log after the snapshot. Raises JournalDamaged for a gap or a contradiction between them."""
+    """Read the log entries after the snapshot. Raises JournalDamaged if log and snapshot have a gap or conflict."""
     keep_from = 1 if header is None else header.index + 1
     folder = storage.folder / "journal"
     if not _has(storage.disk, storage.folder, folder):
@@ -478,7 +518,7 @@ def _read_journal(storage: Storage, owner: Owner, header: SnapshotHeader | None)
 
 
 def _continues_from(replay: Replay, header: SnapshotHeader) -> bool:
-    """Whether the log has the snapshot's last entry. Otherwise the snapshot replaces the whole log."""
+    """Return True if the log continues from the snapshot's last entry. If not, the snapshot replaces the whole log."""
     return replay.first_index == header.index + 1 and replay.base_term == header.term
 
 

@@ -1,9 +1,9 @@
-"""Mutual TLS between nodes, and the identity that a certificate proves.
+"""Sets up mutual TLS between nodes, and determines which node a certificate identifies.
 
-Both sides need TLS 1.3 and a certificate signed by the configured authority. A certificate identifies a node by one of
+Both sides need TLS 1.3 and a certificate signed by the configured CA. A certificate identifies a node by one of
 these subject alternative names:
 
-- the URI `spiffe://TRUST-DOMAIN/garbagetruck/CLUSTER-ID/NODE-ID`, with any trust domain that the authority signs;
+- the URI `spiffe://TRUST-DOMAIN/garbagetruck/CLUSTER-ID/NODE-ID`, with any trust domain that the CA signs;
 - a DNS name that equals the node id.
 
 Host names are not checked, because addresses change. The holder of a certificate for several nodes can act as any of
@@ -12,7 +12,7 @@ them, so each node should have its own.
 Certificates are renewed on disk while nodes run. Each new connection uses the current files, and open connections are
 not affected.
 
-Must not know: connections.
+This module must not depend on `connections`.
 """
 
 import ssl
@@ -34,7 +34,7 @@ _INVALID_PURPOSE = 26
 _NOT_YET_VALID = 9
 """OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID."""
 _ROUNDS = 2
-"""The rounds of a TLS 1.3 handshake."""
+"""The number of times that each side must run `do_handshake` to complete a TLS 1.3 handshake."""
 _PRODUCT = "garbagetruck"
 
 _log = structlog.get_logger(__name__)
@@ -42,29 +42,29 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files: this node's certificate (with its chain) and key, and the authorities that sign its peers'."""
+    """The paths of the PEM files for TLS: this node's certificate chain, its key, and the CAs that it trusts."""
 
     certificate: Path
     key: Path
     authority: Path
     client: tuple[Path, Path] | None = None
-    """Another certificate and key for outgoing connections."""
+    """An optional separate (certificate, key) pair, which is used for outgoing connections."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerNames:
-    """The names in a certificate that can identify a node."""
+    """The subject alternative names of a certificate that can identify a node."""
 
     uris: frozenset[str]
     dns: frozenset[str]
 
     def speak_for(self, *, cluster_id: str, node_id: str) -> bool:
-        """Whether the holder is that node of that cluster."""
+        """Return True if one of the certificate's names identifies the node `node_id` of the cluster `cluster_id`."""
         return node_id in self.dns or any(_node_of(uri) == (cluster_id, node_id) for uri in self.uris)
 
 
 def names_of(secured: ssl.SSLObject | None) -> PeerNames | None:
-    """The names in the peer's verified certificate; None without TLS."""
+    """Return the subject alternative names in the peer's verified certificate, or None on a connection without TLS."""
     if secured is None:
         return None
     certificate: Mapping[str, Any] = secured.getpeercert() or {}
@@ -77,19 +77,22 @@ def names_of(secured: ssl.SSLObject | None) -> PeerNames | None:
 
 @dataclass(frozen=True, slots=True)
 class TlsContexts:
-    """The contexts for outgoing and incoming connections."""
+    """The SSL contexts for outgoing (`client`) and incoming (`server`) connections."""
 
     client: ssl.SSLContext
     server: ssl.SSLContext
 
 
 def load(files: TlsFiles) -> TlsContexts:
-    """Read the files. Raises OSError (ssl.SSLError among them) that names the one that cannot be used."""
+    """Build the SSL contexts from the PEM files. Raises OSError, whose message names the file that is unusable."""
     return TlsContexts(_context(files, ssl.PROTOCOL_TLS_CLIENT), _context(files, ssl.PROTOCOL_TLS_SERVER))
 
 
 def names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | None]:
-    """The names that a peer reads when it calls, and when it is called. Raises `ssl.SSLError` where it would refuse."""
+    """Run an in-memory handshake between the two contexts, and return the names in the server and client certificates.
+
+    Raises `ssl.SSLError` if a peer with the same CAs would reject either certificate.
+    """
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     client = contexts.client.wrap_bio(to_client, to_server)
@@ -102,7 +105,10 @@ def names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | No
 
 
 def _proven(contexts: TlsContexts) -> TlsContexts:
-    """Raises `OSError` if peers would refuse the certificate. One that is not valid yet soon will be, and passes."""
+    """Return `contexts` after a test handshake. Raise `OSError` if peers would reject the certificate.
+
+    A certificate that is not valid yet is accepted, because it soon will be.
+    """
     try:
         names_shown(contexts)
     except ssl.SSLError as error:
@@ -112,9 +118,10 @@ def _proven(contexts: TlsContexts) -> TlsContexts:
 
 
 class Credentials:
-    """Keeps the contexts in step with `files`. Only the constructor raises, as `load` does.
+    """Provides the SSL contexts, and reloads them when the PEM files change.
 
-    Reloading blocks for about a millisecond. Threads: that of its loop only.
+    The constructor raises OSError if the files are unusable. A reload never raises, and blocks for about a millisecond.
+    Use this object only on the thread of its event loop.
     """
 
     def __init__(self, files: TlsFiles) -> None:
@@ -124,7 +131,10 @@ class Credentials:
         self._contexts = load(files)
 
     def contexts(self) -> TlsContexts:
-        """The current contexts. Unusable files, as in the middle of a renewal, are ignored until they change again."""
+        """Return the SSL contexts, after reloading them if the files have changed.
+
+        Unusable files, for example in the middle of a renewal, are ignored until they change again.
+        """
         if (version := version_of(self._paths)) != self._version:
             self._version = version
             try:
@@ -141,12 +151,12 @@ def _context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an issuing authority is enough, without its root
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is trusted without its root
     context.options |= ssl.OP_NO_RENEGOTIATION
     certificate = files.certificate
     key = files.key
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        context.num_tickets = 0  # a resumed session would not show its certificate anew
+        context.num_tickets = 0  # no session resumption, which would skip the check of the peer's certificate
     elif files.client is not None:
         certificate, key = files.client
     try:
@@ -163,12 +173,12 @@ def _context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
 
 
 def _refuse_passphrase() -> Never:
-    """Without this callback, OpenSSL would ask on the terminal and block the loop."""
+    """Raise OSError for an encrypted key. Without this callback, OpenSSL would prompt on the terminal and block."""
     raise OSError("the key has a passphrase; remove it with `openssl pkey -in KEY -out NEW_KEY`")
 
 
 def explain(error: ssl.SSLError) -> str:
-    """Why a handshake failed."""
+    """Return a human-readable reason for a failed TLS handshake."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return error.reason or str(error)
     if error.verify_code == _INVALID_PURPOSE:
@@ -180,7 +190,10 @@ def explain(error: ssl.SSLError) -> str:
 
 
 def vouches_for(authorities: Path, others: Path) -> bool:
-    """Whether one of the `authorities` is among the `others`, or has issued one of them. Raises OSError."""
+    """Return True if a CA in the file `authorities` is also in the file `others`, or has issued a CA in it.
+
+    Raises OSError if either file is unusable.
+    """
     with pem_path(authorities) as first, pem_path(others) as second:
         ours, theirs = (ssl.create_default_context(cafile=path) for path in (first, second))
     subjects = [each["subject"] for each in ours.get_ca_certs()]
@@ -190,7 +203,7 @@ def vouches_for(authorities: Path, others: Path) -> bool:
 
 
 def _node_of(uri: str) -> tuple[str, str] | None:
-    """(cluster id, node id) of a SPIFFE id of ours."""
+    """Parse a GarbageTruck SPIFFE URI into (cluster id, node id). Return None for any other URI."""
     parts = urlsplit(uri)
     path = parts.path.removeprefix("/").split("/")
     if parts.scheme != "spiffe" or not parts.netloc or len(path) != _SPIFFE_PARTS or path[0] != _PRODUCT:

@@ -6,8 +6,8 @@ pysyncobj writes to the journal (`Journal.setCurrentTerm`, `Journal.add`) and se
 1. `RequestVote`, `Vote` and `NextIndex` wait until term and vote are durable (`GuardedTransport.send_when_durable`).
 2. A follower acknowledges entries only up to its `durable_index`, and the rest later (`_acknowledge`).
 3. pysyncobj's leader counts itself for its whole log. So it gets acknowledgements only up to its own `durable_index`
-   (`_count`). A lone voter gets none, and waits for its disk instead (`Journal.wait_durable`).
-4. A leader announces the commit of a voter change only when its commit index is durable (`_withheld`).
+   (`_count_acknowledgement`). A lone voter gets none, and waits for its disk instead (`Journal.wait_durable`).
+4. A leader announces the commit of a voter change only when its commit index is durable (`_limit_commit_index`).
 
 A leader may send entries before they are durable, so that all nodes write in parallel. Its term is durable by rule 1.
 
@@ -17,19 +17,19 @@ leader resends entries after every acknowledgement. So acknowledged and even app
 Ousterhout, section 5.3, rule 3 of AppendEntries). Both sides are corrected:
 
 - The leader sends an entry only once on each connection (`SentEntries`).
-- The follower drops from a message the entries that it has (`fit`). When it refuses a message, it names the index from
-  which it needs the log (`rewind_to_match`).
+- The follower drops from a message the entries that it already has (`drop_known_entries`). When it rejects a message,
+  it names the index from which it needs the log (`rewind_to_match`).
 
 The transport also ensures that:
 
 - acknowledgements count only in their own term, although pysyncobj's carry none;
-- no vote is given while a leader is heard, and no vote counts twice;
+- no vote is granted while this node is in contact with a leader, and no vote counts twice;
 - a leader of a past term gets a `TermNotice`, where pysyncobj would not answer;
 - no command is forwarded, or accepted from another node;
 - a peer that needs compacted entries or placeholders gets a snapshot, and no entries meanwhile;
 - a slow peer gets no entries until it has read the earlier ones. Raft resends them then.
 
-Threads: the Raft thread only.
+Only the Raft thread may use this module.
 """
 
 from collections import defaultdict
@@ -54,10 +54,14 @@ from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, is_placeh
 from garbagetruck.cluster.raft.wire import AppendEntries, Frame, NextIndex
 
 ENTRIES_MAX = 4_096
-"""The entries in one message. More are split, so that each message fits a frame."""
+"""The maximum number of entries in one `AppendEntries`. Longer messages are split, so that each fits into a frame."""
 
 PROMPT_COMMITS_MAX = 16
-"""Followers learn of so many commits in a row at once. More, with no pause as long as a heartbeat, count as load."""
+"""The number of consecutive commits that the leader announces to its followers immediately.
+
+After this many commits without a pause of one heartbeat interval, the cluster counts as busy, and the commit index is
+sent along with the next entries instead.
+"""
 
 _COUNTED_ANSWERS = (
     NextIndex,
@@ -67,7 +71,10 @@ _COUNTED_ANSWERS = (
     wire.SnapshotWanted,
     wire.SnapshotUnfit,
 )
-"""Answers that depend on the sender's disk. They are ignored unless its connection `counts`."""
+"""The responses that are valid only if the sender still has its expected data folder.
+
+They are ignored unless `PeerConnection.counts` is True for the sender.
+"""
 
 NeedsDurableTerm = NextIndex | wire.Vote | wire.RequestVote | wire.SnapshotWanted | wire.SnapshotUnfit
 """Messages that may be sent only when the term and the vote are durable."""
@@ -78,16 +85,16 @@ NeedsDurableTerm = NextIndex | wire.Vote | wire.RequestVote | wire.SnapshotWante
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """A message that is safe to give to pysyncobj, and the limit for its acknowledgement.
+    """An `AppendEntries` message that was made safe for pysyncobj, and the highest index that may be acknowledged.
 
-    `verified_index` is the last index known to match the leader's log. It is None if this node's log ends there.
+    `verified_index` is the last index that is known to match the leader's log. It is None if no limit is needed.
     """
 
     message: AppendEntries
     verified_index: int | None = None
 
     def bound(self, answer: NextIndex) -> NextIndex:
-        """Limit the acknowledgement of `message` to `verified_index`."""
+        """Cap a successful `AppendEntries` response, so that it acknowledges no entries beyond `verified_index`."""
         if self.verified_index is None or not answer.success:
             return answer
         return replace(answer, next_index=min(answer.next_index, self.verified_index + 1))
@@ -110,24 +117,26 @@ def fit(message: AppendEntries, log: Journal) -> Fitted:
     if message.end_index >= log.last_index or log.term_at(log.last_index) == message.term:
         # A log that ends with an entry of the leader's term is a prefix of the leader's log.
         return Fitted(fitted)
-    # The later entries may be another leader's. They may be committed, so they must stay. But this message must not
-    # acknowledge or commit them, and pysyncobj commits up to the end of its log (syncobj.py 1033).
+    # The entries that this log has beyond the message may come from another leader. They may be committed, so they must
+    # stay. But this message must not acknowledge or commit them, and pysyncobj commits up to the end of its log
+    # (syncobj.py 1033).
     end_index = message.end_index
     return Fitted(replace(fitted, commit_index=min(message.commit_index, end_index)), verified_index=end_index)
 
 
 def rewind_to_match(refusal: NextIndex, log: Journal, commit_index: int) -> NextIndex:
-    """Make `refusal` ask for everything after the last entry that is certain to match the leader's log.
+    """Make a rejected `AppendEntries` request everything after the last entry that is sure to match the leader's log.
 
-    pysyncobj steps back by only one entry (syncobj.py 1000). A leader that keeps sending is refused again at a higher
-    index. Under load, a log that ends with another leader's entries would never converge.
+    pysyncobj steps back by only one entry (syncobj.py 1000), and a leader that keeps sending is rejected again at a
+    higher index. Under load, a log that ends with another leader's entries would never converge.
     """
-    ends_alike = log.term_at(log.last_index) == refusal.term
-    return replace(refusal, next_index=(log.last_index if ends_alike else commit_index) + 1)
+    ends_in_leaders_term = log.term_at(log.last_index) == refusal.term
+    matching_index = log.last_index if ends_in_leaders_term else commit_index
+    return replace(refusal, next_index=matching_index + 1)
 
 
 def _begin_at(message: AppendEntries, log: Journal, index: int) -> AppendEntries:
-    """`message` without its entries up to `index`, which match `log`."""
+    """Return `message` without its entries up to `index`. Those entries must already be in `log`."""
     term = log.term_at(index)
     assert term is not None
     return replace(
@@ -136,7 +145,9 @@ def _begin_at(message: AppendEntries, log: Journal, index: int) -> AppendEntries
 
 
 class SentEntries:
-    """The last entry that was sent to a follower on one connection, in the current term."""
+    """Tracks the last entry that was sent to a follower on one connection and in one term, to avoid sending it
+    twice.
+    """
 
     def __init__(self) -> None:
         self._term = -1
@@ -144,9 +155,10 @@ class SentEntries:
         self._index_term = 0
 
     def strip(self, message: AppendEntries) -> AppendEntries:
-        """Drop from `message` the entries that were sent before, and record the rest as sent.
+        """Remove the entries that were already sent from `message`, and record the remaining ones as sent.
 
-        A follower that lacks them refuses the gap, and this record is dropped. So no entry is lost.
+        No entry is lost this way. A follower that lacks the removed entries rejects the message, and the leader then
+        discards this object and resends them.
         """
         if message.term != self._term:
             self._term = message.term
@@ -164,7 +176,7 @@ class SentEntries:
 
 
 def starts_at_snapshot_placeholder(message: AppendEntries) -> bool:
-    """Whether the first entry is a placeholder for an entry in a snapshot.
+    """Return True if the message's first entry is a placeholder for a real entry that only a snapshot contains.
 
     A log that starts from a snapshot begins with two placeholders, and pysyncobj sends the second like any entry. A
     follower that needs exactly that entry would apply a no-op in place of the committed command.
@@ -186,28 +198,29 @@ def in_parts(message: AppendEntries, entries_max: int) -> Iterator[AppendEntries
 
 
 class SnapshotListener(Protocol):
-    """The events of a transport that concern snapshots. `snapshots.transfer` implements it."""
+    """The callbacks through which the transport drives snapshot transfers. `snapshots.transfer` implements them."""
 
     def begin(self, peer_id: str) -> None:
-        """Begin a transfer to a peer that needs compacted entries."""
+        """Start sending a snapshot to a peer that needs entries which have been compacted."""
 
     def acknowledged(self, peer_id: str, message: NextIndex) -> bool:
-        """End the transfer, and return True, if this acknowledgement covers the peer's snapshot."""
+        """If this acknowledgement shows that the peer has installed its snapshot, end the transfer and return True."""
 
     def ended(self, peer_id: str) -> None:
-        """The connection to a peer is gone."""
+        """Cancel any snapshot transfer to a peer that has disconnected."""
 
     def turn(self) -> None:
-        """Called before every tick."""
+        """Do the periodic work of the snapshot transfers. The transport calls this before every tick of pysyncobj."""
 
     def on_message(self, peer_id: str, message: wire.SnapshotMessage) -> None:
-        """A peer has sent a message of the snapshot protocol."""
+        """Handle a peer's snapshot offer, chunk request, chunk, or report of a damaged snapshot."""
 
 
 class GuardedTransport(StockTransport):
-    """The transport of one node. Set `connections`, `snapshots` and `on_echo` before the first message.
+    """The transport for pysyncobj, which corrects or delays its messages wherever they would violate Raft's rules.
 
-    `durability` reports what is durable. `on_work` is called whenever pysyncobj may have work to do.
+    Set `connections`, `snapshots` and `on_echo` before the first message. `durability` is the journal, which reports
+    what has been synced to disk. `on_work` is called whenever pysyncobj may need another tick.
     """
 
     connections: Connections
@@ -233,21 +246,24 @@ class GuardedTransport(StockTransport):
         self._sent: defaultdict[str, SentEntries] = defaultdict(SentEntries)
         self._fitted: Fitted | None = None
         self._suppress_answer = False
-        """Set while a message only raises the commit index. Its answer is dropped; the next heartbeat gets one."""
+        """True while handling an `AppendEntries` that only advances the commit index, which is not acknowledged."""
         self._notices: dict[str, AppendEntries] = {}
-        """Heartbeats and new commit indexes that wait to be sent. A message with entries replaces its peer's."""
+        """The queued `AppendEntries` without entries (heartbeats and commit index updates), by peer id.
+
+        A later message to the same peer replaces the queued one.
+        """
         self._are_notices_due = False
         self._noticed_index = self._index_at_timer = self._commits_in_a_row = 0
         self._paused: set[str] = set()
-        """The peers that are withdrawn from pysyncobj until their write buffer has drained."""
+        """The slow peers, which pysyncobj treats as disconnected until their write buffers have drained."""
         self._awaiting_disk: set[str] = set()
-        """The peers whose acknowledgement waits for the disk."""
+        """The peers to which this node owes an acknowledgement that is waiting for a disk sync."""
         self._voted: tuple[int, set[str]] = (0, set())
-        """A term, and the peers whose votes were counted in it."""
+        """The last term in which a vote arrived, and the peers whose votes were counted in that term."""
 
     @property
     def connected(self) -> frozenset[str]:
-        """The connected peers that count."""
+        """The ids of the connected peers whose node id and disk id are as expected, so that their responses count."""
         return self.connections.connected
 
     def tick(self) -> None:
@@ -268,23 +284,33 @@ class GuardedTransport(StockTransport):
             consensus.stand()
         else:
             consensus.doTick(0.0)
-        self._send_notices()  # last, so that clients are answered first
+        self._send_notices()  # these are sent last, so that clients get their responses first
 
-    # -- Notices: messages without entries -----------------------------------------------------------------------------
+    # -- Notices: heartbeats and commit index updates, which carry no entries ------------------------------------------
 
     def hurry_notices(self) -> None:
-        """Send the waiting notices at the end of the next tick. A read at a follower needs them."""
+        """Have the queued heartbeats and commit index updates sent at the end of the next tick, even under load.
+
+        A read on a follower needs this, because it waits for the commit index.
+        """
         self._are_notices_due = True
 
     def on_timer(self) -> None:
-        """Call it every `tick_ms`, before the tick. Notices are due once no entry was appended for that long."""
+        """Mark the queued heartbeats as due if no entry was appended since the last call.
+
+        Call this every `tick_ms`, before the tick.
+        """
         last_index = self._consensus.journal.last_index
         if last_index == self._index_at_timer:
             self.hurry_notices()
         self._index_at_timer = last_index
 
     def _send_notices(self) -> None:
-        """Under load a notice waits until it is due, since the next entry usually carries the commit index sooner."""
+        """Send the queued heartbeats and commit index updates.
+
+        A busy leader delays them until they are marked as due, because the next entries usually carry the commit index
+        sooner.
+        """
         consensus = self._consensus
         are_due = self._are_notices_due
         self._are_notices_due = False
@@ -338,28 +364,31 @@ class GuardedTransport(StockTransport):
         self.snapshots.begin(node_id)
 
     def say(self, node_id: str, message: wire.Message) -> None:
-        """Send `message` now, if the peer is connected."""
+        """Send `message` immediately, without waiting for the disk. It is dropped if the peer is not connected."""
         if (connection := self.connections.get(node_id)) is not None:
             self.connections.send(connection, message)
 
     def _withheld(self, message: AppendEntries) -> AppendEntries:
-        """Keep the commit index below a voter change until this leader has stored it.
+        """Keep the message's commit index below a voter change until this leader has stored that commit index.
 
-        A node exits for good when its removal is committed. A leader that forgot the commit would wait for its vote.
+        A node exits permanently when its removal is committed. A leader that restarted and forgot the commit would wait
+        for that node's vote.
         """
         consensus = self._consensus
         pending = consensus.journal.changes_after(consensus.voters.index)
         if not pending and self._durability.metadata_durable:
             return message
         index = pending[0][0] if pending else consensus.voters.index
-        return replace(message, commit_index=index - 1) if 0 < index <= message.commit_index else message
+        if 0 < index <= message.commit_index:
+            return replace(message, commit_index=index - 1)
+        return message
 
     def _send_entries(self, peer_id: str, message: AppendEntries) -> None:
         if self.connections.get(peer_id) is None:
             return
         for part in in_parts(self._sent[peer_id].strip(self._withheld(message)), ENTRIES_MAX):
             self.say(peer_id, part)
-        connection = self.connections.get(peer_id)  # sending may have ended it
+        connection = self.connections.get(peer_id)  # sending may have closed the connection
         if connection is not None and connection.link.waiting_bytes > self._settings.outgoing_bytes_max // 2:
             self._paused.add(peer_id)
             self.withdraw(peer_id)
@@ -378,10 +407,10 @@ class GuardedTransport(StockTransport):
     # -- Acknowledgements (rules 2 and 3) ------------------------------------------------------------------------------
 
     def _acknowledge(self, node_id: str, message: NextIndex) -> None:
-        """On a follower, send the acknowledgement once its entries are durable.
+        """Send a follower's acknowledgement once the acknowledged entries are durable.
 
-        If the previous one is still waiting, the disk is slow. Then the durable part is acknowledged at once, so that
-        the leader knows that this node is alive.
+        If the previous acknowledgement is still waiting, the disk is slow. In that case the entries that are already
+        durable are acknowledged immediately, so that the leader knows that this node is alive.
         """
         if self._durability.term_and_vote_durable:
             if message.next_index <= self._durability.durable_index + 1:
@@ -398,7 +427,10 @@ class GuardedTransport(StockTransport):
             self.say(node_id, self._durable_part(message))
 
     def _count(self, peer_id: str, message: NextIndex) -> None:
-        """On the leader, count an acknowledgement of this term up to the durable index, and the rest later."""
+        """Pass a follower's acknowledgement to pysyncobj, but only up to the leader's own durable index.
+
+        The remainder is passed on once the leader has synced those entries too.
+        """
         durable = self._durable_part(message)
         self.deliver(peer_id, durable)
         if durable.next_index > self._consensus.commit_index + 1:
@@ -412,17 +444,19 @@ class GuardedTransport(StockTransport):
             self._on_work()
 
     def _durable_part(self, message: NextIndex) -> NextIndex:
+        """Return the acknowledgement, capped at the last entry that this node has synced to disk."""
         next_index = self._durability.durable_index + 1
         return message if message.next_index <= next_index else replace(message, next_index=next_index)
 
     # -- For snapshot transfers ----------------------------------------------------------------------------------------
 
     def announce_again(self, node_id: str) -> None:
+        """Let pysyncobj send to a peer again after a snapshot transfer, unless the peer is disconnected or too slow."""
         if node_id in self.connected and node_id not in self._paused:
             self.announce(node_id)
 
     def install_verified(self, leader_id: str, header: SnapshotHeader) -> None:
-        """Make pysyncobj continue from a snapshot, and acknowledge only up to its index."""
+        """Load a verified, durable snapshot into pysyncobj, and acknowledge the log only up to the snapshot's index."""
         self._consensus.on_snapshot(header.index, header.voters)
         self._install_up_to(leader_id, *last_entries(header))
 
@@ -457,7 +491,7 @@ class GuardedTransport(StockTransport):
         assert peer_id is not None
         consensus = self._consensus
         if not connection.counts and isinstance(message, _COUNTED_ANSWERS):
-            self.refusals.counts["answer of a disk that does not count yet"] += 1  # routine during a voter change
+            self.refusals.counts["answer of a disk that does not count yet"] += 1  # expected during voter changes
             return
         match message:
             case AppendEntries():
@@ -468,7 +502,7 @@ class GuardedTransport(StockTransport):
                 if message.term == consensus.term and consensus.leader == peer_id:
                     self.say(peer_id, wire.Echo(message.term, message.sequence, consensus.journal.is_space_low))
                     if consensus.commit_index > consensus.applied_index:
-                        self._on_work()  # the read may be this node's
+                        self._on_work()  # the probe may be for a read on this node, which waits for these entries
             case wire.Echo():
                 self.on_echo(peer_id, message)
                 self._on_work()
@@ -494,14 +528,14 @@ class GuardedTransport(StockTransport):
             self._fitted = None
             self._suppress_answer = False
         self.election.heard(peer_id)
-        # While entries keep coming, the timer's turn applies them together, which costs far less for each.
+        # While new entries keep arriving, the timer's next tick applies them as a batch, which is much cheaper.
         applies_now = not message.entries and consensus.commit_index > consensus.applied_index
         if applies_now or (term, leader) != (consensus.term, consensus.leader):
             self._on_work()
 
     def _on_next_index(self, peer_id: str, message: NextIndex) -> None:
         if message.term != self._consensus.term:
-            self.refusals.counts["acknowledgement of another term"] += 1  # routine after an election
+            self.refusals.counts["acknowledgement of another term"] += 1  # expected after an election
             return
         if message.reset:
             self._sent.pop(peer_id, None)
@@ -523,7 +557,10 @@ class GuardedTransport(StockTransport):
         )
 
     def _is_election_due(self) -> bool:
-        """Begin a PreVote round if the timer has expired. True when a round was won."""
+        """Return True if this node has won a PreVote round.
+
+        Also start such a round if the election timer has expired.
+        """
         if self._consensus.role is Role.LEADER:
             self.election.led()
             return False
@@ -534,7 +571,10 @@ class GuardedTransport(StockTransport):
         return self.election.stands(state)
 
     def _on_election_message(self, peer_id: str, message: Frame) -> None:
-        """A learner answers, too: it may not know of its promotion yet, and a candidate may need its vote."""
+        """Handle a message about terms, PreVotes, votes or a leadership transfer.
+
+        Learners respond too, because a learner may not know of its promotion yet, and a candidate may need its vote.
+        """
         consensus = self._consensus
         election = self.election
         match message:
@@ -552,7 +592,7 @@ class GuardedTransport(StockTransport):
                 if message.transfer or (consensus.role is not Role.LEADER and not election.sticks(peer_id)):
                     self.deliver(peer_id, message)
                 else:
-                    self.refusals.counts["vote asked for while a leader is heard"] += 1  # routine, so not logged
+                    self.refusals.counts["vote asked for while a leader is heard"] += 1  # expected, so not logged
             case wire.Vote():
                 self._on_vote(peer_id, message)
             case wire.TimeoutNow():
@@ -564,7 +604,8 @@ class GuardedTransport(StockTransport):
     def _on_vote(self, peer_id: str, message: wire.Vote) -> None:
         term, voted = self._voted
         if message.term != term:
-            term, voted = self._voted = (message.term, set())
+            voted = set()
+            self._voted = (message.term, voted)
         if peer_id in voted:
             self.refusals.refuse("second vote", peer_id)
         elif peer_id not in self._consensus.voters.others:

@@ -1,12 +1,13 @@
-"""The voters: the configuration that this node has applied, the recent ones, and the entry that changes them.
+"""Tracks the cluster's voters (Raft's configuration), and defines the log entry that changes them.
 
-Every majority is counted by this configuration, never by a configuration file. A change takes effect when its entry is
-applied, as in etcd/raft.
+Every majority is counted by the configuration that this node has applied, never by a configuration file. A change takes
+effect when its entry is applied, as in etcd/raft.
 
-Invariants: a voter is a name and a disk. The same name on another disk is no voter, because it lacks the earlier votes
-and entries. A node that has applied its own removal stays removed.
+Invariants: a voter is identified by its name and its disk id (the random id of its data folder). The same name on
+another disk is not a voter, because it lacks the earlier votes and entries. A node that has applied its own removal
+stays removed.
 
-Pure. Threads: the Raft thread only.
+This module does no I/O, and is used only on the Raft thread.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,35 +17,38 @@ from typing import Annotated, Literal
 import msgspec
 
 MARK = b"\xc1"
-"""The one byte that MessagePack never uses: no other payload of this log begins with it."""
+"""The prefix of an encoded voter change. MessagePack never uses this byte, so no other payload starts with it."""
 
 VOTERS_MAX = 16
-"""The voters of one configuration. This is more than are useful, and fits the header page of a snapshot."""
+"""The maximum number of voters. This is more than are useful, and still fits into the header page of a snapshot."""
 NAME_CHARS_MAX = 100
-"""The length of a voter's id, and of a disk id."""
+"""The maximum length of a voter's node id, and of its disk id."""
 
 LEARNER_LAG_ENTRIES_MAX = 1_000
-"""A learner that lags more is not promoted: it would raise the quorum before it could help to reach it."""
+"""The maximum number of entries by which a learner may lag and still be promoted to a voter.
+
+A learner that lags more would increase the quorum before it could help to reach it.
+"""
 
 VoterId = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 DiskId = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 Disks = Annotated[dict[VoterId, DiskId], msgspec.Meta(max_length=VOTERS_MAX)]
-"""The disk of each voter; empty if it was not known yet."""
+"""A mapping from each voter's node id to its disk id. The disk id is "" if it was not known yet."""
 
 
 class VoterChange(msgspec.Struct, frozen=True, array_like=True):
-    """Adds or removes one voter. `disk_id` is its disk; empty if unknown.
+    """A log entry that adds or removes one voter. `disk_id` is that voter's disk id, or "" if it is unknown.
 
     Its command in the log is the byte `wire.MEMBERSHIP`, then `MARK`, then a MessagePack array. It holds the complete
-    new set of voters, so one entry determines the configuration. A malformed one is refused when it is received.
+    new set of voters, so one entry determines the configuration. A malformed entry is refused when it is received.
     """
 
     kind: Literal["add", "remove"]
     node_id: VoterId
     disk_id: DiskId
     voters: Disks
-    """All voters from this entry on."""
+    """The complete set of voters after this change, with their disk ids."""
 
     def __post_init__(self) -> None:
         if not self.voters:
@@ -61,26 +65,28 @@ def encode_change(change: VoterChange) -> bytes:
 
 
 def decode_change(payload: bytes) -> VoterChange:
-    """Raises msgspec.MsgspecError for anything but one well-formed change."""
+    """Decode a voter change. Raises msgspec.MsgspecError unless `payload` is exactly one well-formed change."""
     if payload[:1] != MARK:
         raise msgspec.ValidationError("not a change of the voters")
     return _decoder.decode(payload[1:])
 
 
 def committed_voters(changes: Sequence[tuple[int, bytes]], commit_index: int) -> frozenset[str]:
-    """The voters after the last committed one of `changes`; empty if none is committed.
+    """Return the voters after the last committed entry in `changes`, or an empty set if none is committed.
 
-    pysyncobj starts with these. The list with which a node joined may name a non-voter, which no entry removes. If all
-    nodes started with such a list, each would wait for a leader to correct it, and none could be elected.
+    pysyncobj is started with these voters. The list with which a node joined may include a non-voter, which no entry
+    removes. If all nodes started with such a list, each would wait for a leader to correct it, and none could be
+    elected.
     """
     committed = [command for index, command in changes if index <= commit_index]
     return frozenset(decode_change(committed[-1][1:]).voters) if committed else frozenset()
 
 
 class Voters:
-    """The voters as one node knows them. Call `begin` first.
+    """This node's view of the current voters, and of the recent configurations before them. Call `set_initial` first.
 
-    While the configuration names no disk for this node, the node votes only if it `is_founder`.
+    If the configuration lists this node without a disk id, the node is a voter only if it is one of the cluster's
+    founders.
     """
 
     def __init__(self, node_id: str, disk_id: str) -> None:
@@ -88,24 +94,30 @@ class Voters:
         self._disk_id = disk_id
         self._is_founder = False
         self._history: list[tuple[int, Mapping[str, str]]] = [(0, {})]
-        """(first index, disks) of each configuration, ascending. The last one is current."""
+        """The recent configurations, oldest first, each as (first index, disk id by voter). The last one is current."""
         self._founding: Mapping[str, str] | None = None
-        """The founders' configuration in the history. It is compared by identity."""
+        """The item of `_history` that holds the initial voters, or None. It is compared by identity."""
         self.is_certain = False
-        """Whether the voters come from the log, a snapshot or the founding. A joining node's first list does not."""
+        """True if the voters come from the log, a snapshot or this node's bootstrap.
+
+        False for a joining node's guess.
+        """
         self.removed = False
-        """Whether this node's own removal was applied."""
+        """True if this node has applied its own removal from the voters."""
         self.ids: frozenset[str] = frozenset()
-        """All voters."""
+        """The node ids of all current voters."""
         self.others: frozenset[str] = frozenset()
-        """All but this node."""
+        """The node ids of all current voters except this node."""
         self.votes = False
-        """Whether this node is a voter."""
+        """True if this node is currently a voter."""
         self.voting_since = 0
-        """The index of the entry or snapshot that made this node a voter; 0 for a founder."""
+        """The index of the entry or snapshot that made this node a voter.
+
+        It is 0 for an initial voter or a non-voter.
+        """
 
     def begin(self, disks: Mapping[str, str], *, is_founder: bool) -> None:
-        """Set the voters before the first entry: the founders, or the list that a joining node was given."""
+        """Set the voters that apply before the log's first entry: the founders, or the list given to a joining node."""
         self._is_founder = is_founder
         self.is_certain = is_founder
         self._history = []
@@ -113,8 +125,11 @@ class Voters:
         self._founding = self._history[0][1]
 
     def restore(self, index: int, disks: Mapping[str, str] | None) -> None:
-        """Continue from a snapshot at `index`. A snapshot without voters precedes the first change."""
-        voted = self.votes
+        """Replace the voters with those of a snapshot at `index`.
+
+        If `disks` is None, the initial voters still apply.
+        """
+        was_voter = self.votes
         self.is_certain = self.is_certain or disks is not None
         from_founding = disks is None
         if disks is None:
@@ -122,22 +137,24 @@ class Voters:
         self._history = []
         self._count(index, disks)
         self._founding = self._history[0][1] if from_founding else None
-        self.removed = self.removed or ((voted or self._is_founder) and not self.votes)
+        if (was_voter or self._is_founder) and not self.votes:
+            self.removed = True
 
     def apply(self, index: int, change: VoterChange) -> None:
-        """The entry at `index` was applied."""
-        voted = self.votes
+        """Switch to the voters of the change that was applied at `index`, and note whether this node was removed."""
+        was_voter = self.votes
         self.is_certain = True
         self._count(index, change.voters)
-        self.removed = self.removed or (voted and not self.votes)
+        if was_voter and not self.votes:
+            self.removed = True
 
     def _count(self, index: int, disks: Mapping[str, str]) -> None:
         assert not self._history or index > self._history[-1][0], "a configuration is older than its predecessor"
         self._history.append((index, dict(disks)))
         own_disk = disks.get(self._node_id)
-        voted = self.votes
+        was_voter = self.votes
         self.votes = own_disk == self._disk_id or (own_disk == "" and self._is_founder)
-        if self.votes is not voted:
+        if self.votes is not was_voter:
             self.voting_since = index if self.votes else 0
         self.ids = frozenset(disks)
         self.others = self.ids - {self._node_id}
@@ -149,28 +166,37 @@ class Voters:
 
     @property
     def disks(self) -> Mapping[str, str]:
-        """The present configuration."""
+        """The current voters, as a mapping from node id to disk id."""
         return self._history[-1][1]
 
     @property
     def is_alone(self) -> bool:
-        """Whether this node is the only voter: what its own disk has is committed."""
+        """True if this node is the only voter, so that an entry is committed once it is on this node's disk."""
         return self.votes and not self.others
 
     def at(self, index: int) -> Mapping[str, str]:
-        """The configuration after the entry at `index`, which must not precede the last `forget_before`."""
+        """Return the voters as of the entry at `index`, which must not be below the last index given to
+        `forget_before`.
+        """
         return next(disks for since, disks in reversed(self._history) if since <= index)
 
     def to_store(self, index: int) -> dict[str, str] | None:
-        """The voters for a snapshot at `index`. None if they never changed, which keeps the file in format 1."""
+        """Return the voters to store in a snapshot at `index`.
+
+        Returns None if the voters have never changed, which lets the snapshot stay in format 1.
+        """
         disks = self.at(index)
         return None if disks is self._founding else dict(disks)
 
     def forget_before(self, index: int) -> None:
-        """Drop the configurations that had ended by `index`."""
+        """Drop the old configurations that had already been replaced at `index`."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             del self._history[0]
 
     def is_majority(self, others: AbstractSet[str]) -> bool:
-        """Whether this node and the voters among `others` are a majority. Always False if this node is no voter."""
-        return self.votes and (len(self.others & others) + 1) * 2 > len(self.others) + 1
+        """Return True if this node and the voters among `others` form a majority. Always False on a non-voter."""
+        if not self.votes:
+            return False
+        supporters = len(self.others & others) + 1
+        voter_count = len(self.others) + 1
+        return supporters * 2 > voter_count

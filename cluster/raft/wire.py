@@ -1,4 +1,4 @@
-"""The messages between Raft nodes, and their frames.
+"""Defines the messages that Raft nodes exchange, and how they are framed on a connection.
 
 A frame is a big-endian length of four bytes, then one message as MessagePack. Decoding builds only the types that are
 declared here, and refuses anything else as a whole. No pickle is ever read from a connection.
@@ -6,7 +6,7 @@ declared here, and refuses anything else as a whole. No pickle is ever read from
 Invariants: the entries of a message are consecutive from `prev_index + 1`, and of the three known kinds. An oversized
 frame is refused by its announced length. A reader buffers at most one frame and the rest of one read.
 
-Pure. Must not know: connections, and pysyncobj.
+This module does no I/O, and must not depend on connections or on pysyncobj.
 """
 
 from collections.abc import Callable, Iterator
@@ -18,25 +18,28 @@ import msgspec
 from garbagetruck.cluster.raft.voters import decode_change
 
 PROTOCOL = 3
-"""Format of the frames; both sides of a handshake must have the same."""
+"""The version of the wire protocol. Both sides of a connection must have the same version."""
 
 FORMAT = 1
-"""The oldest format of log entries. A node announces the newest that it reads, `RaftSettings.entry_format`."""
+"""The oldest format version of log entries.
+
+Each node announces the newest that it reads (`RaftSettings.entry_format`).
+"""
 MEMBERSHIP_FORMAT = 2
-"""The first format with voter changes. They are proposed only while all connected nodes announce it."""
+"""The first entry format that supports voter changes. A change is proposed only if all connected nodes support it."""
 
 REGULAR, NO_OP, MEMBERSHIP = 0, 1, 2
-"""The first byte of a command: a payload, the no-op with which pysyncobj opens a term, or a voter change."""
+"""The kinds of log command, stored in its first byte: a payload, a new leader's no-op, or a voter change."""
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
 
 LogEntry = tuple[bytes, Natural, Natural]
-"""(command, index, term), in pysyncobj's own order."""
+"""A log entry as pysyncobj represents it: (command, index, term)."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The greeting, which is the first frame of both sides. `to` is the node that the sender expects."""
+    """The greeting: the first message that each side sends on a connection. `to` is the intended receiver's node id."""
 
     protocol: Natural
     cluster_id: Name
@@ -45,25 +48,27 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     disk_id: Name
     to: Name
     format: Natural
-    """The newest format of log entries that the sender reads."""
+    """The newest format version of log entries that the sender can read."""
     voting_since: Natural = 0
-    """The applied index that made the sender a voter with this disk; 0 for a learner or a founder."""
+    """The log index at which the sender became a voter with its current disk. It is 0 for a learner or an initial
+    voter.
+    """
     founding: str | None = None
-    """The sender's `Founding.mark`; empty if it joined. None on the connections between main loops."""
+    """A hash of the initial voters' names, or "" if the sender joined later. None on non-Raft connections."""
     origin: str = ""
-    """Which log the sender has (`Origin`); empty when it has applied nothing yet, or does not know."""
+    """The hash that identifies the sender's log (see `Origin`), or "" if the sender does not know it yet."""
     answers_checks: bool = False
-    """Whether the sender answers an `Alive` that asks. Nodes before version 0.6 do not."""
+    """True if the sender responds to health checks (`Alive.asks`). Nodes before version 0.6 do not."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
-    """Refuses a peer. The connection is closed after it."""
+    """A message that tells a peer why its connection is rejected. The sender then closes the connection."""
 
     reason: str
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="append"):
-    """A leader's entries after (`prev_index`, `prev_term`); without any, its heartbeat."""
+    """Raft's AppendEntries request, with the entries after (`prev_index`, `prev_term`). A heartbeat has no entries."""
 
     term: Natural
     commit_index: Natural
@@ -84,12 +89,12 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="append"):
 
     @property
     def end_index(self) -> int:
-        """Index of the last entry, or `prev_index`."""
+        """The index of the message's last entry, or `prev_index` if it has no entries."""
         return self.prev_index + len(self.entries)
 
 
 class NextIndex(msgspec.Struct, frozen=True, array_like=True, tag="next"):
-    """A follower's answer to `AppendEntries`, tagged with the follower's term."""
+    """A follower's response to `AppendEntries`, with its current term and the index of the next entry that it needs."""
 
     term: Natural
     next_index: Natural
@@ -98,7 +103,7 @@ class NextIndex(msgspec.Struct, frozen=True, array_like=True, tag="next"):
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
-    """A candidate of `term` asks for a vote. `transfer` means that the leader asked for this election."""
+    """A candidate's request for a vote in `term`. `transfer` is True if the previous leader asked for this election."""
 
     term: Natural
     last_index: Natural
@@ -111,7 +116,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag="vote"):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag="timeout_now"):
-    """The leader of `term` asks the receiver to stand for election at once."""
+    """A request from the leader of `term` that the receiver start an election immediately (a leadership transfer)."""
 
     term: Natural
 
@@ -129,7 +134,7 @@ class PreVote(msgspec.Struct, frozen=True, array_like=True, tag="pre_ask"):
 
 
 class PreVoteAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pre_vote"):
-    """The answer to a `PreVote`; `term` is the answering node's own."""
+    """The response to a `PreVote`. `term` is the responding node's current term."""
 
     term: Natural
     round_: Natural
@@ -137,29 +142,38 @@ class PreVoteAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pre_vote"
 
 
 class TermNotice(msgspec.Struct, frozen=True, array_like=True, tag="term"):
-    """Informs a leader of a past term that the sender is in `term`. pysyncobj would not answer it."""
+    """A message that tells an outdated leader the sender's newer term. pysyncobj itself would not respond to that
+    leader.
+    """
 
     term: Natural
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag="probe"):
-    """The leader of `term` asks whether the receiver still follows it."""
+    """A request with which the leader of `term` checks that the receiver still follows it.
+
+    The response is an `Echo`.
+    """
 
     term: Natural
     sequence: Natural
 
 
 class Echo(msgspec.Struct, frozen=True, array_like=True, tag="echo"):
-    """The answer to a `Probe`, given only by a follower of that leader in that term."""
+    """The response to a `Probe`. A node sends it only if it follows the probing leader in that term."""
 
     term: Natural
     sequence: Natural
     space_low: bool = False
-    """The sender is low on disk space, so the leader refuses new leases and sessions."""
+    """True if the sender is low on disk space. The leader then refuses new leases and sessions."""
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag="alive"):
-    """Keeps an idle connection open. Its receiver `answers` one that `asks`. Only a probe's has `padding`."""
+    """A keep-alive message for an idle connection, which is also used for health checks.
+
+    If `asks` is a non-zero check number, the receiver returns that number in `answers`. `padding` is used only on probe
+    connections, to test large messages.
+    """
 
     asks: Natural = 0
     answers: Natural = 0
@@ -167,9 +181,9 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag="alive"):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
-    """The leader offers a snapshot in place of compacted entries.
+    """A leader's offer of a snapshot to a follower that needs compacted entries.
 
-    The offer is repeated until the receiver has the snapshot, and serves as the heartbeat meanwhile.
+    The offer is repeated until the follower has the snapshot, and serves as the heartbeat meanwhile.
     """
 
     term: Natural
@@ -179,7 +193,10 @@ class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
 
 
 class SnapshotWanted(msgspec.Struct, frozen=True, array_like=True, tag="wanted"):
-    """Requests the part at `offset`. An offset at the end of the snapshot requests nothing."""
+    """A follower's request for the snapshot chunk at `offset`.
+
+    An offset at the end of the snapshot requests no data.
+    """
 
     term: Natural
     snapshot_id: Name
@@ -187,7 +204,7 @@ class SnapshotWanted(msgspec.Struct, frozen=True, array_like=True, tag="wanted")
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="chunk"):
-    """A part of the snapshot's file. `checksum` is its CRC32."""
+    """One piece of a snapshot file, starting at `offset`. `checksum` is the CRC32 of `content`."""
 
     term: Natural
     snapshot_id: Name
@@ -197,7 +214,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="chunk"):
 
 
 class SnapshotUnfit(msgspec.Struct, frozen=True, array_like=True, tag="unfit"):
-    """The answer to the offer of a snapshot that was sent and found damaged: another one is needed."""
+    """A follower's report that the offered snapshot failed verification, so that the leader must offer another one."""
 
     term: Natural
     snapshot_id: Name
@@ -218,19 +235,22 @@ decode: Callable[[bytes], Message] = msgspec.msgpack.Decoder(Message).decode
 # -- Frames ------------------------------------------------------------------------------------------------------------
 
 Frame = msgspec.Struct
-"""A message on any kind of connection."""
+"""The base type of all messages, on Raft's connections and on the other connections between nodes."""
 
 GREETING_BYTES_MAX = 4_096
-"""The largest frame before a peer has greeted."""
+"""The maximum size of a frame from a peer whose `Hello` has not been accepted yet."""
 
 FRAME_BYTES_MAX = 8 * 1024 * 1024
-"""The largest frame of a peer: a full message of entries, with room for what MessagePack adds to each."""
+"""The maximum size of a frame from an admitted peer. It fits a full `AppendEntries`, with MessagePack's overhead."""
 
 _LENGTH_BYTES = 4
 
 
 class FrameRefusedError(Exception):
-    """A frame is invalid, and the stream cannot be read further. `cause` is one of a few fixed texts."""
+    """A frame is oversized or malformed, so the stream cannot be read further.
+
+    `cause` is one of a few fixed strings.
+    """
 
     def __init__(self, cause: str, details: str) -> None:
         super().__init__(f"{cause}: {details}")
@@ -239,17 +259,22 @@ class FrameRefusedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class WireFormat:
-    """The messages of one kind of connection. All kinds share `Hello`, `Refused` and `Alive`."""
+    """The codec and limits for one kind of connection.
+
+    Every kind includes the messages `Hello`, `Refused` and `Alive`.
+    """
 
     name: str
-    """For logs and the names of tasks."""
+    """The name of this kind of connection, which is used in log events and task names."""
     protocol: int
-    """What a `Hello` must announce: different for each kind, so that none is taken for another."""
+    """The protocol number that a `Hello` must carry. It differs for each kind of connection, so they cannot be
+    confused.
+    """
     encode: Callable[[Frame], bytes]
     decode: Callable[[bytes], Frame]
-    """Raises msgspec.MsgspecError, UnicodeDecodeError or RecursionError for anything but one well-formed message."""
+    """The function that decodes one message. It raises msgspec.MsgspecError, UnicodeDecodeError or RecursionError."""
     frame_bytes_max: int
-    """The largest frame after the greeting."""
+    """The maximum size of a frame once the peer's `Hello` has been accepted."""
 
 
 RAFT = WireFormat("raft", PROTOCOL, encode, decode, FRAME_BYTES_MAX)
@@ -257,7 +282,10 @@ RAFT = WireFormat("raft", PROTOCOL, encode, decode, FRAME_BYTES_MAX)
 
 
 class FrameReader:
-    """The messages of one stream. `frame_bytes_max` may be changed between two messages."""
+    """An incremental parser that splits a byte stream into messages.
+
+    `frame_bytes_max` may be changed between messages.
+    """
 
     def __init__(self, frame_bytes_max: int, wire_format: WireFormat = RAFT) -> None:
         self.frame_bytes_max = frame_bytes_max
@@ -265,7 +293,10 @@ class FrameReader:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[Frame]:
-        """The messages that `data` completes, one by one. Raises FrameRefusedError; then nothing more may be fed."""
+        """Add `data` to the buffer, and yield each complete message.
+
+        Raises FrameRefusedError for an invalid frame, after which the reader must not be used again.
+        """
         buffer = self._buffer
         buffer += data
         begin = 0

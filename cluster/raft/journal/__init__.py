@@ -1,1 +1,5 @@
-"""The log on disk: `log` is Raft's view, `format` defines the bytes, `recovery` reads them, `writer` syncs them."""
+"""The journal, which stores the Raft log on this node's disk.
+
+`log` is the interface that Raft uses, `format` defines the file format, `recovery` reads the files at start-up, and
+`writer` appends to the files and syncs them.
+"""

@@ -1,6 +1,7 @@
-"""The bytes of the journal, and the rules by which its records make a log.
+"""The journal's file format, and the rules for rebuilding the Raft log from its records.
 
-A segment is a header page, then groups. A group is what one sync makes durable: a mark, then records::
+A *segment* is one file of the journal: a header page, followed by groups. A *group* is the data that one sync makes
+durable: a small header, called its *mark*, followed by records::
 
     segment  = header page (4,096 bytes), group, group, ... zeros or nothing
     header   = magic (8), format (4), body length (4), body (MessagePack of `SegmentHeader`), CRC32 of all before (4)
@@ -9,7 +10,7 @@ A segment is a header page, then groups. A group is what one sync makes durable:
 
 Numbers are little-endian and unsigned. Each checksum is seeded with the previous one (the *chain*). The chain starts
 with the header's checksum, which covers a random nonce. So a record is valid only after exactly the records that
-preceded it. Leftovers of a reused block, another file or an earlier write never are.
+preceded it. Leftovers from a reused block, another file or an earlier write are never valid.
 
 A mark is verified by the header's checksum and its own offset alone, so it can be found after a hole. It is written
 only when everything before it is durable. So a bad record before a mark is damaged, not torn (see `recovery`).
@@ -17,7 +18,7 @@ only when everything before it is durable. So a bad record before a mark is dama
 Recovery and the writer both pass every record through `Tip`, which checks these invariants: entries have no gaps; their
 terms never fall and never exceed the node's term; that term never falls; a vote never changes within a term.
 
-Pure: no I/O. Must not know: what an entry means.
+This module does no I/O, and must not depend on the meaning of entries.
 """
 
 import struct
@@ -31,12 +32,12 @@ import msgspec
 from garbagetruck.cluster.raft.wire import Natural
 
 FORMAT = 1
-"""Written into every segment; a higher one is refused."""
+"""The format version that is written into every segment. A segment with any other version is refused."""
 
 HEADER_BYTES = 4_096
 GROUP_MAGIC = b"\xf3GTgrp\r\n"
 RECORD_PAYLOAD_BYTES_MAX = 16 * 1024 * 1024
-"""A greater length means that the length field is damaged."""
+"""The maximum size of a record's payload. A larger value on disk means that the length field is damaged."""
 
 SEGMENT_MAGIC = b"\xf3GTseg\r\n"
 _PREFIX = struct.Struct("<8sII")
@@ -48,22 +49,22 @@ MARK_BYTES = _MARK.size + _CRC.size
 
 
 class RecordKind(IntEnum):
-    """What a record does to the log. 0 marks unwritten space."""
+    """The type of a journal record. The value 0 is reserved, because unwritten space reads as zeros."""
 
     ENTRY = 1
-    """Append the payload as entry `index` of `term`."""
+    """Append the payload to the log, as the entry with this `index` and `term`."""
     TRUNCATE = 2
-    """Remove the entries from `index` on. `term` is that of the entry before."""
+    """Remove the log entries from `index` onwards. `term` is the term of the last remaining entry."""
     METADATA = 3
-    """This node is in `term`, its vote there is the payload, and entries up to `index`, at least, are committed."""
+    """Store the node's current term (`term`), its vote in that term (the payload), and its commit index (`index`)."""
     RESET = 4
-    """Remove everything; the next entry is `index`, and the one before it had `term`."""
+    """Remove all log entries. The log continues at `index`, and `term` is the term of the entry before that index."""
     SEAL = 5
-    """Nothing follows in this segment, and the segment numbered `index` exists."""
+    """Mark this segment as complete. `index` is the sequence number of the next segment, which already exists."""
 
 
 ENTRY, METADATA = int(RecordKind.ENTRY), int(RecordKind.METADATA)
-"""Plain integers for hot loops, where looking up an enum member would dominate."""
+"""Two `RecordKind` values as plain integers, for hot loops in which looking up an enum member would be too slow."""
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -74,7 +75,7 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class Metadata(msgspec.Struct, frozen=True):
-    """A node's term and vote, and the commit index that it knew."""
+    """The Raft state that a node persists besides its log: the current term, its vote, and its commit index."""
 
     term: int = 0
     vote: str | None = None
@@ -84,38 +85,39 @@ class Metadata(msgspec.Struct, frozen=True):
         return Record(METADATA, self.commit_index, self.term, (self.vote or "").encode())
 
     def with_proven_commit(self, changes: Sequence[int]) -> "Metadata":
-        """Raise the commit index to the last but one of `changes`, the indexes of the log's voter changes.
+        """Return a copy whose commit index covers the second-to-last voter change in the log.
 
-        A leader proposes a change only after applying the previous one, so the later entry proves that commit. The
-        stored commit index may lag. Without this, a restarted node could count votes by a configuration that is two
-        changes old, whose majorities need not overlap with the current ones.
+        `changes` are the indexes of the log's voter changes. A leader proposes a change only after applying the
+        previous one, so the last change proves that its predecessor was committed. The stored commit index may lag
+        behind. Without this correction, a restarted node could count votes by a configuration that is two changes old,
+        whose majorities need not overlap with the current ones.
         """
-        if len(changes) < 2:  # noqa: PLR2004  # the last but one
+        if len(changes) < 2:  # noqa: PLR2004  # there is no second-to-last change
             return self
         return Metadata(self.term, self.vote, max(self.commit_index, changes[-2]))
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
-    """A segment's owner, and its link to the previous segment."""
+    """The header of a segment file, which names the cluster and disk that own it and links to the previous segment."""
 
     cluster_id: str
     disk_id: str
     sequence: Natural
-    """1 for a journal's first segment, then one more each."""
+    """The segment's number. A journal's segments are numbered consecutively, starting at 1."""
     first_index: Natural
-    """The next index when the segment was created. After a truncation, a later segment can have a lower one."""
+    """The log's next index when the segment was created. After a truncation, a later segment may have a lower value."""
     previous_term: Natural
-    """Term of the entry before it; 0 when there is none."""
+    """The term of the entry before `first_index`, or 0 if there is no such entry."""
     previous_end: Natural
-    """The end offset of the previous segment, without its seal; 0 in the first segment."""
+    """The offset at which the previous segment ends, excluding its `SEAL` record. It is 0 in the first segment."""
     previous_chain: Natural
-    """The last checksum there."""
+    """The last checksum in the previous segment, at the offset `previous_end`."""
     nonce: bytes
-    """Random, so that no two segments ever have the same chain."""
+    """Random bytes that give every segment a different sequence of checksums."""
 
 
 class ForeignFormat(Exception):
-    """The header is intact, but its format is unknown."""
+    """A segment's header is intact, but has a format version that this code cannot read."""
 
     def __init__(self, found: int) -> None:
         super().__init__(f"format {found}")
@@ -126,7 +128,7 @@ _header_decoder: msgspec.msgpack.Decoder[SegmentHeader] = msgspec.msgpack.Decode
 
 
 def encode_header(header: SegmentHeader) -> tuple[bytes, int]:
-    """The header page, and the chain that its groups begin with."""
+    """Encode a segment's header page. Return the page and its checksum, which seeds the segment's other checksums."""
     body = msgspec.msgpack.encode(header)
     page = _PREFIX.pack(SEGMENT_MAGIC, FORMAT, len(body)) + body
     seed = crc32(page)
@@ -136,7 +138,10 @@ def encode_header(header: SegmentHeader) -> tuple[bytes, int]:
 
 
 def decode_header(page: bytes) -> tuple[SegmentHeader, int]:
-    """The header, and the chain that its groups begin with. Raises ValueError, and ForeignFormat."""
+    """Decode a segment's header page. Return the header and its checksum, which seeds the segment's other checksums.
+
+    Raises ValueError if the page is damaged, and ForeignFormat if its format version is unknown.
+    """
     if len(page) < HEADER_BYTES:
         raise ValueError(f"it ends after {len(page)} bytes, within its header")
     magic, found, length = _PREFIX.unpack_from(page)
@@ -155,7 +160,7 @@ def decode_header(page: bytes) -> tuple[SegmentHeader, int]:
 
 
 def encode_group(records: Iterable[Record], *, number: int, offset: int, chain: int, seed: int) -> tuple[bytes, int]:
-    """The group's bytes, to be written at `offset`, and the chain after it."""
+    """Encode records as one group, to be written at `offset`. Return the bytes and the checksum of the last record."""
     mark = _MARK.pack(GROUP_MAGIC, number, offset, chain)
     chain = crc32(mark, seed)
     parts = [mark, _CRC.pack(chain)]
@@ -168,13 +173,18 @@ def encode_group(records: Iterable[Record], *, number: int, offset: int, chain: 
 
 @dataclass(frozen=True, slots=True)
 class GroupMark:
+    """The decoded header of a group of records: the group's number, the checksum before the mark, and its own."""
+
     number: int
     chain_before: int
     chain: int
 
 
 def decode_mark(data: bytes, at: int, *, offset: int, seed: int) -> GroupMark | None:
-    """The mark at `data[at:]`; None unless it was written at `offset` of this segment."""
+    """Decode the group header at `data[at:]`.
+
+    Return None unless it is valid for this segment and this file `offset`.
+    """
     if len(data) - at < MARK_BYTES:
         return None
     magic, number, own_offset, chain_before = _MARK.unpack_from(data, at)
@@ -187,24 +197,29 @@ def decode_mark(data: bytes, at: int, *, offset: int, seed: int) -> GroupMark | 
 # -- From records to a log ---------------------------------------------------------------------------------------------
 
 LogTuple = tuple[bytes, int, int]
-"""(command, index, term), in pysyncobj's own order."""
+"""A log entry as pysyncobj represents it: (command, index, term)."""
 
 
 class InvalidRecord(Exception):
-    """A record that cannot follow what came before it."""
+    """A journal record contradicts the records before it, for example by leaving a gap in the log."""
 
 
 class Tip:
-    """The end of the log, and the metadata: enough to check the next record and to begin a segment."""
+    """The position of the log's end, and the current term, vote and commit index.
+
+    This is all the state that is needed to validate the next record, or to start a new segment.
+    """
 
     def __init__(self, *, next_index: int = 1, previous_term: int = 0, metadata: Metadata | None = None) -> None:
         self.next_index = next_index
         self.previous_term = previous_term
-        """Term of the entry before `next_index`; 0 when there is none."""
+        """The term of the entry before `next_index`, or 0 if there is no such entry."""
         self.metadata = metadata or Metadata()
 
     def apply(self, kind: int, index: int, term: int, payload: bytes) -> None:
-        """Apply the next record. Raises InvalidRecord without changing anything."""
+        """Validate the next journal record and advance past it. If it is invalid, raise InvalidRecord and change
+        nothing.
+        """
         match kind:
             case RecordKind.ENTRY:
                 if index != self.next_index or term < self.previous_term or term > self.metadata.term:
@@ -230,12 +245,14 @@ class Tip:
                 raise InvalidRecord(f"a record of unknown kind {kind}")
 
     def _check_metadata(self, commit_index: int, term: int, payload: bytes) -> Metadata:
+        """Decode a `METADATA` record. Raise InvalidRecord if it lowers the term, or changes the vote within a term."""
         try:
             metadata = Metadata(term, payload.decode() or None, commit_index)
         except UnicodeDecodeError as error:
             raise InvalidRecord(f"a vote is not UTF-8: {error}") from error
         former = self.metadata
-        if term < former.term or (term == former.term and former.vote not in (None, metadata.vote)):
+        changes_vote = term == former.term and former.vote not in (None, metadata.vote)
+        if term < former.term or changes_vote:
             raise InvalidRecord(
                 f"a vote for {metadata.vote} in term {term} follows a vote for {former.vote} in term {former.term}"
             )
@@ -243,15 +260,15 @@ class Tip:
 
 
 class Replay:
-    """Rebuilds the log's entries from the remaining records."""
+    """Rebuilds the log in memory by applying the journal's records in order."""
 
     def __init__(self, tip: Tip, keep_from: int) -> None:
         self.tip = tip
         self.keep_from = keep_from
-        """Entries below this index are checked, but not kept."""
+        """The first index to keep in memory. Earlier entries are validated and then discarded."""
         self.entries: list[LogTuple] = []
         self.base_term = tip.previous_term
-        """Term of the entry before the first that is kept."""
+        """The term of the entry that precedes `entries`."""
         self.highest_index = 0
         """An upper bound on the indexes in the current segment, including truncated entries."""
         self.is_sealed = False
@@ -259,14 +276,16 @@ class Replay:
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry kept, or of the next when there is none."""
+        """The index of the first entry in `entries`, or the log's next index if `entries` is empty."""
         return self.tip.next_index - len(self.entries)
 
     def apply(self, kind: int, index: int, term: int, payload: bytes) -> None:
-        """Take the next record. Raises InvalidRecord."""
+        """Apply the next journal record to the log. Raises InvalidRecord if it contradicts the earlier records."""
         tip = self.tip
         if kind == ENTRY and index == tip.next_index and tip.previous_term <= term <= tip.metadata.term:
-            tip.next_index, tip.previous_term = index + 1, term  # what `Tip.apply` does, without the call
+            # This inlines `Tip.apply` for the common case, to save a function call for each entry.
+            tip.next_index = index + 1
+            tip.previous_term = term
             if index >= self.keep_from:
                 self.entries.append((payload, index, term))
             else:
@@ -275,7 +294,8 @@ class Replay:
         self.note_highest()
         tip.apply(kind, index, term, payload)
         if kind == RecordKind.TRUNCATE and self.entries:
-            del self.entries[max(0, index - self.entries[0][1]) :]
+            first_kept_index = self.entries[0][1]
+            del self.entries[max(0, index - first_kept_index) :]
         elif kind == RecordKind.RESET:
             self.entries.clear()
         elif kind == RecordKind.SEAL:

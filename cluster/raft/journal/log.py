@@ -1,4 +1,4 @@
-"""The entries, the term and the vote of one node: in memory and, through the writer, on disk.
+"""Stores one node's log entries, term and vote in memory, and writes them to disk through a `JournalWriter`.
 
 `Journal` implements the journal of pysyncobj 0.3.17 (`pysyncobj.journal.Journal`), and reports what is durable.
 `setCurrentTerm` stores a vote. Until it is compacted, an entry takes its payload and about 150 bytes of memory.
@@ -9,7 +9,7 @@ fall; a committed entry is never removed; a term or a vote is never taken back.
 The commit index that is read back is at most the durable index (hazard 5), and at least that of the last but one voter
 change (hazard 17).
 
-Threads: the Raft thread only.
+Only the Raft thread may use this module. The hazard numbers refer to the list in `cluster/raft/pysyncobj.py`.
 """
 
 from collections import deque
@@ -26,7 +26,10 @@ _MEMBERSHIP = bytes([MEMBERSHIP])
 
 
 class Journal:
-    """Call `open`, then `writer.start`, and at the end `close`. Only `open` reads the disk."""
+    """A node's Raft log, term and vote, held in memory and written to disk in the background.
+
+    Call `open`, then `writer.start`, and finally `close`. Only `open` reads from the disk.
+    """
 
     writer: JournalWriter
 
@@ -43,38 +46,43 @@ class Journal:
         self._entries: list[LogTuple] = []
         self._next_index = 1
         self._previous_term = 0
-        """Term of the entry before the first; needed when there is none."""
+        """The term of the entry that precedes `_entries`. It is needed when `_entries` is empty."""
         self._metadata = Metadata()
         self._stored_commit_index = 0
         self._metadata_number = self._term_and_vote_number = 0
         self._durable_index = 0
         self._undurable: deque[tuple[int, int]] = deque()
-        """(number of the record, index) of entries that are not durable yet."""
+        """The entries that have not been synced to disk yet, as (the writer's record number, log index)."""
         self._callbacks: deque[tuple[int, Callable[[], None]]] = deque()
         self._seen_durable = 0
         self._changes: list[int] = []
-        """Indexes of the entries that change the voters, as far as the log goes back."""
+        """The indexes of the entries in `_entries` that add or remove a voter."""
         self._is_open = False
-        self._putting_back: deque[LogTuple] | None = None
-        """The entries that pysyncobj will add again while it loads a snapshot (`expect_reload`)."""
+        self._expected_reload: deque[LogTuple] | None = None
+        """The entries that pysyncobj is about to add again while it loads a snapshot. See `expect_snapshot_reload`."""
         self.payload_bytes = 0
-        """The total size of all entries added after the start-up snapshot. It never falls."""
+        """The total size of all entries that were added after the snapshot loaded at start-up. It never decreases."""
 
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
     def open(self, *, snapshot_index: int = 0, keep_from: int | None = None) -> None:
-        """Read the journal, or create it. With a durable snapshot at `snapshot_index`, call `align` next.
+        """Read the journal from disk, or create it if there is none.
 
-        Entries from `keep_from` on are held in memory, by default from the one before the snapshot's last. Raises
-        StorageRefused and DiskFailed.
+        If a durable snapshot exists at `snapshot_index`, call `align_to_snapshot` next. Entries from `keep_from`
+        onwards are held in memory; the default is the snapshot's second-to-last entry. Raises StorageRefused and
+        DiskFailed.
         """
-        replay, segments = recover(self._site, keep_from=max(1, snapshot_index - 1) if keep_from is None else keep_from)
+        if keep_from is None:
+            keep_from = max(1, snapshot_index - 1)
+        replay, segments = recover(self._site, keep_from=keep_from)
         tip = replay.tip
-        # Without the snapshot's last entry, `align` would take it for a log that ends before the snapshot.
+        # The log must not start after the snapshot's last entry. `align_to_snapshot` would mistake such a log for one
+        # that ends before the snapshot, and discard it.
         if replay.first_index > max(1, snapshot_index):
             segments.close()
             raise missing_entries(self._site.folder, replay.first_index, snapshot_index)
-        self._entries, self._next_index = replay.entries, tip.next_index
+        self._entries = replay.entries
+        self._next_index = tip.next_index
         self.payload_bytes = sum(len(command) for command, index, _ in replay.entries if index > snapshot_index)
         self._previous_term = replay.base_term
         self._changes = [index for command, index, _ in replay.entries if command[:1] == _MEMBERSHIP]
@@ -85,11 +93,11 @@ class Journal:
         self._is_open = True
 
     def align(self, previous: LogTuple, last: LogTuple, *, keep_from: int | None = None) -> None:
-        """Make the log begin with the last two entries of a durable snapshot (hazard 2), or earlier at `keep_from`.
+        """Make the log start with the last two entries of a durable snapshot, or at `keep_from` if that is earlier.
 
-        Entries after `last` stay, because they may have been acknowledged. A log without `last` is replaced by
-        `previous` and `last`. Their commands do not matter, since the snapshot has their effect. After an interruption,
-        the next start aligns the log again.
+        Entries after `last` are kept, because they may have been acknowledged (hazard 2). A log that does not contain
+        `last` is replaced by `previous` and `last`. Their commands do not matter, since the snapshot includes their
+        effect. If this is interrupted, the next start aligns the log again.
         """
         _, index, term = last
         assert previous[1] == index - 1
@@ -104,18 +112,20 @@ class Journal:
         if index <= self._metadata.commit_index and self.last_index >= index:
             raise LogDiverged(f"the snapshot's last entry, {index} of term {term}, contradicts a committed one")
         if term > self._metadata.term:
-            # This term was never durable here, so no vote was sent in it.
+            # This node has never stored the snapshot's term, so it cannot have voted in that term.
             self._put_metadata(Metadata(term, None, commit_index))
         else:
             self.setRaftCommitIndex(commit_index)
         self.writer.put(Record(int(RecordKind.RESET), index - 1, 0))
-        self._entries, self._next_index, self._previous_term = [], index - 1, 0
+        self._entries = []
+        self._next_index = index - 1
+        self._previous_term = 0
         self._changes.clear()
         self._undurable.clear()
         self.add(*previous)
         self.add(*last)
         self._undurable.clear()
-        self._durable_index = index  # in the snapshot
+        self._durable_index = index  # the snapshot already holds these entries durably
         self.writer.delete_below(index - 1)
 
     def expect_reload(self, previous: LogTuple, last: LogTuple) -> None:
@@ -124,10 +134,10 @@ class Journal:
         The log is already aligned to that snapshot, and the entries around these two must stay.
         """
         assert (self.term_at(previous[1]), self.term_at(last[1])) == (previous[2], last[2])
-        self._putting_back = deque((previous, last))
+        self._expected_reload = deque((previous, last))
 
     def close(self) -> None:
-        """Store the commit index, sync everything, and close the files. Raises DiskFailed. Idempotent."""
+        """Store the commit index, sync all pending writes, and close the files. Idempotent. Raises DiskFailed."""
         if not self._is_open:
             return
         self._is_open = False
@@ -144,19 +154,20 @@ class Journal:
         return self._next_index - 1
 
     def term_at(self, index: int) -> int | None:
-        """Term of the entry at `index`; None when there is none."""
-        at = index - (self._next_index - len(self._entries))
-        return self._entries[at][2] if 0 <= at < len(self._entries) else None
+        """Return the term of the entry at `index`, or None if the log has no such entry."""
+        first_index = self._next_index - len(self._entries)
+        position = index - first_index
+        return self._entries[position][2] if 0 <= position < len(self._entries) else None
 
     def changes_after(self, index: int) -> list[tuple[int, bytes]]:
-        """(index, command) of the entries after `index` that change the voters."""
+        """Return the entries after `index` that add or remove a voter, as (index, command)."""
         changes = self._changes
         if not changes or changes[-1] <= index:
             return []
         return [(each, self.entry_at(each)[0]) for each in changes if each > index]
 
     def entry_at(self, index: int) -> LogTuple:
-        """The entry at `index`, which the log holds."""
+        """Return the entry at `index`. The caller must ensure that the log contains it."""
         return self._entries[index - (self._next_index - len(self._entries))]
 
     @property
@@ -166,7 +177,10 @@ class Journal:
 
     @property
     def is_space_low(self) -> bool:
-        """Whether free space is below the alarm. It is measured every second; False before the first measurement."""
+        """True if free disk space is below `free_bytes_alarm`.
+
+        The space is measured every second. Before the first measurement, this is False.
+        """
         free_bytes = self.writer.free_bytes
         return free_bytes is not None and free_bytes < self._free_bytes_alarm
 
@@ -174,7 +188,7 @@ class Journal:
 
     @property
     def durable_index(self) -> int:
-        """The index up to which the current log survives a power loss. It falls when the log is truncated."""
+        """The index up to which the log has been synced to disk. It decreases when the log is truncated."""
         return self._durable_index
 
     @property
@@ -183,17 +197,18 @@ class Journal:
 
     @property
     def metadata_durable(self) -> bool:
-        """Whether the last stored commit index is durable, too.
+        """True if the last stored term, vote and commit index have all been synced to disk.
 
-        Answers to a leader do not wait for this. The index is stored often, so a slow disk would silence a follower.
+        Responses to the leader do not wait for this. The commit index is stored often, so a follower with a slow disk
+        would never respond.
         """
         return self._metadata_number <= self._seen_durable
 
     def when_durable(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once all earlier writes are durable; at once if they already are.
+        """Call `callback` once all earlier writes are durable, or immediately if they already are.
 
-        Deferred callbacks run in order, outside pysyncobj, and not at all if the node ends first. They must check that
-        their message is still valid, since the term may have changed.
+        Deferred callbacks run in order and outside pysyncobj. They do not run if the node stops first. A callback that
+        sends a message must check that the message is still valid, since the term may have changed.
         """
         if self._seen_durable >= self.writer.put_count:
             callback()
@@ -201,9 +216,9 @@ class Journal:
             self._callbacks.append((self.writer.put_count, callback))
 
     def advance(self) -> None:
-        """Record the writer's progress, and run the callbacks that waited for it. Raises DiskFailed.
+        """Update `durable_index` from the writer's progress, and run the callbacks whose writes are now durable.
 
-        Call it between pysyncobj's ticks, soon after each `on_progress`.
+        Call this between pysyncobj's ticks, soon after each `on_progress`. Raises DiskFailed.
         """
         self.writer.raise_failure()
         self._seen_durable = durable = self.writer.durable
@@ -213,17 +228,18 @@ class Journal:
             self._callbacks.popleft()[1]()
 
     def wait_durable(self) -> None:
-        """Block until everything is durable, as a lone voter must. Raises DiskFailed."""
+        """Block until all pending writes are synced, which a cluster's only voter must do. Raises DiskFailed."""
         self.writer.wait_durable(self.writer.put_count)
         self.advance()
 
     # -- pysyncobj's journal -------------------------------------------------------------------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        if self._putting_back is not None:
-            expected = self._putting_back.popleft()
+        if self._expected_reload is not None:
+            expected = self._expected_reload.popleft()
             assert (idx, term) == expected[1:], "pysyncobj loads another snapshot than expected"
-            self._putting_back = self._putting_back or None
+            if not self._expected_reload:
+                self._expected_reload = None
             return
         former_term = self._entries[-1][2] if self._entries else self._previous_term
         if idx != self._next_index or not former_term <= term <= self._metadata.term:
@@ -240,7 +256,10 @@ class Journal:
             self._changes.append(idx)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803  # pysyncobj's names
-        """Remove the entries from position `entryFrom` on."""
+        """Truncate the log, starting at the list position `entryFrom`.
+
+        Raises LogDiverged if that entry is committed.
+        """
         if entryFrom >= len(self._entries):
             return
         index = self._entries[entryFrom][1]
@@ -257,7 +276,10 @@ class Journal:
         self._durable_index = min(self._durable_index, index - 1)
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803  # pysyncobj's names
-        """Forget the entries before position `entryTo`, which a durable snapshot holds."""
+        """Compact the log by dropping the entries before the list position `entryTo`.
+
+        A durable snapshot covers them.
+        """
         if not 0 < entryTo <= len(self._entries):
             return
         _, index, self._previous_term = self._entries[entryTo - 1]
@@ -269,8 +291,11 @@ class Journal:
         self.writer.delete_below(index + 1)
 
     def clear(self) -> None:
-        """Only a snapshot may take the place of the log, and comes with its last entries: see `align`."""
-        if self._putting_back is not None:
+        """Do nothing while pysyncobj reloads a snapshot, and raise LogDiverged at any other time.
+
+        Only a snapshot may replace the log, and `align_to_snapshot` has already done that.
+        """
+        if self._expected_reload is not None:
             return
         raise LogDiverged("the log would be emptied without a snapshot in its place")
 
@@ -293,23 +318,27 @@ class Journal:
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803  # pysyncobj's names
         """Store the term and the vote. They are durable, and may be sent, once `term_and_vote_durable` is true."""
         former = self._metadata
-        if term < former.term or (term == former.term and former.vote not in (None, votedForNodeId)):
+        changes_vote = term == former.term and former.vote not in (None, votedForNodeId)
+        if term < former.term or changes_vote:
             raise LogDiverged(
                 f"a vote for {votedForNodeId} in term {term} contradicts one for {former.vote} in term {former.term}"
             )
         self._put_metadata(Metadata(term, votedForNodeId, former.commit_index))
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802  # pysyncobj's name
-        """Never past what is durable, and at least 1, which is in every log."""
+        """Return the commit index, capped at `durable_index`. It is at least 1, because every log has that entry."""
         return max(1, min(self._metadata.commit_index, self._durable_index))
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803  # pysyncobj's names
-        """Set it in memory. It is stored with the next term or within a second: the leader repeats it if it is lost."""
+        """Set the commit index in memory.
+
+        It is written to disk with the next term, or within a second. If a crash loses it, the leader sends it again.
+        """
         if raftCommitIndex != self._metadata.commit_index:
             self._metadata = Metadata(self._metadata.term, self._metadata.vote, raftCommitIndex)
 
     def store_commit_index(self, *, even_if_same: bool = False) -> None:
-        """Store the commit index now, so that a restart does not undo an applied voter change."""
+        """Queue the commit index for writing now, so that a restart does not undo an applied voter change."""
         if even_if_same or self._metadata.commit_index != self._stored_commit_index:
             self._put_metadata(self._metadata)
 
@@ -318,7 +347,7 @@ class Journal:
         self.writer.measure_space()
 
     def flush(self) -> None:
-        """Do nothing: the writer syncs by itself, and messages wait for it."""
+        """Do nothing. The writer syncs in the background, and the transport delays messages until it has done so."""
 
     def _destroy(self) -> None:
         self.close()

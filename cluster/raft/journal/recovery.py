@@ -1,6 +1,7 @@
 """Opens a journal: reads all of it, truncates a torn end, and refuses damage.
 
-It returns exactly the written records, at least up to the last durable one, and leaves the journal ready for appending.
+Recovery returns exactly the records that were written, at least up to the last durable one, and leaves the journal
+ready for appending. See `format` for the terms *segment*, *group* and *mark*.
 
 A group is written only when everything before it is durable. So a bad record in the last group of the last segment is
 *torn*: it was never acknowledged. A bad record before a later mark, like any other mismatch, is *damage* to durable
@@ -11,7 +12,7 @@ The data is synced before it is used, because after a crash it may be only in th
 rewritten first: after a failed sync the kernel treats its pages as clean, and another sync would do nothing
 (https://wiki.postgresql.org/wiki/Fsync_Errors). All earlier groups were synced.
 
-Invariants: a refusal changes nothing. An interrupted recovery can be repeated with the same result.
+Invariants: a journal that is refused is not modified. An interrupted recovery can be repeated with the same result.
 """
 
 from collections.abc import Callable, Sequence
@@ -59,38 +60,41 @@ _log = structlog.get_logger(__name__)
 # -- Reading one segment -----------------------------------------------------------------------------------------------
 
 WINDOW_BYTES = 1024 * 1024
-"""How much is read at once."""
+"""The size of each read from a segment file."""
 
 OnRecord = Callable[[int, int, int, bytes], None]
-"""(kind, index, term, payload)"""
+"""A callback that receives each journal record as (kind, index, term, payload)."""
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentEnd:
-    """Where the valid records of a segment end."""
+    """The position at which the valid records of a segment end, and the last checksum there."""
 
     offset: int
     chain: int
     groups: int
-    """How many marks were passed."""
+    """The number of record groups that were read."""
     last_group: int
-    """The offset of the last of them."""
+    """The file offset at which the last group of records starts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Remainder:
-    """What follows the valid records."""
+    """The result of scanning the part of a segment file that follows its last valid record."""
 
     is_empty: bool
-    """Zeros only, or nothing."""
+    """True if the rest of the file is empty, or contains only zeros."""
     later_mark: int | None
-    """The offset of a later mark. It proves that the bad record before it was once durable."""
+    """The offset of a valid group header in the rest of the file, or None.
+
+    Such a header proves that the bad record before it was once durable, and so is damaged rather than torn.
+    """
 
 
 def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int | None = None) -> SegmentEnd:
-    """Pass each verified record to `on_record`, up to the first bad one or the offset `until`.
+    """Pass each valid record of a segment to `on_record`, stopping at the first bad record or at the offset `until`.
 
-    Memory is bounded by the window and one record, whatever lengths the file claims.
+    Memory use is limited to the read buffer and one record, even if the file's length fields are damaged.
     """
     window = _Window(file)
     offset = HEADER_BYTES
@@ -103,19 +107,19 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
     while offset < end:
         at = window.at(offset, MARK_BYTES)
         data = window.data
-        # Read all complete records of the window inline, to save a call for each.
+        # All complete records in the buffer are parsed inline, which saves a function call for each record.
         limit = min(len(data), at + end - offset)
         view = memoryview(data)
-        began = at
+        first_at = at
         while at + head_bytes <= limit:
             found, length, kind, index, term = unpack(data, at)
-            behind = at + head_bytes + length
-            if behind > limit or crc32(view[at + 4 : behind], chain) != found or not kind or not groups:
+            record_end = at + head_bytes + length
+            if record_end > limit or crc32(view[at + 4 : record_end], chain) != found or not kind or not groups:
                 break
-            on_record(kind, index, term, data[at + head_bytes : behind])
+            on_record(kind, index, term, data[at + head_bytes : record_end])
             chain = found
-            at = behind
-        offset += at - began
+            at = record_end
+        offset += at - first_at
         if offset >= end:
             break
         if window.may_end_too_soon(offset, MARK_BYTES):
@@ -132,7 +136,7 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
 
 
 def scan_remainder(file: DiskFile, end: SegmentEnd, seed: int) -> Remainder:
-    """Search the rest of the file for data and for marks."""
+    """Scan a segment file after its last valid record, looking for non-zero bytes and for valid group headers."""
     is_empty = True
     later_mark = None
     offset = end.offset
@@ -151,38 +155,44 @@ def scan_remainder(file: DiskFile, end: SegmentEnd, seed: int) -> Remainder:
 
 
 class _Window:
-    """A part of the file, in memory."""
+    """A read buffer that holds one part of a segment file at a time."""
 
     def __init__(self, file: DiskFile) -> None:
         self._file = file
         self._begin = 0
-        self._asked = 0
+        self._requested_bytes = 0
         self.data = b""
 
     def at(self, offset: int, length: int) -> int:
-        """Where `offset` is in `data`, which holds `length` bytes from there on unless the file ends before."""
+        """Return the position of the file `offset` within `data`, reading from the file if necessary.
+
+        Afterwards `data` holds at least `length` bytes from that position, unless the file ends earlier.
+        """
         if not self._begin <= offset <= self._begin + len(self.data) - length:
             self._read(offset, WINDOW_BYTES)
         return offset - self._begin
 
     def may_end_too_soon(self, offset: int, length: int) -> bool:
-        """Whether `data` does not hold `length` bytes from `offset` on, and another window might."""
+        """Return True if the buffer has fewer than `length` bytes at `offset`, and a read from there may get more."""
         return offset != self._begin and offset + length > self._begin + len(self.data)
 
     def widen(self, offset: int) -> bool:
-        """Reload the window to hold the whole record at `offset`. False if that was tried, or its length is invalid."""
+        """Reload the buffer so that it holds the whole record at `offset`.
+
+        Returns False if this was already tried, or if the record's length is invalid.
+        """
         at = offset - self._begin
         has_head = len(self.data) - at >= RECORD_HEAD.size
         length = RECORD_HEAD.unpack_from(self.data, at)[1] if has_head else 0
         needed = max(WINDOW_BYTES, RECORD_HEAD.size + length)
-        if length > RECORD_PAYLOAD_BYTES_MAX or (self._begin == offset and self._asked >= needed):
+        if length > RECORD_PAYLOAD_BYTES_MAX or (self._begin == offset and self._requested_bytes >= needed):
             return False
         self._read(offset, needed)
         return True
 
     def _read(self, offset: int, length: int) -> None:
         self._begin = offset
-        self._asked = length
+        self._requested_bytes = length
         self.data = self._file.read(length, offset)
 
 
@@ -191,7 +201,7 @@ class _Window:
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A segment with a valid header."""
+    """An open segment file whose header has been read and verified."""
 
     path: Path
     file: DiskFile
@@ -200,9 +210,9 @@ class _Found:
 
 
 def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
-    """Open the journal at `site`, or begin one where there is none. Entries below `keep_from` are not kept.
+    """Open the journal at `site`, or create it if there is none. Entries below `keep_from` are not kept in memory.
 
-    Raises StorageRefused for what must not be served, and DiskFailed.
+    Raises StorageRefused if the journal is unsafe to use, and DiskFailed.
     """
     with ExitStack() as opened, disk_errors("reading", site.folder):
         try:
@@ -231,22 +241,30 @@ def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
 
 
 def read(site: Site, *, keep_from: int) -> Replay:
-    """Read a journal that is not in use up to any torn end, and change nothing. Otherwise like `recover`."""
+    """Read and verify a journal that is not in use, without modifying it. An incomplete last write is ignored.
+
+    `keep_from` and the exceptions are the same as for `recover`.
+    """
     with ExitStack() as opened, disk_errors("reading", site.folder):
         return _read_all(_open_segments(site, site.disk.names(site.folder), opened), keep_from)[0]
 
 
 def missing_entries(folder: Path, first_index: int, snapshot_index: int) -> JournalDamaged:
-    """The error for a journal that does not reach back to the snapshot (0: none)."""
+    """Build the error for a gap between the snapshot and the journal's first entry.
+
+    A `snapshot_index` of 0 means that there is no snapshot.
+    """
     if first_index == snapshot_index + 1:
         problem = f"should have the last of the snapshot, {snapshot_index}"
     else:
-        problem = "what comes before is in no snapshot" + (f" after entry {snapshot_index}" if snapshot_index else "")
+        problem = "what comes before is in no snapshot"
+        if snapshot_index:
+            problem += f" after entry {snapshot_index}"
     return JournalDamaged(folder, f"it begins with entry {first_index}, and {problem}")
 
 
 def _open_segments(site: Site, names: Sequence[str], opened: ExitStack) -> list[_Found]:
-    """All segments in their order, to be closed with `opened`."""
+    """Open all segment files in order, and verify their headers. The exit stack `opened` closes the files."""
     found: list[_Found] = []
     for name in names:
         if name.endswith(SUFFIX):
@@ -258,6 +276,7 @@ def _open_segments(site: Site, names: Sequence[str], opened: ExitStack) -> list[
 
 
 def _read_all(found: Sequence[_Found], keep_from: int) -> tuple[Replay, list[Segment], SegmentEnd | None]:
+    """Replay all segments. Return the log, the completed segments, and the end of the last segment if there is one."""
     if not found:
         return Replay(Tip(), keep_from), [], None
     first = found[0].header
@@ -294,7 +313,7 @@ def _check_order(folder: Path, found: Sequence[_Found]) -> None:
 
 
 def _read_sealed(found: _Found, successor: SegmentHeader, replay: Replay) -> Segment:
-    """Read a segment up to the end that its successor's header names."""
+    """Replay a completed segment, and check that it ends exactly where the next segment's header says."""
     end = _read(found, replay, until=successor.previous_end)
     if (end.offset, end.chain) != (successor.previous_end, successor.previous_chain):
         raise JournalDamaged(found.path, "a record is not what was written, and more was written after it", end.offset)
@@ -307,10 +326,10 @@ def _read_sealed(found: _Found, successor: SegmentHeader, replay: Replay) -> Seg
 
 
 def _read_last(found: _Found, replay: Replay) -> SegmentEnd:
-    """Read the last segment. A bad end is refused unless it is torn."""
+    """Replay the newest segment. An incomplete last write is accepted; any other defect raises JournalDamaged."""
     end = _read(found, replay)
     if end.offset <= HEADER_BYTES + MARK_BYTES:
-        # The first record was durable before the segment got its name.
+        # This cannot be a torn write, because the first record is synced before the file gets its final name.
         raise JournalDamaged(found.path, "its first record is not what was written", HEADER_BYTES)
     later_mark = scan_remainder(found.file, end, found.seed).later_mark
     if later_mark is not None:
@@ -328,7 +347,7 @@ def _read_last(found: _Found, replay: Replay) -> SegmentEnd:
 
 
 def _cut(found: _Found, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
-    """Truncate a torn end of the last segment, and make the rest durable."""
+    """Truncate an incomplete write at the end of the last segment, then rewrite the last group and sync the file."""
     if not scan_remainder(found.file, end, found.seed).is_empty:
         _log.warning(
             "journal_tail_cut",
@@ -339,12 +358,13 @@ def _cut(found: _Found, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
             why="a write was under way when the node ended; nothing in it had been acknowledged",
         )
         found.file.truncate(end.offset)
-    found.file.write(found.file.read(end.offset - end.last_group, end.last_group), end.last_group)
+    last_group = found.file.read(end.offset - end.last_group, end.last_group)
+    found.file.write(last_group, end.last_group)
     found.file.sync_all()
 
 
 def _read(found: _Found, replay: Replay, *, until: int | None = None) -> SegmentEnd:
-    """Replay a segment's records, and return where they end."""
+    """Apply a segment's records to `replay`, and return the position at which the valid records end."""
     replay.begin_segment(found.header.first_index)
     try:
         end = read_records(found.file, found.seed, replay.apply, until=until)

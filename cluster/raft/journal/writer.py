@@ -12,10 +12,10 @@ Invariants:
 - A group is written only when everything before it is durable. Nothing is overwritten.
 - Segments are deleted whole, the oldest first, each durably before the next. So there is never a hole.
 
-Threads: `run` has its own thread, and the Raft thread calls the rest. A simulator calls `write_waiting` in place of
-`run`.
+`JournalWriter.run` has its own thread, and the Raft thread calls the other methods. A simulator calls `write_pending`
+instead of `run`.
 
-Must not know: what entries mean, pysyncobj.
+This module must not depend on the meaning of entries, or on pysyncobj.
 """
 
 import threading
@@ -46,7 +46,10 @@ NONCE_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """The owner of a journal. It is written into every segment, and checked at recovery."""
+    """The cluster and disk that a journal belongs to.
+
+    Both ids are written into every segment and checked at start-up.
+    """
 
     cluster_id: str
     disk_id: str
@@ -54,20 +57,20 @@ class Owner:
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A journal's location, owner and parameters."""
+    """The configuration of a journal: where it is stored, who owns it, and how its segment files are created."""
 
     disk: Disk
     folder: Path
     owner: Owner
     segment_bytes: int
-    """The size at which a segment is full. It is preallocated."""
+    """The size at which a segment file is full and a new one is started. Each file is preallocated to this size."""
     make_nonce: Callable[[], bytes]
-    """`NONCE_BYTES` random bytes."""
+    """A function that returns `NONCE_BYTES` random bytes for a new segment's header."""
 
 
 @dataclass(slots=True)
 class Segment:
-    """One file: where it ends, and the highest entry that was ever in it."""
+    """One file of the journal, with the offset at which its data ends and the highest log index ever written to it."""
 
     path: Path
     sequence: int
@@ -77,7 +80,7 @@ class Segment:
 
 @dataclass(slots=True)
 class Active:
-    """The last segment, which is being written."""
+    """The journal's newest segment, which is open for appending, and the state needed to append to it."""
 
     segment: Segment
     file: DiskFile
@@ -85,16 +88,16 @@ class Active:
     chain: int
     groups: int
     allocated: int
-    """The preallocated size."""
+    """The number of bytes that have been preallocated for the file."""
 
 
 def name_of(sequence: int, first_index: int) -> str:
-    """A segment's file name. It sorts by sequence, because a truncation can lower `first_index`."""
+    """Return a segment's file name. The sequence number comes first, because a truncation can lower `first_index`."""
     return f"{sequence:010d}-{first_index:020d}{SUFFIX}"
 
 
 def first_record(metadata: Metadata) -> Record:
-    """The record that carries the term and the vote into a new segment."""
+    """Return the first record of a new segment, which repeats the current term, vote and commit index."""
     return metadata.to_record()
 
 
@@ -108,7 +111,10 @@ def disk_errors(doing: str, path: Path) -> Iterator[None]:
 
 
 class Segments:
-    """The files of a journal, for one thread at a time. `sealed` are the segments before `active`, in order."""
+    """The segment files of a journal. Only one thread at a time may use this object.
+
+    `active` is the segment that is being written, and `sealed` are the completed segments before it, oldest first.
+    """
 
     def __init__(self, site: Site, *, tip: Tip, sealed: Sequence[Segment], active: Active) -> None:
         self._site = site
@@ -122,7 +128,7 @@ class Segments:
         return sum(each.end for each in self._sealed) + self._active.segment.end
 
     def append(self, records: Sequence[Record]) -> None:
-        """Write and sync `records` as one group. Raises DiskFailed; then none of them counts as durable."""
+        """Write and sync `records` as one group. If this raises DiskFailed, none of the records counts as durable."""
         if self._active.segment.end >= self._site.segment_bytes:
             self._roll()
         active = self._active
@@ -135,7 +141,8 @@ class Segments:
                 active.allocated = max(self._site.segment_bytes, segment.end + len(data))
                 active.file.allocate(active.allocated)
             active.file.write_durably(data, segment.end)
-        active.chain, active.groups = chain, active.groups + 1
+        active.chain = chain
+        active.groups += 1
         segment.end += len(data)
         for record in records:
             if record.kind != RecordKind.ENTRY:
@@ -152,7 +159,7 @@ class Segments:
             del self._sealed[0]
 
     def free_bytes(self) -> int:
-        """What the file system has left. Raises DiskFailed."""
+        """Return the free space on the journal's file system. Raises DiskFailed."""
         with disk_errors("asking for the free space of", self._site.folder):
             return self._site.disk.free_bytes(self._site.folder)
 
@@ -186,9 +193,9 @@ class Segments:
 
 
 def begin_segment(site: Site, header: SegmentHeader, tip: Tip) -> Active:
-    """Create a segment durably. Raises DiskFailed.
+    """Create and sync a new segment file. Raises DiskFailed.
 
-    It begins with the metadata of `tip`, so that earlier segments can be deleted.
+    The segment starts with the term, vote and commit index from `tip`, so that earlier segments can be deleted.
     """
     page, seed = encode_header(header)
     group, chain = encode_group([first_record(tip.metadata)], number=0, offset=HEADER_BYTES, chain=seed, seed=seed)
@@ -214,23 +221,26 @@ def begin_segment(site: Site, header: SegmentHeader, tip: Tip) -> Active:
 # -- Group commit ------------------------------------------------------------------------------------------------------
 
 GROUP_BYTES_MAX = 4 * 1024 * 1024
-"""The payload of one group. A larger backlog is split, with one sync for each group."""
+"""The maximum payload that is written with one sync. A larger backlog is split into several groups."""
 
 WAITING_BYTES_MAX = 64 * 1024 * 1024
-"""The payload that may wait for the disk. Beyond it the Raft thread blocks, which slows the sending peers."""
+"""The maximum payload that may be queued for the disk. Beyond this the Raft thread blocks, which slows its peers."""
 
 ThreadFactory = Callable[[Callable[[], None], str], threading.Thread]
-"""Creates a named thread for a function. The caller starts and joins it."""
+"""A function that creates a thread from a target function and a name. The caller starts and joins the thread."""
 
 
 class JournalWriter:
-    """`on_progress` is called, on the thread that wrote, whenever `durable` has risen or `failure` was set."""
+    """Writes queued journal records on a background thread, and syncs them in batches (group commit).
+
+    `on_progress` is called on the writing thread whenever `durable` has increased or `failure` has been set.
+    """
 
     def __init__(self, segments: Segments, *, on_progress: Callable[[], None]) -> None:
         self._segments = segments
         self._on_progress = on_progress
         self._writing = threading.Lock()
-        """Held while the segments are used."""
+        """The lock that guards `_segments`, since both the writer's thread and the Raft thread may write."""
         self._wake: SimpleQueue[None] = SimpleQueue()
         self._waiting: deque[Record] = deque()
         self._deletions: deque[int] = deque()
@@ -239,9 +249,12 @@ class JournalWriter:
         self._stopping = False
         self._thread: threading.Thread | None = None
         self.put_count = 0
-        """The number of records put so far, which is also the number of the last one."""
+        """The number of records queued so far.
+
+        Records are numbered from 1, so this is also the last record's number.
+        """
         self.durable = 0
-        """The number of the last record that is durable, with all before it."""
+        """The number of records that have been synced to disk. Records become durable in the order they were queued."""
         self.failure: BaseException | None = None
         self.free_bytes: int | None = None
         """The free disk space at the last measurement; None before the first."""
@@ -256,7 +269,7 @@ class JournalWriter:
         self._thread.start()
 
     def stop(self) -> None:
-        """Write what waits, end the thread, close the file. Raises what writing raised."""
+        """Stop the thread, write the remaining records, and close the file. Re-raises any error from writing."""
         self._stopping = True
         self._wake.put(None)
         if self._thread is not None:
@@ -272,7 +285,10 @@ class JournalWriter:
             raise self.failure
 
     def put(self, record: Record) -> int:
-        """Queue `record`, and return its number. Blocks while the queue is full. Raises the writer's failure."""
+        """Queue `record` for writing, and return its number.
+
+        Blocks while the queue is full. If an earlier write has failed, this raises that error.
+        """
         if self._put_bytes - self._taken_bytes > WAITING_BYTES_MAX:
             self.wait_durable(self.put_count)
         self.raise_failure()
@@ -283,29 +299,32 @@ class JournalWriter:
         return self.put_count
 
     def delete_below(self, index: int) -> None:
-        """Delete, soon, whole segments that hold nothing but entries below `index`."""
+        """Schedule the deletion of all segment files that contain only entries below `index`."""
         self._deletions.append(index)
         self._notify()
 
     def measure_space(self) -> None:
-        """Renew `free_bytes` soon."""
+        """Ask the writer's thread to measure the free disk space and update `free_bytes`."""
         self._measure = True
         self._notify()
 
     def wait_durable(self, number: int) -> None:
-        """Write on this thread until record `number` is durable. Raises what writing raised."""
+        """Write pending records on the calling thread until record `number` is durable. Re-raises any write error."""
         while self.durable < number:
             self.write_waiting()
 
     def _notify(self) -> None:
-        """Call it after queuing work: a wake-up that is still pending then covers that work, too."""
+        """Wake the writer's thread, unless a wake-up is already pending.
+
+        Call this after queuing the work, so that a pending wake-up covers that work too.
+        """
         if self._wake.empty():
             self._wake.put(None)
 
     # -- The writer's thread -------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Write until `stop`, or until an error, which the Raft thread finds in `failure`."""
+        """Write queued records until `stop` is called or a write fails. The error is left in `failure`."""
         with suppress(BaseException):
             while not self._stopping:
                 self.write_waiting()
@@ -313,11 +332,16 @@ class JournalWriter:
                     self._wake.get()
 
     def write_waiting(self) -> bool:
-        """Do the pending work, with at most one group; False if there was none. Raises `failure`, which it sets."""
+        """Write at most one group of queued records, then do any pending deletions and measurement of free space.
+
+        Returns False if there was nothing to do. An error is stored in `failure`, and raised by this and every later
+        call.
+        """
         with self._writing:
             self.raise_failure()
             try:
-                deletions = len(self._deletions)  # counted first, so that they follow the records put before them
+                # Count the deletions first, so that each one runs after the records that were queued before it.
+                deletions = len(self._deletions)
                 if group := self._take_group():
                     self._segments.append(group)
                     self.durable += len(group)
@@ -335,6 +359,7 @@ class JournalWriter:
         return bool(group or deletions or measure)
 
     def _take_group(self) -> list[Record]:
+        """Dequeue records up to `GROUP_BYTES_MAX` of payload. The first record is taken even if it is larger."""
         group: list[Record] = []
         end = self._taken_bytes + GROUP_BYTES_MAX
         while self._waiting and (not group or self._taken_bytes + len(self._waiting[0].payload) <= end):

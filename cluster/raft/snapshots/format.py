@@ -1,4 +1,4 @@
-"""The bytes of a snapshot file, and the interface to the state machine that fills it.
+"""The format of a snapshot file, and the interface to the state machine that provides its content.
 
 The layout is::
 
@@ -6,7 +6,7 @@ The layout is::
     chunk = length (4), CRC32 (4), bytes; each checksum is seeded with the previous one, the first with the header's
     end   = a chunk of no bytes
 
-Invariants: a damaged or truncated file is refused. Must not know: what a chunk holds, and how it is compressed.
+A damaged or truncated file is always refused. This module must not depend on the content or compression of chunks.
 """
 
 import struct
@@ -26,11 +26,14 @@ from garbagetruck.cluster.raft.voters import Disks
 from garbagetruck.cluster.raft.wire import Natural
 
 FORMAT = 2
-"""A file that names no voters has format 1, which nodes at feature level 1 can read."""
+"""The newest snapshot format.
+
+A snapshot without a voter list is written in format 1, which feature level 1 can read.
+"""
 MAGIC = b"\xf3GTsnp\r\n"
 HEADER_BYTES = 4_096
 CHUNK_BYTES_MAX = 4 * 1024 * 1024
-"""A greater length means that the length field is damaged."""
+"""The maximum size of a chunk. A larger value on disk means that the length field is damaged."""
 
 _PREFIX = struct.Struct("<8sII")
 _CHUNK = struct.Struct("<II")
@@ -43,15 +46,18 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     incarnation: Natural
     snapshot_id: str
-    """Random: two snapshots of one index need not have the same bytes, and must not be mixed."""
+    """A random id.
+
+    Two snapshots at the same index may differ in their bytes, so a transfer must not mix their parts.
+    """
     index: Natural
-    """The last entry that was applied."""
+    """The index of the last log entry that the snapshot includes."""
     term: Natural
-    """Its term."""
+    """The term of the entry at `index`."""
     previous_term: Natural
-    """The term of the entry before it, which pysyncobj needs."""
+    """The term of the entry at `index - 1`, which pysyncobj needs in order to load a snapshot."""
     voters: Disks | None = None
-    """The voters after that entry. None means the founders, in a file of format 1."""
+    """The voters as of `index`. None means that they are still the initial voters, and the file has format 1."""
 
 
 COMMAND = b"\1"
@@ -59,14 +65,15 @@ COMMAND = b"\1"
 
 
 def last_entries(header: SnapshotHeader) -> tuple[LogTuple, LogTuple]:
-    """Placeholders for the last two entries of a snapshot."""
+    """Return placeholder log entries for the last two indexes that a snapshot covers."""
     return (COMMAND, header.index - 1, header.previous_term), (COMMAND, header.index, header.term)
 
 
 def is_placeholder(entry: LogTuple, previous_term: int | None) -> bool:
-    """Whether an entry may be a placeholder.
+    """Return True if `entry` may be a placeholder for a real entry that only a snapshot contains.
 
-    A placeholder looks like the no-op that opens a term. At the start of a term, it equals the real entry.
+    A placeholder has the same command as the no-op with which a leader starts its term. A no-op at the start of a term
+    is therefore the real entry, and any other no-op is a placeholder.
     """
     command, index, term = entry
     if command != COMMAND:
@@ -75,20 +82,22 @@ def is_placeholder(entry: LogTuple, previous_term: int | None) -> bool:
 
 
 class Framing:
-    """Frames chunks one after the other. `page` comes before them all."""
+    """Adds a length and a chained checksum to each chunk of a snapshot. Write the header `page` before the chunks."""
 
     def __init__(self, header: SnapshotHeader) -> None:
         self.page, self._chain = encode_header(header)
 
     def frame(self, chunk: bytes) -> bytes:
-        """Frame the next chunk. An empty chunk ends the file."""
+        """Return the next chunk, prefixed with its length and checksum. An empty chunk marks the end of the file."""
         self._chain = crc32(chunk, crc32(_LENGTH.pack(len(chunk)), self._chain))
         return _CHUNK.pack(len(chunk), self._chain) + chunk
 
 
 def encode_header(header: SnapshotHeader) -> tuple[bytes, int]:
+    """Encode a snapshot's header page. Return the page and its checksum, which seeds the chunks' checksums."""
     body = msgspec.msgpack.encode(header)
-    page = _PREFIX.pack(MAGIC, FORMAT if header.voters is not None else 1, len(body)) + body
+    version = 1 if header.voters is None else FORMAT
+    page = _PREFIX.pack(MAGIC, version, len(body)) + body
     seed = crc32(page)
     page += _LENGTH.pack(seed)
     assert len(page) <= HEADER_BYTES
@@ -96,6 +105,10 @@ def encode_header(header: SnapshotHeader) -> tuple[bytes, int]:
 
 
 def decode_header(path: Path, page: bytes) -> tuple[SnapshotHeader, int]:
+    """Decode a snapshot's header page, and return the header and its checksum.
+
+    Raises SnapshotDamaged, JournalTooNew.
+    """
     if len(page) < HEADER_BYTES:
         raise SnapshotDamaged(path, f"it ends after {len(page)} bytes", 0)
     magic, found, length = _PREFIX.unpack_from(page)
@@ -111,11 +124,16 @@ def decode_header(path: Path, page: bytes) -> tuple[SnapshotHeader, int]:
 
 
 def read_chunks(file: DiskFile, chain: int) -> Iterator[bytes]:
-    """Yield the verified chunks. Raises SnapshotDamaged, also when the end is missing."""
+    """Yield a snapshot's chunks, verifying each.
+
+    Raises SnapshotDamaged if a chunk is corrupt or the file is truncated.
+    """
     offset = HEADER_BYTES
     while True:
         head = file.read(_CHUNK.size, offset)
-        length, expected = _CHUNK.unpack(head) if len(head) == _CHUNK.size else (CHUNK_BYTES_MAX + 1, 0)
+        if len(head) != _CHUNK.size:
+            raise SnapshotDamaged(file.path, "a chunk is not what was written", offset)
+        length, expected = _CHUNK.unpack(head)
         if length > CHUNK_BYTES_MAX:
             raise SnapshotDamaged(file.path, "a chunk is not what was written", offset)
         chunk = file.read(length, offset + _CHUNK.size)
@@ -134,40 +152,40 @@ ResultT = TypeVar("ResultT")
 
 
 class Background(Protocol):
-    """Runs jobs off the Raft thread, one after the other."""
+    """Runs blocking jobs on a background thread, one at a time, so that they do not block the Raft thread."""
 
     def __call__(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
-        """Run `job`, and give its result to `done` on the Raft thread. What either raises ends the node."""
+        """Run `job` in the background, then pass its result to `done` on the Raft thread. Any exception is fatal."""
 
 
 @dataclass(frozen=True, slots=True)
 class Capture:
-    """The state at `index`. Entries that are applied while `chunks` is read do not affect it."""
+    """A frozen view of the state at `index`. Entries that are applied while `chunks` is being read do not affect it."""
 
     index: int
     chunks: AsyncGenerator[bytes, None]
-    """Read on the main loop. Each chunk has between one byte and 4 MiB."""
+    """The serialised state, in chunks of 1 byte to 4 MiB. Iterate over it on the main loop."""
     close: Callable[[], None] = lambda: None
-    """Must be called after reading, complete or not."""
+    """A callback that releases the capture. It must be called afterwards, even if `chunks` was not read to the end."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """A durable snapshot, whose state replaces the node's own."""
+    """A state that was loaded from a durable snapshot, and is to replace the node's current state."""
 
     header: SnapshotHeader
     state: object
-    """What `StateMachine.decode` made."""
+    """The object that `StateMachine.decode` returned for the snapshot."""
 
 
 class StateMachine(Protocol):
-    """What entries are applied to."""
+    """The operations that the log needs from the state machine in order to take and load snapshots."""
 
     def capture(self) -> Capture:
-        """The state as it is now. On the main loop, in less than 50 ms."""
+        """Return a frozen view of the current state. This runs on the main loop, and must take less than 50 ms."""
 
     def decode(self, chunks: Iterator[bytes]) -> object:
-        """Decode and verify the chunks of a capture, on any thread, without touching the machine.
+        """Decode and verify a snapshot's chunks. This may run on any thread, and must not modify the machine.
 
         Raises SnapshotUnfit, or its subclass StateTooNew for an intact state of a newer format.
         """
@@ -175,7 +193,7 @@ class StateMachine(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Snapshots:
-    """The machine to take snapshots of, and a single-threaded executor for the files."""
+    """The dependencies for taking snapshots: the state machine, and a single-threaded executor for file I/O."""
 
     machine: StateMachine
     executor: Executor

@@ -3,7 +3,8 @@
 Invariants: a file gets its name only when all of it is durable. It is verified before it is used. A snapshot never
 replaces a newer one. The last two are kept, and older ones are deleted only when the newest is durable.
 
-Must not know: what a snapshot holds. Threads: any, one at a time, except for `newest` and `keep_from`.
+This module must not depend on a snapshot's content. Only one thread at a time may use a store, but any thread may read
+`newest` and `keep_from`.
 """
 
 import re
@@ -42,8 +43,9 @@ StateT = TypeVar("StateT")
 
 
 class SnapshotStore:
-    """The two newest snapshots in one folder. First call `open`, or `find`, `load` and `continue_with`.
+    """Manages the folder that holds a node's two newest snapshots.
 
+    First call `open`. Alternatively, `load` a file from `list_files`, and pass its header to `set_newest_and_clean_up`.
     Every method that uses the disk may raise DiskFailed.
     """
 
@@ -56,8 +58,10 @@ class SnapshotStore:
 
     @property
     def keep_from(self) -> int:
-        """The first index that the log needs in order to continue from either snapshot; 1 for the whole log."""
-        return 1 if self.newest is None or self._previous is None else max(1, self._previous.index - 1)
+        """The first log index that is needed to start from either snapshot. It is 1 until there are two snapshots."""
+        if self.newest is None or self._previous is None:
+            return 1
+        return max(1, self._previous.index - 1)
 
     def open(self) -> SnapshotHeader | None:
         """Verify the newest snapshot, and delete unfinished files. Raises StorageRefused before changing anything."""
@@ -67,7 +71,7 @@ class SnapshotStore:
         return newest
 
     def find(self) -> list[Path]:
-        """The snapshot files, the newest first by name."""
+        """Return the paths of the snapshot files, newest first. Creates the folder if it is missing."""
         with disk_errors("reading", self._folder):
             if self._disk.make_folder(self._folder):
                 self._disk.sync_folder(self._folder.parent)
@@ -75,19 +79,25 @@ class SnapshotStore:
         return [self._folder / name for name in reversed(names) if _NAME.fullmatch(name)]
 
     def load(self, path: Path, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:
-        """Read and verify a snapshot. `decode` raises SnapshotUnfit for an invalid state.
+        """Read and verify a snapshot file, and return its header and decoded state.
 
-        Raises StorageRefused. Its subclass SnapshotTooNew does not mean damage.
+        `decode` must raise SnapshotUnfit for an invalid state. This method raises StorageRefused, whose subclass
+        SnapshotTooNew means that the file is intact but needs a newer version.
         """
         with disk_errors("reading", path), closing(self._disk.open(path)) as file:
-            if path.name != (name := name_of(self._open_header(file)[0])):
+            header, _ = self._open_header(file)
+            name = name_of(header)
+            if path.name != name:
                 raise SnapshotDamaged(path, f"by its header its name is {name}")
             return self.verify(file, decode)
 
     def load_newest_intact(
         self, decode: Callable[[Iterator[bytes]], StateT]
     ) -> tuple[SnapshotHeader | None, StateT | None, list[SnapshotDamaged]]:
-        """Header and state of the newest intact snapshot, if any, and the errors of the newer ones."""
+        """Load the newest undamaged snapshot. Return its header, its state, and the errors of any newer snapshots.
+
+        The header and the state are None if there is no undamaged snapshot.
+        """
         damaged: list[SnapshotDamaged] = []
         for path in self.find():
             try:
@@ -97,12 +107,18 @@ class SnapshotStore:
         return None, None, damaged
 
     def continue_with(self, newest: SnapshotHeader | None) -> None:
-        """Continue with `newest`, which was loaded. Newer files are damaged, and are set aside for good."""
+        """Record the loaded snapshot `newest` as the current one, and clean up the folder.
+
+        Any newer files must be damaged, and are renamed to `*.damaged`. Unfinished files are deleted, and so are all
+        older snapshots except one.
+        """
         with disk_errors("clearing", self._folder):
             found = self.find()
             self._disk.sync_folder(self._folder)  # the newest file's name may not be durable yet
             older = [path for path in found if newest is not None and path.name < name_of(newest)]
-            self.newest, self._previous = newest, self._header_of(older)
+            previous = self._header_of(older)
+            self.newest = newest
+            self._previous = previous
             for path in found:
                 if newest is None or path.name > name_of(newest):
                     self._disk.rename(path, path.with_name(path.name + SET_ASIDE))
@@ -113,11 +129,15 @@ class SnapshotStore:
                     self._disk.unlink(self._folder / name)
 
     def begin_unless_newer(self, header: SnapshotHeader) -> "SnapshotWriter | None":
-        """Like `begin`, but return None unless `header` is newer than the newest snapshot."""
-        return None if self.newest is not None and header.index <= self.newest.index else self.begin(header)
+        """Start writing a snapshot file, or return None if the store already has a snapshot at this or a later
+        index.
+        """
+        if self.newest is not None and header.index <= self.newest.index:
+            return None
+        return self.begin(header)
 
     def open_newest(self) -> tuple[SnapshotHeader, DiskFile]:
-        """Open the newest snapshot's file. It stays readable after a deletion. The caller closes it."""
+        """Open the newest snapshot's file, which the caller must close. It stays readable even if it is deleted."""
         newest = self.newest
         assert newest is not None
         path = self._folder / name_of(newest)
@@ -125,7 +145,7 @@ class SnapshotStore:
             return newest, self._disk.open(path)
 
     def begin(self, header: SnapshotHeader) -> "SnapshotWriter":
-        """Begin a file for a snapshot newer than the newest."""
+        """Start writing a snapshot file. Its index must be higher than that of the newest stored snapshot."""
         assert header.cluster_id == self._cluster_id
         assert self.newest is None or header.index > self.newest.index, "an older snapshot in the place of a newer"
         path = self._folder / (name_of(header) + UNFINISHED)
@@ -133,13 +153,19 @@ class SnapshotStore:
             return SnapshotWriter(self, header, self._disk.create(path))
 
     def receive(self, snapshot_id: str) -> DiskFile:
-        """Begin a file for a snapshot that comes from another node. `verify` and `finish` it, or `abandon` it."""
+        """Create a temporary file for a snapshot that another node sends.
+
+        Afterwards, either `verify` and `finish` the file, or `abandon` it.
+        """
         path = self._folder / f"{RECEIVED}{snapshot_id}{UNFINISHED}"
         with disk_errors("beginning", path):
             return self._disk.create(path)
 
     def verify(self, file: DiskFile, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:
-        """Like `load`, for a file that does not have its final name yet."""
+        """Verify the checksums of an open snapshot file, and return its header and decoded state.
+
+        Unlike `load`, this does not check the file's name, so it also works for a temporary file.
+        """
         header, seed = self._open_header(file)
         chunks = read_chunks(file, seed)
         try:
@@ -148,14 +174,14 @@ class SnapshotStore:
             raise SnapshotTooNew(file.path, str(error)) from error
         except SnapshotUnfit as error:
             raise SnapshotDamaged(file.path, str(error)) from error
-        for _ in chunks:  # verifies those that `decode` left unread
+        for _ in chunks:  # reading verifies the checksums of any chunks that `decode` left unread
             pass
         return header, state
 
     def adopt(self, header: SnapshotHeader, unfinished: Path) -> bool:
-        """Make a durable file the newest snapshot, and delete all others but the previous one.
+        """Rename a synced temporary file to become the newest snapshot, and delete all others except the previous one.
 
-        Returns False, and changes nothing, unless it is newer than the newest.
+        Returns False, and changes nothing, if the store already has a snapshot at this or a later index.
         """
         former = self.newest
         if former is not None and header.index <= former.index:
@@ -172,11 +198,15 @@ class SnapshotStore:
         return True
 
     def finish(self, header: SnapshotHeader, file: DiskFile) -> bool:
-        """Make a complete file durable and the newest. If a newer one has arrived, delete it and return False."""
+        """Sync and close a complete temporary file, and make it the newest snapshot.
+
+        If the store has a snapshot at this or a later index by now, delete the file and return False.
+        """
         with disk_errors("finishing", file.path):
             file.sync_all()
             file.close()
-            if not (adopted := self.adopt(header, file.path)):
+            adopted = self.adopt(header, file.path)
+            if not adopted:
                 self._disk.unlink(file.path)
         return adopted
 
@@ -187,7 +217,7 @@ class SnapshotStore:
             self._disk.unlink(file.path)
 
     def _header_of(self, older: Sequence[Path]) -> SnapshotHeader | None:
-        """The header of the first file; None if there is none, or if it is invalid."""
+        """Return the header of the first file in `older`, or None if the list is empty or that header is invalid."""
         if not older:
             return None
         file = self._disk.open(older[0])
@@ -208,7 +238,7 @@ class SnapshotStore:
 
 
 class SnapshotWriter:
-    """One unfinished snapshot: `write` its slices in order, then `finish` it or `abandon` it."""
+    """Writes one snapshot to a temporary file. Call `write` for each chunk, and then `finish` or `abandon`."""
 
     def __init__(self, store: SnapshotStore, header: SnapshotHeader, file: DiskFile) -> None:
         self._store = store
@@ -226,7 +256,10 @@ class SnapshotWriter:
             self._file.sync()  # one large sync at the end would delay the journal's syncs
 
     def finish(self) -> bool:
-        """Make it durable and the newest. If a newer one has arrived, delete it and return False."""
+        """Complete and sync the file, and make it the newest snapshot.
+
+        If the store has a snapshot at this or a later index by now, delete the file and return False.
+        """
         self._put(self._framing.frame(b""))
         return self._store.finish(self._header, self._file)
 
@@ -244,5 +277,5 @@ def name_of(header: SnapshotHeader) -> str:
 
 
 def index_of(path: Path) -> int:
-    """The index in a snapshot's file name."""
+    """Return the log index that is encoded in a snapshot's file name."""
     return int(path.name.removesuffix(SUFFIX))

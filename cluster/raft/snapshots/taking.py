@@ -10,7 +10,7 @@ Invariants:
   that lags a little needs no snapshot.
 - Entries that are not archived yet are kept, too, until the journal is too large.
 
-Threads: the Raft thread, except for `write_capture`.
+`write_capture` runs on the main loop, and everything else runs on the Raft thread.
 """
 
 import asyncio
@@ -30,18 +30,24 @@ from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.voters import Voters
 
 SPREAD = 0.25
-"""The bounds are lowered at random by up to this share for each snapshot, so that nodes do not take theirs at once."""
+"""The largest fraction by which the snapshot thresholds are randomly lowered, so that nodes snapshot at different
+times.
+"""
 INTERVAL_SPREAD = 1.0
-"""The interval is raised at random by up to this share, because nodes often start together."""
+"""The largest fraction by which the snapshot interval is randomly lengthened, since nodes often start together."""
 IDLE_SHARE = 0.125
-"""Growth, as a share of the bounds, that is worth a snapshot once `snapshot_interval` has passed since the last."""
+"""The fraction of the usual log growth that triggers a snapshot once `snapshot_interval_ms` has passed."""
 ID_BYTES = 16
 
 _log = structlog.get_logger(__name__)
 
 
 class SnapshotSchedule:
-    """`begin` asks the main loop for a snapshot. That leads to `describe`, and then to `taken` or `dropped`."""
+    """Decides when this node takes a snapshot, and when it compacts the log.
+
+    When a snapshot is due, the `begin` callback requests it from the main loop. The main loop then calls
+    `build_header`, and finally `on_snapshot_taken` or `end_attempt`.
+    """
 
     def __init__(
         self,
@@ -67,34 +73,39 @@ class SnapshotSchedule:
         self._begin = begin
         self._under_way = False
         self._wanted = False
-        self._share = self._draw()
+        self._growth_threshold = self._draw()
         self._interval_ms = self._draw_interval_ms()
         self._bytes_before = 0
         """The journal's `payload_bytes` when the last snapshot began."""
         self._taken_ns = monotonic_ns()
-        """When the last snapshot ended, or the node started."""
+        """The time at which the last snapshot attempt ended, or at which the node started."""
         self._waiting: list[Future[SnapshotHeader | None]] = []
-        """The callers that wait for the next snapshot."""
+        """The futures of callers that are waiting for a snapshot that has not started yet."""
         self._asked: list[Future[SnapshotHeader | None]] = []
-        """The callers that wait for the snapshot under way."""
-        self._uncopied_from: int | None = None
+        """The futures of callers that are waiting for the snapshot in progress."""
+        self._unarchived_from: int | None = None
         self._journal_bytes_max = 0
-        self._may_forget: int | None = None
-        """Both snapshots cover the log before this index, which has not been dropped yet."""
+        self._compact_before_index: int | None = None
+        """The index before which the log may be compacted, or None if no compaction is pending."""
 
     def want(self, answer: "Future[SnapshotHeader | None] | None" = None) -> None:
-        """Take a snapshot soon, regardless of growth: the newest is damaged, or a caller needs one."""
+        """Request a snapshot regardless of log growth, because the newest one is damaged or a caller needs one.
+
+        The optional future `answer` receives the newest snapshot's header afterwards.
+        """
         self._wanted = True
         if answer is not None:
             self._waiting.append(answer)
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
-        """Keep the log from `index` on, until the journal exceeds `journal_bytes_max` on disk."""
-        self._uncopied_from = index
+        """Keep the entries from `index` onwards from being compacted, unless the journal exceeds
+        `journal_bytes_max`.
+        """
+        self._unarchived_from = index
         self._journal_bytes_max = journal_bytes_max
 
     def turn(self, applied_index: int) -> None:
-        """To be called in every turn."""
+        """Compact the log if that is allowed, and start a snapshot if one is due. Call this before every Raft tick."""
         self._compact_if_allowed()
         if self._waiting and not self._under_way and self._is_newest(applied_index):
             self._answer(self._waiting)
@@ -107,7 +118,7 @@ class SnapshotSchedule:
         self._begin()
 
     def _is_newest(self, applied_index: int) -> bool:
-        """Whether the newest snapshot covers all applied entries."""
+        """Return True if the newest snapshot covers all applied entries."""
         return self._store.newest is not None and self._store.newest.index >= applied_index
 
     def _answer(self, waiting: "list[Future[SnapshotHeader | None]]") -> None:
@@ -117,39 +128,43 @@ class SnapshotSchedule:
         waiting.clear()
 
     def _compact_if_allowed(self) -> None:
-        """Drop the log before the older snapshot, once it is archived or the journal is too large."""
-        index = self._may_forget
+        """Compact the log up to the older snapshot, once those entries are archived or the journal is too large."""
+        index = self._compact_before_index
         if index is None:
             return
-        if self._uncopied_from is not None and self._uncopied_from < index:
+        if self._unarchived_from is not None and self._unarchived_from < index:
             if self._journal.size_bytes <= self._journal_bytes_max:
                 return
-            _log.warning("log_not_archived", kept_from=index, not_archived_from=self._uncopied_from)
-        self._may_forget = None
+            _log.warning("log_not_archived", kept_from=index, not_archived_from=self._unarchived_from)
+        self._compact_before_index = None
         self._compaction.forget_before(index)
 
     def _is_due(self, applied_index: int) -> bool:
         settings = self._settings
         newest = self._store.newest
-        entries = applied_index - (newest.index if newest is not None else 0)
+        snapshot_index = 0 if newest is None else newest.index
+        entries = applied_index - snapshot_index
         grown_bytes = self._journal.payload_bytes - self._bytes_before
         growth = max(entries / settings.snapshot_entries, grown_bytes / settings.snapshot_log_bytes)
-        return entries > 0 and (
-            self._wanted
-            or growth >= self._share
-            or (growth >= IDLE_SHARE * self._share and self._age_ms() >= self._interval_ms)
-        )
+        if entries <= 0:
+            return False
+        if self._wanted or growth >= self._growth_threshold:
+            return True
+        return growth >= IDLE_SHARE * self._growth_threshold and self._age_ms() >= self._interval_ms
 
     def _age_ms(self) -> int:
         return (self._monotonic_ns() - self._taken_ns) // NS_PER_MS
 
     def describe(self, index: int) -> SnapshotHeader | None:
-        """The header for a snapshot at `index`; None if there can be none, as after installing a newer one."""
+        """Build the header for a new snapshot at `index`.
+
+        Returns None if the snapshot is obsolete, for example because a newer one from the leader was installed.
+        """
         term = self._journal.term_at(index)
         previous_term = self._journal.term_at(index - 1)
         newest = self._store.newest
         if term is None or previous_term is None or (newest is not None and index <= newest.index):
-            return None  # the caller goes on to call `dropped`
+            return None  # the caller then calls `end_attempt`
         self._bytes_before = self._journal.payload_bytes
         snapshot_id = self._random.randbytes(ID_BYTES).hex()
         return SnapshotHeader(
@@ -163,16 +178,17 @@ class SnapshotSchedule:
         )
 
     def taken(self, header: SnapshotHeader) -> None:
-        """Record a durable snapshot. The log before the previous one may now be dropped."""
+        """Record that a snapshot is durable, and allow the log to be compacted up to the previous snapshot."""
         self.dropped()
-        self._share, self._interval_ms = self._draw(), self._draw_interval_ms()
-        self._may_forget = self._store.keep_from
+        self._growth_threshold = self._draw()
+        self._interval_ms = self._draw_interval_ms()
+        self._compact_before_index = self._store.keep_from
         self._compact_if_allowed()
         self._voters.forget_before(header.index)
         _log.info("snapshot_taken", index=header.index, log_kept_from=self._store.keep_from)
 
     def dropped(self) -> None:
-        """End the current attempt, so that the next may begin."""
+        """End the current snapshot attempt, successful or not, and notify the callers that are waiting for it."""
         self._under_way = False
         self._answer(self._asked)
         self._taken_ns = self._monotonic_ns()
@@ -187,15 +203,18 @@ class SnapshotSchedule:
 async def write_capture(
     snapshots: Snapshots, store: SnapshotStore, describe: Callable[[int], Awaitable[SnapshotHeader | None]]
 ) -> SnapshotHeader | None:
-    """Capture the machine's state on the main loop, and write it. None if a newer snapshot exists. Raises DiskFailed.
+    """Capture the state machine's state on the main loop, and write it to a snapshot file. Raises DiskFailed.
 
-    The executor's thread does all disk access, with at most one chunk pending. An unfinished file is deleted.
+    Returns the snapshot's header, or None if a snapshot at this or a later index exists. All disk I/O runs on the
+    executor's thread, with at most one chunk pending. An unfinished file is deleted.
     """
     submit = snapshots.executor.submit
     with closing(snapshots.machine.capture()) as capture:
         async with aclosing(capture.chunks) as chunks:
             header = await describe(capture.index)
-            writer = None if header is None else await asyncio.wrap_future(submit(store.begin_unless_newer, header))
+            if header is None:
+                return None
+            writer = await asyncio.wrap_future(submit(store.begin_unless_newer, header))
             if writer is None:
                 return None
             try:
@@ -204,4 +223,5 @@ async def write_capture(
             except BaseException:
                 submit(writer.abandon)
                 raise
-            return header if await asyncio.wrap_future(submit(writer.finish)) else None
+            is_stored = await asyncio.wrap_future(submit(writer.finish))
+            return header if is_stored else None

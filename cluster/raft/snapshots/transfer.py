@@ -14,7 +14,7 @@ Invariants:
 - It is acknowledged after that, and only up to its index: later entries here may be another leader's.
 - A peer's answers during a transfer count towards the majority that keeps the leader from stepping down.
 
-Threads: the Raft thread. Files are read and written in the background.
+This code runs on the Raft thread, and reads and writes files on a background thread.
 """
 
 from collections.abc import Callable, Iterator
@@ -49,12 +49,12 @@ _log = structlog.get_logger(__name__)
 # -- Receiving ---------------------------------------------------------------------------------------------------------
 
 SNAPSHOT_BYTES_MAX = 64 * 1024**3
-"""A snapshot that is offered as larger is refused."""
+"""The largest snapshot that a follower accepts from the leader."""
 
 
 @dataclass(slots=True)
 class _Incoming:
-    """The snapshot being received. `received` bytes of it are in the file."""
+    """A snapshot that is being received. `received` is the number of bytes that have been written to its file."""
 
     offer: SnapshotOffer
     file: DiskFile | None = None
@@ -67,7 +67,10 @@ class _Incoming:
 
 
 class Receiver:
-    """`on_ready` is called with a snapshot that is verified, and durable as this node's newest."""
+    """The follower's side of a snapshot transfer, which writes the chunks to disk and verifies the result.
+
+    `on_ready` is called once the snapshot is verified, synced, and stored as this node's newest.
+    """
 
     def __init__(
         self,
@@ -85,14 +88,17 @@ class Receiver:
         self._on_ready = on_ready
         self._incoming: _Incoming | None = None
         self.unfit: dict[str, str] = {}
-        """The id of the last damaged snapshot, with the reason."""
+        """The last received snapshot that failed verification, as {snapshot id: reason}. It has at most one item."""
 
     def offered(self, offer: SnapshotOffer) -> int | None:
-        """The offset to request next; None when nothing is needed now."""
+        """Handle the leader's offer of a snapshot.
+
+        Return the offset to request next, or None if no data is needed now.
+        """
         incoming = self._incoming
         if incoming is not None and incoming.offer.snapshot_id != offer.snapshot_id:
             if incoming.writing or incoming.complete:
-                return None  # the current one is being written; the other may begin afterwards
+                return None  # the newly offered snapshot must wait until the current one's disk I/O is done
             if incoming.file is not None:
                 self._background(partial(self._store.abandon, incoming.file), lambda _: None)
             incoming = self._incoming = None
@@ -101,10 +107,15 @@ class Receiver:
                 return None
             incoming = self._incoming = _Incoming(offer)
             _log.info("snapshot_coming", index=offer.index, bytes=offer.size_bytes, snapshot=offer.snapshot_id)
-        return None if incoming.writing or incoming.complete else incoming.received
+        if incoming.writing or incoming.complete:
+            return None
+        return incoming.received
 
     def take(self, peer_id: str, chunk: SnapshotChunk, on_written: Callable[[int], None]) -> None:
-        """Write a part, and call `on_written` with the offset that is wanted next, if any is."""
+        """Write a received chunk in the background, then call `on_written` with the next offset to request.
+
+        After the last chunk, the snapshot is verified instead. A stale or corrupt chunk is ignored.
+        """
         incoming = self._incoming
         if (
             incoming is None
@@ -138,6 +149,7 @@ class Receiver:
         self._background(write, written)
 
     def _finish(self, incoming: _Incoming, file: DiskFile) -> None:
+        """Verify a completely received snapshot in the background, store it, and pass it to `on_ready`."""
         offer = incoming.offer
 
         def finish() -> Restored | StorageRefused | None:
@@ -167,27 +179,30 @@ class Receiver:
 # -- Sending -----------------------------------------------------------------------------------------------------------
 
 CHUNK_BYTES = 512 * 1024
-"""The size of one part."""
+"""The maximum amount of snapshot data that is sent in one message."""
 
 RESEND_NS = 1_000_000_000
-"""A repeated request for a part is ignored for this long, because the part may be in flight."""
+"""The time during which a repeated request for the same chunk is ignored, because the chunk may be in flight."""
 
 
 @dataclass(slots=True, eq=False)
 class _Sending:
-    """The transfer to one follower. `header` and `file` are None until the file is open."""
+    """The state of a snapshot transfer to one follower. `header` and `file` are None until the file is open."""
 
     header: SnapshotHeader | None = None
     file: DiskFile | None = None
     size_bytes: int = 0
     offered_ns: int = 0
     sent: tuple[int, int] | None = None
-    """(offset, when) of the last part."""
+    """The offset of the last chunk that was sent, and the monotonic time of sending it."""
     is_unfit: bool = False
 
 
 class Sender:
-    """`say` sends a message to a peer. `covers` returns whether the log still has the entry (index, term)."""
+    """The leader's side of snapshot transfers, which offers the newest snapshot and sends the requested chunks.
+
+    `say` sends a message to a peer. `covers(index, term)` returns True if the log still contains that entry.
+    """
 
     def __init__(
         self,
@@ -209,16 +224,18 @@ class Sender:
 
     @property
     def peers(self) -> frozenset[str]:
-        """The peers that are getting a snapshot."""
+        """The ids of the peers to which a snapshot is being sent."""
         return frozenset(self._sendings)
 
     def index_for(self, peer_id: str) -> int | None:
-        """The index of the snapshot that the peer is getting."""
+        """Return the log index of the snapshot that is being sent to a peer, or None if no file is open for that
+        peer.
+        """
         sending = self._sendings.get(peer_id)
         return None if sending is None or sending.header is None else sending.header.index
 
     def begin(self, peer_id: str) -> None:
-        """Offer the newest to a peer from now on."""
+        """Start offering the newest snapshot to a peer, unless a transfer to that peer is already in progress."""
         if peer_id not in self._sendings:
             sending = self._sendings[peer_id] = _Sending()
             self._background(self._store.open_newest, lambda opened: self._opened(peer_id, sending, *opened))
@@ -227,7 +244,9 @@ class Sender:
         if self._sendings.get(peer_id) is not sending:
             self._background(file.close, lambda _: None)
             return
-        sending.header, sending.file, sending.size_bytes = header, file, file.size()
+        sending.size_bytes = file.size()
+        sending.header = header
+        sending.file = file
         _log.info("snapshot_sending", to=peer_id, index=header.index, bytes=sending.size_bytes)
 
     def stop(self, peer_id: str) -> None:
@@ -237,15 +256,19 @@ class Sender:
             self._background(sending.file.close, lambda _: None)
 
     def turn(self, term: int) -> None:
-        """Repeat the offers at the heartbeat interval. Call it in every turn."""
+        """Resend each snapshot offer once per heartbeat interval. Call this before every Raft tick.
+
+        A transfer restarts with the newest snapshot if its snapshot was reported as damaged, or is too old for the log.
+        """
         now_ns = self._monotonic_ns()
         for peer_id, sending in [*self._sendings.items()]:
             header = sending.header
             if header is None or now_ns - sending.offered_ns < self._offer_interval_ns:
                 continue
             newest = self._store.newest
-            is_past = not self._covers(header.index, header.term)
-            if newest is not None and newest.snapshot_id != header.snapshot_id and (is_past or sending.is_unfit):
+            is_compacted = not self._covers(header.index, header.term)
+            has_newer = newest is not None and newest.snapshot_id != header.snapshot_id
+            if has_newer and (is_compacted or sending.is_unfit):
                 self.stop(peer_id)
                 self.begin(peer_id)
                 continue
@@ -253,15 +276,15 @@ class Sender:
             self._say(peer_id, SnapshotOffer(term, header.snapshot_id, header.index, sending.size_bytes))
 
     def wanted(self, peer_id: str, message: SnapshotWanted, term: int) -> None:
-        """Send the part that is asked for, unless that was done lately."""
+        """Send the chunk that a follower requested, unless the same chunk was sent within `RESEND_NS`."""
         sending = self._sendings.get(peer_id)
         if sending is None or sending.header is None or sending.header.snapshot_id != message.snapshot_id:
             return
         offset = message.offset
         now_ns = self._monotonic_ns()
         length = min(CHUNK_BYTES, sending.size_bytes - offset)
-        on_its_way = sending.sent is not None and sending.sent[0] == offset and now_ns - sending.sent[1] < RESEND_NS
-        if length <= 0 or on_its_way:
+        is_in_flight = sending.sent is not None and sending.sent[0] == offset and now_ns - sending.sent[1] < RESEND_NS
+        if length <= 0 or is_in_flight:
             return
         sending.sent = (offset, now_ns)
         file = sending.file
@@ -278,7 +301,10 @@ class Sender:
         self._background(read, send)
 
     def unfit(self, peer_id: str, snapshot_id: str) -> bool:
-        """Record that a peer found a snapshot damaged. True if it is the newest, so that a new one must be taken."""
+        """Record that a peer reported a snapshot as damaged.
+
+        Returns True if that snapshot is the newest, in which case a new one must be taken.
+        """
         sending = self._sendings.get(peer_id)
         if sending is None or sending.header is None or sending.header.snapshot_id != snapshot_id:
             return False
@@ -290,7 +316,10 @@ class Sender:
 
 
 class SnapshotTransfer(SnapshotListener):
-    """Both sides of the protocol. `on_restored` gets an installed snapshot before any later entry is applied."""
+    """Runs the snapshot transfer protocol, as the sender on a leader and as the receiver on a follower.
+
+    `on_restored` is called with an installed snapshot before any later entry is applied.
+    """
 
     def __init__(
         self,
@@ -325,7 +354,7 @@ class SnapshotTransfer(SnapshotListener):
         )
 
     def _on_ready(self, restored: Restored) -> None:
-        """A snapshot that was received is durable."""
+        """Install a received snapshot that is now durable, or keep it until it can be installed."""
         self._ready = restored
         self._install()
 
@@ -388,7 +417,9 @@ class SnapshotTransfer(SnapshotListener):
             transport.send_when_durable(peer_id, wire.SnapshotUnfit(message.term, message.snapshot_id, reason))
         else:
             offset = None if self._ready is not None else receiver.offered(message)
-            self._want(peer_id, message.snapshot_id, message.size_bytes if offset is None else offset)
+            if offset is None:
+                offset = message.size_bytes  # this requests no data, but shows the leader that this node is alive
+            self._want(peer_id, message.snapshot_id, offset)
 
     def _want(self, peer_id: str, snapshot_id: str, offset: int) -> None:
         self._transport.send_when_durable(peer_id, wire.SnapshotWanted(self._consensus.term, snapshot_id, offset))
@@ -398,7 +429,8 @@ class SnapshotTransfer(SnapshotListener):
         if not consensus.leads(message.term):
             self._refusals.counts["answer of another term"] += 1  # routine after an election
             return
-        self._transport.deliver(peer_id, wire.NextIndex(message.term, 0, False, False))  # shows that the peer is alive
+        # This dummy response makes pysyncobj count the peer as alive, so that the leader does not step down.
+        self._transport.deliver(peer_id, wire.NextIndex(message.term, 0, False, False))
         if isinstance(message, wire.SnapshotWanted):
             self._sender.wanted(peer_id, message, consensus.term)
         else:
@@ -409,7 +441,7 @@ class SnapshotTransfer(SnapshotListener):
     # -- The follower's log --------------------------------------------------------------------------------------------
 
     def _install(self) -> None:
-        """Install the received snapshot, as soon as there is a leader to acknowledge it to."""
+        """Install the received snapshot, if there is one and this node has a leader to send the acknowledgement to."""
         restored = self._ready
         consensus = self._consensus
         if restored is None:
