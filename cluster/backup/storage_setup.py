@@ -12,7 +12,7 @@ from typing import NoReturn, cast
 
 from garbagetruck.cluster.config.checks import Problem, postgres_settings
 from garbagetruck.cluster.config.settings import StorageSection
-from garbagetruck.cluster.handlers import import_problem
+from garbagetruck.cluster.handlers import format_import_error
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.errors import StorageError, StorageFailed
 from garbagetruck.storage.protocol import Storage
@@ -50,7 +50,7 @@ def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *
         except (Exception, SystemExit) as error:
             if find_spec("asyncpg") is None:
                 raise StorageNotInstalled(_NO_DRIVER) from error
-            return cast("Storage", _BrokenDriver(f"{import_problem(error)}, and restart the node"))
+            return cast("Storage", _BrokenDriver(f"{format_import_error(error)}, and restart the node"))
         settings = postgres_settings(section, application_name=f"garbagetruck {who}"[:63])
         return PostgresStorage(settings, cluster_id)
     assert section.folder is not None, "a directory that is used has a folder"
@@ -63,7 +63,7 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
         try:
             from garbagetruck.storage.postgres.storage import check
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a library's import
-            yield Problem("storage", import_problem(error) if find_spec("asyncpg") else _NO_DRIVER)
+            yield Problem("storage", format_import_error(error) if find_spec("asyncpg") else _NO_DRIVER)
             return
         try:
             asyncio.run(check(postgres_settings(section, application_name="garbagetruck config check")))

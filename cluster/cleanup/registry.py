@@ -776,7 +776,7 @@ def _as_settings_error(name: str) -> Iterator[None]:
 
 def _build_handler(settings: HandlerSettings, factory: HandlerFactory) -> Handler:
     with _as_settings_error(settings.name):
-        handler: object = factory(settings.revealed(), settings.name)
+        handler: object = factory(settings.options_with_secrets(), settings.name)
     if not isinstance(handler, Handler) or not _SCHEME.fullmatch(getattr(handler, "scheme", "")):
         problem = f"its factory made {type(handler).__name__}, which is no Handler with a valid scheme"
         raise HandlerSettingsError(settings.name, "kind", problem, "correct the distribution it comes from")

@@ -306,7 +306,7 @@ class Rates:
         if rate is not None:
             now_ns = self._monotonic_ns()
             assert self._wait_ns(handler, now_ns) <= 0, "it may begin"
-            self._full_ns[handler] = max(self._full_ns.get(handler, now_ns), now_ns) + rate.apart_ns
+            self._full_ns[handler] = max(self._full_ns.get(handler, now_ns), now_ns) + rate.interval_ns
 
     def wait_s(self) -> float | None:
         """Return the time until the first throttled handler may start an attempt, or None if no handler is
@@ -319,4 +319,4 @@ class Rates:
     def _wait_ns(self, handler: str, now_ns: int) -> int:
         rate = self._rates[handler]
         full_ns = self._full_ns.get(handler, now_ns)
-        return full_ns - now_ns - (rate.burst - 1) * rate.apart_ns
+        return full_ns - now_ns - (rate.burst - 1) * rate.interval_ns

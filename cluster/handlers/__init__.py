@@ -33,7 +33,7 @@ class AttemptError(ObservationError):
         return CleanupResult.failed(str(self), retryable=self.retryable, of_target=self.of_target, untouched=untouched)
 
 
-def changed(was: str, now: str) -> AttemptError:
+def identity_changed_error(was: str, now: str) -> AttemptError:
     """Build the error for a target whose identity has changed since it was observed for the claim."""
     message = f"changed since it was observed: it was {was or 'absent'}, and is {now or 'absent'}"
     return AttemptError(message, of_target=True)
@@ -56,10 +56,10 @@ def importing_libraries() -> Iterator[None]:
     try:
         yield
     except (Exception, SystemExit) as error:
-        raise AttemptError(import_problem(error)) from error
+        raise AttemptError(format_import_error(error)) from error
 
 
-def import_problem(error: BaseException) -> str:
+def format_import_error(error: BaseException) -> str:
     """Format an import failure as a message that explains how to install the tested library versions."""
     remedy = "install the tested versions with `pip install --requirement requirements.txt .` in a checkout"
     return f"a library cannot be imported: {type(error).__name__}: {error}; {remedy}"

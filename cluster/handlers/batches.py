@@ -92,7 +92,7 @@ async def separate_calls(answer: OnAnswer) -> AsyncIterator[Callable[[int, Call]
             raise
 
 
-async def in_step(
+async def run_in_two_phases(
     first_phases: Iterable[Coroutine[None, None, Any]],
     second_phase: Callable[[int, Awaitable[Any]], Awaitable[object]],
     wait_s: float,

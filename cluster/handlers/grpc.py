@@ -33,13 +33,18 @@ from garbagetruck.base.addresses import AddressError, split_address
 from garbagetruck.cluster.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Store
-from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, secrets_in, shown
+from garbagetruck.cluster.handlers.services import (
+    AddressRefusedError,
+    Resolve,
+    find_words_to_redact,
+    format_response_excerpt,
+)
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     find_secret,
     read_options,
     refuse_empty_secret,
-    store_options,
+    serialize_store_options,
 )
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1.cleanup_handler_pb2_grpc import CleanupHandlerStub
@@ -74,7 +79,7 @@ def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOption
     refuse_empty_secret(handler, options, "tls", "authority")
     _check_address(handler, parsed)
     if len(parsed.metadata) > METADATA_MAX:
-        raise HandlerSettingsError(handler, "metadata", "are too many", f"name at most {METADATA_MAX}")
+        raise HandlerSettingsError(handler, "metadata", "has too many entries", f"name at most {METADATA_MAX}")
     for key, value in parsed.metadata.items():
         option = f"metadata.{key}"
         if not _KEY.fullmatch(key) or key.endswith("-bin"):
@@ -322,7 +327,8 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         except grpc.aio.AioRpcError as error:
             code = error.code()
             again_in_s = _parse_retry_delay_s(error)
-            text = f"{self._options.address}: {code.name}{shown(error.details() or '', self._secrets_to_redact())}"
+            excerpt = format_response_excerpt(error.details() or "", self._secrets_to_redact())
+            text = f"{self._options.address}: {code.name}{excerpt}"
             if code in _RETRY_LATER_CODES and again_in_s is not None:
                 return CleanupResult.accepted(text, again_in_s=again_in_s, put_off=True)
             return CleanupResult.failed(
@@ -371,7 +377,7 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         return grpc.aio.secure_channel(target, self._credentials, options=options)
 
     def _secrets_to_redact(self) -> tuple[str, ...]:
-        return secrets_in(self._options.metadata.values())
+        return find_words_to_redact(self._options.metadata.values())
 
     def _load_credentials(self) -> grpc.ChannelCredentials | None:
         """Build the channel credentials from the TLS files. If no CA is configured, gRPC trusts its bundled CAs."""
@@ -390,7 +396,7 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         except grpc.RpcError as error:
             if lacks_health_service(error.code()):
                 return ()
-            reason = f"{error.code().name}{shown(error.details() or '', self._secrets_to_redact())}"
+            reason = f"{error.code().name}{format_response_excerpt(error.details() or '', self._secrets_to_redact())}"
             return [f"{address} cannot be reached: {reason}; start the service, or correct `address` or `tls`"]
         if self._options.health and answer.status != health_pb2.HealthCheckResponse.SERVING:
             return [f"{address} fails its health check; find out why, or set `health = false`"]
@@ -421,11 +427,11 @@ def _describe_store(name: str, parsed: GrpcOptions, given: Mapping[str, object])
     name.
     """
     host, port = parsed.host_and_port
-    options = store_options(
+    options = serialize_store_options(
         metadata={key: value for key, value in parsed.metadata.items() if not find_secret(given, "metadata", key)},
         server_name=parsed.tls.server_name_override(host),
     )
-    return Store("", f"{services.place_of(host, port)} as {name}", f"{GrpcHandler.scheme}:/{name}", options)
+    return Store("", f"{services.format_store_address(host, port)} as {name}", f"{GrpcHandler.scheme}:/{name}", options)
 
 
 def _build_request(handler: str, path: str, call: CleanupCall) -> wire.CleanUpRequest:
@@ -458,7 +464,7 @@ def _parse_retry_delay_s(error: grpc.aio.AioRpcError) -> float | None:
 
 
 def _response_to_result(answer: wire.CleanUpResponse, secrets: Sequence[str]) -> CleanupResult:
-    detail = shown(answer.reason, secrets)
+    detail = format_response_excerpt(answer.reason, secrets)
     again_in_s = services.clamp_retry_delay(answer.retry_after_ms / 1_000) if answer.retry_after_ms > 0 else None
     match answer.outcome:
         case wire.CLEAN_UP_OUTCOME_DONE:

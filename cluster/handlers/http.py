@@ -38,13 +38,19 @@ from yarl import URL
 from garbagetruck.cluster.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Store
-from garbagetruck.cluster.handlers.services import PORTS, AddressRefusedError, Resolve, secrets_in, shown
+from garbagetruck.cluster.handlers.services import (
+    PORTS,
+    AddressRefusedError,
+    Resolve,
+    find_words_to_redact,
+    format_response_excerpt,
+)
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     find_secret,
     read_options,
     refuse_empty_secret,
-    store_options,
+    serialize_store_options,
 )
 
 # -- Signatures --------------------------------------------------------------------------------------------------------
@@ -217,20 +223,20 @@ _TARGET_SPECIFIC_STATUSES = frozenset({_MULTI_STATUS, 409, 412, 423})
 """The HTTP statuses that indicate a problem with one target, and not with the whole service."""
 
 
-def is_put_off(status: int, again_in_s: float | None) -> bool:
+def asks_to_retry_later(status: int, again_in_s: float | None) -> bool:
     """Return True if the response only asks the caller to try again later, which does not count as a failure."""
     return status in _PUT_OFF and (status != _UNAVAILABLE or again_in_s is not None)
 
 
-def result_of(
+def response_to_result(
     status: int, answer: bytes, secrets: Sequence[str] = (), again_in_s: float | None = None
 ) -> CleanupResult:
     """Convert an HTTP response to a `CleanupResult`.
 
     Unless the target is gone, the result quotes the response body `answer`, with `secrets` redacted.
     """
-    detail = shown(answer, secrets)
-    if is_put_off(status, again_in_s):
+    detail = format_response_excerpt(answer, secrets)
+    if asks_to_retry_later(status, again_in_s):
         return CleanupResult.accepted(
             f"{status}: {_PUT_OFF[status]}{detail}", again_in_s=again_in_s, put_off=status != HTTPStatus.ACCEPTED
         )
@@ -313,7 +319,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     @override
     async def start(self) -> None:
         self._context = await self._run_blocking(self._load_credentials)
-        self._sent_secrets = secrets_in(self._options.headers.values())
+        self._sent_secrets = find_words_to_redact(self._options.headers.values())
         self._session = self._new_session()
 
     def _new_session(self) -> Replaceable[aiohttp.ClientSession]:
@@ -356,12 +362,14 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
             if not self._is_from_service(response):
                 # A load balancer may send 404 or a 200 maintenance page. Neither says anything about the target.
                 error = f"{status}: the answer lacks {self._options.answer_header}, so it is not the service's"
-                return CleanupResult.failed(f"{error}{shown(text, self._sent_secrets)}", again_in_s=again_in_s)
+                return CleanupResult.failed(
+                    f"{error}{format_response_excerpt(text, self._sent_secrets)}", again_in_s=again_in_s
+                )
             if status == NOT_FOUND and method == "DELETE" and await self._exists_with_slash_toggled(path, call):
                 existing_path = _toggle_slash(call.parameters["path"])
                 error = f"{status}, but {existing_path} is there; name the path as the service does"
                 return CleanupResult.failed(error, retryable=False, of_target=True)
-            return result_of(status, text, self._sent_secrets, again_in_s)
+            return response_to_result(status, text, self._sent_secrets, again_in_s)
         except (AddressRefusedError, aiohttp.ClientError, OSError) as error:
             unsent = status is None and isinstance(error, _NOT_CONNECTED)
             return CleanupResult.failed(self._describe_error(error), untouched=unsent)
@@ -372,7 +380,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         if isinstance(error, TimeoutError):
             detail = "no answer in time"
         else:
-            detail = f"{type(error).__name__}{shown(str(error))}"
+            detail = f"{type(error).__name__}{format_response_excerpt(str(error))}"
         return f"{self._options.method} {self._redacted_base_url}: {detail}"
 
     @asynccontextmanager
@@ -515,12 +523,12 @@ def _describe_store(name: str, parsed: HttpOptions, given: Mapping[str, object])
     path = parsed.base_path
     if path and find_secret(given, "base_url"):  # The path may contain a token, as in a webhook URL.
         path = f"/(a secret path, {hashlib.sha256(path.encode()).hexdigest()[:12]})"
-    options = store_options(
+    options = serialize_store_options(
         method="" if parsed.method == "DELETE" else parsed.method,
         headers={key.lower(): value for key, value in parsed.headers.items() if not find_secret(given, "headers", key)},
         server_name=parsed.tls.server_name_override(parsed.host_and_port[0]),
     )
-    return Store("", services.place_of_url(parsed.base_url) + path, f"{HttpHandler.scheme}:/{name}", options)
+    return Store("", services.store_address_from_url(parsed.base_url) + path, f"{HttpHandler.scheme}:/{name}", options)
 
 
 def _connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:

@@ -88,7 +88,7 @@ class AllowedAddresses:
     def __init__(self, networks: Sequence[Network]) -> None:
         self._networks = tuple(networks)
 
-    def refusal(self, text: str) -> str | None:
+    def explain_if_forbidden(self, text: str) -> str | None:
         """Return the reason why connecting to the IP address `text` is forbidden, or None if it is allowed."""
         address = ipaddress.ip_address(text.partition("%")[0])  # Ignore an IPv6 zone such as `%eth0`.
         kind = self._describe_if_forbidden(address)
@@ -111,7 +111,7 @@ class AllowedAddresses:
         if not found:
             raise OSError(f"{host} has no address")
         for text in found:
-            reason = self.refusal(text)
+            reason = self.explain_if_forbidden(text)
             if reason is not None:
                 message = reason if text == host else f"{host} leads to {text}, and {reason}"
                 raise AddressRefusedError(message)
@@ -176,7 +176,7 @@ def read_networks(handler: str, given: Sequence[str]) -> AllowedAddresses:
     return AllowedAddresses(networks)
 
 
-def host_problem(host: str) -> str | None:
+def find_host_problem(host: str) -> str | None:
     """Return why `host` (without IPv6 brackets) is not a valid host name or IP address, or None if it is valid.
 
     `2130706433`, `0x7f.1` and `0177.0.0.1` are refused: some parsers read them as names, others as 127.0.0.1.
@@ -194,10 +194,10 @@ def check_host(handler: str, option: str, host: str, allow_addresses: Sequence[s
 
     The addresses of a host name are checked later, when the name is resolved.
     """
-    if problem := host_problem(host):
+    if problem := find_host_problem(host):
         raise HandlerSettingsError(handler, option, f"its host {problem}", remedy)
     allowed = read_networks(handler, allow_addresses)
-    if _is_ip_address(host) and (refusal := allowed.refusal(host)):
+    if _is_ip_address(host) and (refusal := allowed.explain_if_forbidden(host)):
         raise HandlerSettingsError(handler, option, *refusal.split("; ", 1))
 
 
@@ -218,7 +218,7 @@ def normalize_host(host: str) -> str:
     return str(ipaddress.ip_address(host)) if _is_ip_address(host) else host.lower().rstrip(".")
 
 
-def place_of(host: str, port: int | None) -> str:
+def format_store_address(host: str, port: int | None) -> str:
     """Format a host and an optional port in the canonical form that the cluster records in `Store.place`."""
     host = normalize_host(host)
     if host in ("127.0.0.1", "::1"):
@@ -228,14 +228,14 @@ def place_of(host: str, port: int | None) -> str:
     return f"{host}:{port}" if port else host
 
 
-def place_of_url(url: str) -> str:
+def store_address_from_url(url: str) -> str:
     """Return the host and port of a valid URL, in the canonical form that the cluster records in `Store.place`.
 
     The scheme and the default port are omitted, so that enabling TLS does not look like a move to another store.
     """
     parts = urlsplit(url)
     port = None if parts.port == PORTS[parts.scheme] else parts.port
-    return place_of(parts.hostname or "", port)
+    return format_store_address(parts.hostname or "", port)
 
 
 def _is_ip_address(host: str) -> bool:
@@ -260,21 +260,21 @@ def resolve_blocking(host: str, port: int) -> Sequence[str]:
 # -- Response text and retry delays ------------------------------------------------------------------------------------
 
 ANSWER_CHARACTERS_SHOWN = 200
-AGAIN_S_MIN = 1.0
+RETRY_DELAY_S_MIN = 1.0
 """The shortest retry delay that a service can request."""
-AGAIN_S_MAX = 86_400.0
+RETRY_DELAY_S_MAX = 86_400.0
 """The longest retry delay that a service can request."""
 SECRET_CHARACTERS_MIN = 8
 """The minimum length at which a word of a credential is redacted. Shorter words, such as `Bearer`, are not secret."""
 
 
-def secrets_in(values: Iterable[str]) -> tuple[str, ...]:
+def find_words_to_redact(values: Iterable[str]) -> tuple[str, ...]:
     """Return the words in these credentials that must be redacted if a service echoes them, as in `invalid token …`."""
     words = {word for value in values for word in value.split() if len(word) >= SECRET_CHARACTERS_MIN}
     return tuple(sorted(words, key=len, reverse=True))  # Longest first, because one secret may contain another.
 
 
-def shown(answer: bytes | str, secrets: Sequence[str] = ()) -> str:
+def format_response_excerpt(answer: bytes | str, secrets: Sequence[str] = ()) -> str:
     """Format the start of a response body as a suffix for an error message: `: ` and one line, with `secrets` redacted.
 
     Returns "" for an empty body.
@@ -288,7 +288,7 @@ def shown(answer: bytes | str, secrets: Sequence[str] = ()) -> str:
 
 def clamp_retry_delay(seconds: float) -> float:
     """Limit a retry delay that a service requested to between one second and one day."""
-    return min(max(seconds, AGAIN_S_MIN), AGAIN_S_MAX)
+    return min(max(seconds, RETRY_DELAY_S_MIN), RETRY_DELAY_S_MAX)
 
 
 def retry_after_s(headers: Mapping[str, str], now_s: float) -> float | None:
@@ -409,7 +409,7 @@ def check_tls(handler: str, options: TlsOptions) -> None:
     for name, path in options.files.items():
         if not Path(path).is_absolute():
             raise HandlerSettingsError(handler, f"tls.{name}", "is not an absolute path", "write its path in full")
-    if options.server_name and host_problem(options.server_name):
+    if options.server_name and find_host_problem(options.server_name):
         raise HandlerSettingsError(handler, "tls.server_name", "is not a host name", "write it as in the certificate")
 
 

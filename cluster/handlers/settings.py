@@ -60,7 +60,7 @@ class Rate:
     """The number of attempts that may start together after an idle period."""
 
     @property
-    def apart_ns(self) -> int:
+    def interval_ns(self) -> int:
         """The interval between evenly spaced attempts."""
         return max(1, self.period_ms * NS_PER_MS // self.attempts)
 
@@ -96,7 +96,7 @@ class HandlerSettings:
     embargo_after_success: bool = True
     """Whether `embargo_ms` also applies after a success. If False, only failed or unanswered attempts cause it."""
 
-    def revealed(self) -> dict[str, object]:
+    def options_with_secrets(self) -> dict[str, object]:
         """Return the options with all secrets in plain text. Pass the result only to the handler, and never log it."""
         return _Revealed(self.options)
 
@@ -135,7 +135,7 @@ def refuse_empty_secret(handler: str, options: Mapping[str, object], *keys: str)
         raise HandlerSettingsError(handler, ".".join(keys), "its file or environment variable is empty", remedy)
 
 
-def store_options(**values: object) -> str:
+def serialize_store_options(**values: object) -> str:
     """Serialize values for `Store.options`. Empty values are omitted, so that a later version can add an option."""
     return json.dumps({name: value for name, value in values.items() if value}, sort_keys=True)
 

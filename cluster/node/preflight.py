@@ -138,7 +138,7 @@ def _second_name_warnings(settings: NodeSettings) -> Iterator[str]:
 def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
     """What handlers accept, though it may not do what the operator expects."""
     for each in settings.handlers.values():
-        options = each.revealed()
+        options = each.options_with_secrets()
         if each.kind == "sql":
             yield from warnings_of(each.name, options)
         elif each.kind == "file":

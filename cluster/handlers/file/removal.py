@@ -51,7 +51,7 @@ from typing import NoReturn
 from garbagetruck.base.nfs import is_nfs, refresh_name
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.xattrs import getxattr, listxattr
-from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
+from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, identity_changed_error
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import (
     Fence,
@@ -443,7 +443,7 @@ class Removal:
         name = self.place.name
         check_removable(status, parent, name, self._device, directories=self._directories)
         if identity(status) != self._identity and not self._own_changes.are_only_changes_since(call.identity, status):
-            raise changed(call.identity, identity(status))
+            raise identity_changed_error(call.identity, identity(status))
         _check_token_attribute(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError

@@ -23,7 +23,7 @@ import msgspec
 from garbagetruck.cluster.handlers.interface import WrongStore
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import NAMESPACES, KubernetesOptions, Place
-from garbagetruck.cluster.handlers.services import shown
+from garbagetruck.cluster.handlers.services import format_response_excerpt
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
@@ -259,7 +259,9 @@ def _build_api_error(response: ApiResponse) -> ApiError:
     """
     status = _try_decode(response, _Status)
     detail = (
-        shown(status.message, response.secrets) if status else ", but its response is not a Kubernetes Status object"
+        format_response_excerpt(status.message, response.secrets)
+        if status
+        else ", but its response is not a Kubernetes Status object"
     )
     message = f"the server answered {response.status}{detail}"
     refused = status is not None and HTTPStatus.BAD_REQUEST <= response.status < HTTPStatus.INTERNAL_SERVER_ERROR

@@ -47,7 +47,7 @@ from garbagetruck.base.reading import (
 )
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server, normalize_server_url
-from garbagetruck.cluster.handlers.services import retry_after_s, secrets_in
+from garbagetruck.cluster.handlers.services import find_words_to_redact, retry_after_s
 
 CONNECT_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 20.0
@@ -136,7 +136,7 @@ class ApiConnection:
         date_s = None
         with suppress(ValueError):
             date_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
-        secrets = secrets_in([response.request.headers.get("Authorization", "")])
+        secrets = find_words_to_redact([response.request.headers.get("Authorization", "")])
         return ApiResponse(
             response.status_code, bytes(content), date_s, retry_after_s(response.headers, time.time()), secrets
         )

@@ -20,7 +20,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers import STOPPED, AttemptError, changed, importing_libraries
+from garbagetruck.cluster.handlers import STOPPED, AttemptError, identity_changed_error, importing_libraries
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Handler, NotYet, Store
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError
@@ -204,7 +204,7 @@ def _result_if_not_deletable(found: FoundObject, call: CleanupCall, label: str) 
     if (reason := _find_reason_not_to_delete(found, call, label)) is not None:
         return CleanupResult.failed(reason, retryable=False, of_target=True, untouched=True)
     if metadata.uid != call.identity:
-        return changed(call.identity, metadata.uid).result(untouched=True)
+        return identity_changed_error(call.identity, metadata.uid).result(untouched=True)
     return None if call.may_proceed() else CleanupResult.failed(STOPPED, untouched=True)
 
 

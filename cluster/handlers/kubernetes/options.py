@@ -23,8 +23,8 @@ import msgspec
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.cluster.handlers import check_keys, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
-from garbagetruck.cluster.handlers.services import place_of_url, split_url
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options, store_options
+from garbagetruck.cluster.handlers.services import split_url, store_address_from_url
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options, serialize_store_options
 
 SCHEME = "kubernetes"
 NAMESPACES = "namespaces"
@@ -95,7 +95,7 @@ def describe_store(options: KubernetesOptions) -> Store:
         place = normalize_server_url(options.server)
     else:
         place = f"the context {options.context} of {Path(options.kubeconfig)}"
-    return Store("", place, f"{SCHEME}:/{options.cluster}", store_options(label=options.label))
+    return Store("", place, f"{SCHEME}:/{options.cluster}", serialize_store_options(label=options.label))
 
 
 def normalize_server_url(url: str) -> str:
@@ -103,7 +103,7 @@ def normalize_server_url(url: str) -> str:
 
     The path is kept, because a proxy such as Rancher uses it to select the cluster.
     """
-    return place_of_url(url) + urlsplit(url).path.rstrip("/")
+    return store_address_from_url(url) + urlsplit(url).path.rstrip("/")
 
 
 def _check_kinds_namespaces_and_label(handler: str, options: KubernetesOptions) -> None:

@@ -13,7 +13,7 @@ from http import HTTPStatus
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers.http import is_put_off
+from garbagetruck.cluster.handlers.http import asks_to_retry_later
 from garbagetruck.cluster.handlers.services import retry_after_s
 
 MESSAGE_CHARACTERS_MAX = 300
@@ -134,7 +134,7 @@ def parse_error_response(
     if code in _CHANGED:
         return ChangedError(message, of_target=True)
     again_in_s = retry_after_s(headers or {}, time.time())
-    asks_for_delay = code == "SlowDown" or is_put_off(status, again_in_s)
+    asks_for_delay = code == "SlowDown" or asks_to_retry_later(status, again_in_s)
     is_unavailable = code == "ServiceUnavailable" or status == HTTPStatus.SERVICE_UNAVAILABLE
     is_protected = operation in ("delete_object", "delete_objects") and code in _PROTECTED
     return StoreError(

@@ -30,8 +30,8 @@ from typing import ClassVar
 from typing_extensions import override
 
 from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
-from garbagetruck.cluster.handlers import changed, interface
-from garbagetruck.cluster.handlers.batches import NOT_USED, BatchHandler, NotStarted, OnAnswer, in_step
+from garbagetruck.cluster.handlers import identity_changed_error, interface
+from garbagetruck.cluster.handlers.batches import NOT_USED, BatchHandler, NotStarted, OnAnswer, run_in_two_phases
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
@@ -171,7 +171,7 @@ class S3Handler(BatchHandler):
         """
         shared = await self._looks.prefetch_batch(parameters, SHARED_WAIT_S, is_first=True)
         listings = (self._looks.list_before_claim(each, shared) for each in parameters)
-        await in_step(listings, lambda at, seen: self._observe(parameters[at], seen), SHARED_WAIT_S, answer)
+        await run_in_two_phases(listings, lambda at, seen: self._observe(parameters[at], seen), SHARED_WAIT_S, answer)
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
@@ -183,7 +183,9 @@ class S3Handler(BatchHandler):
                 raise NotStarted(NOT_USED)
             return await self._looks.list_before_deletion(call.parameters, shared, call.identity)
 
-        await in_step(map(list_again, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer)
+        await run_in_two_phases(
+            map(list_again, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer
+        )
 
     async def _observe(self, parameters: Mapping[str, str], pending_listing: Awaitable[Contents]) -> str:
         """Wait for the listing of a target, and return the target's identity, with its size if that is known.
@@ -214,7 +216,7 @@ class S3Handler(BatchHandler):
         try:
             listing = await pending_listing
             if listing.identity != call.identity:
-                return changed(call.identity, listing.identity).result(untouched=True)
+                return identity_changed_error(call.identity, listing.identity).result(untouched=True)
             if listing.found:
                 fence_problem = await self._find_fence_problem(listing.place)
                 if fence_problem is not None:

@@ -27,7 +27,7 @@ from garbagetruck.cluster.handlers.interface import NotYet
 from garbagetruck.cluster.handlers.s3.errors import UNKNOWN_LOCK, Lock
 from garbagetruck.cluster.handlers.s3.options import Place
 from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store
-from garbagetruck.cluster.handlers.services import AGAIN_S_MAX, AGAIN_S_MIN
+from garbagetruck.cluster.handlers.services import RETRY_DELAY_S_MAX, RETRY_DELAY_S_MIN
 from garbagetruck.cluster.handlers.witnesses import TimedWait
 
 POLL_S_MIN = 5.0
@@ -40,7 +40,7 @@ REMEMBERED_MAX = 50_000
 
 A cleanup whose locks do not fit stays in the "accepted" state, and polls by retrying its deletion.
 """
-ABANDONED_S = 2 * AGAIN_S_MAX
+ABANDONED_S = 2 * RETRY_DELAY_S_MAX
 """How long cached locks are kept without being polled.
 
 Polling stops when the resource is leased again, or when another node becomes the leader.
@@ -131,7 +131,7 @@ class Locks:
             return self._compute_poll_delay_s(contents.locks.values(), POLL_S_MAX)
         self._waits[place] = _Wait(contents, began_s, polled_s=now_s)
         self._lock_count += len(contents.locks)
-        return AGAIN_S_MIN  # the delay is short, because only the next observation can raise `NotYet`
+        return RETRY_DELAY_S_MIN  # the delay is short, because only the next observation can raise `NotYet`
 
     def forget(self, place: Place) -> None:
         """Remove the cached locks of a target, if there are any."""
@@ -174,7 +174,7 @@ class Locks:
         left_s = max(each.until_s for each in locks) - now_s
         if left_s > -POLL_S_MIN:  # an expiry date that is long past would otherwise cause a poll every second
             delay_s = min(delay_s, left_s)
-        return min(max(delay_s, AGAIN_S_MIN), AGAIN_S_MAX)
+        return min(max(delay_s, RETRY_DELAY_S_MIN), RETRY_DELAY_S_MAX)
 
     def _evict_abandoned_waits(self) -> None:
         while self._waits:

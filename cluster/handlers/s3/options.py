@@ -26,13 +26,13 @@ from typing_extensions import override
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.cluster.handlers import CONTROL, PLAIN_NAME, RESERVED_PREFIX, check_keys, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
-from garbagetruck.cluster.handlers.services import place_of_url, split_url
+from garbagetruck.cluster.handlers.services import split_url, store_address_from_url
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_duration_ms,
     read_options,
     refuse_empty_secret,
-    store_options,
+    serialize_store_options,
 )
 
 # -- The operator's options --------------------------------------------------------------------------------------------
@@ -134,10 +134,10 @@ def describe_stores(handler: str, options: S3Options) -> tuple[Store, ...]:
 
     All AWS endpoints of a region serve the same buckets, so they are normalized to one host name.
     """
-    server = place_of_url(options.endpoint_url) if options.endpoint_url else ""
+    server = store_address_from_url(options.endpoint_url) if options.endpoint_url else ""
     if not server or _AWS.fullmatch(server):
         server = f"s3.{options.region}.amazonaws.com"
-    rest = store_options(fence=options.fence, region=options.region)
+    rest = serialize_store_options(fence=options.fence, region=options.region)
     return tuple(
         Store(bucket, f"{server}/{bucket}", f"{SCHEME}:/{options.store or handler}/{bucket}", rest)
         for bucket in sorted(options.buckets)

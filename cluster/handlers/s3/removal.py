@@ -25,7 +25,7 @@ from garbagetruck.cluster.handlers.s3.errors import Lock, StoreError
 from garbagetruck.cluster.handlers.s3.locks import LockedContents, Locks
 from garbagetruck.cluster.handlers.s3.options import Place
 from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, ObjectVersion, Store, Upload
-from garbagetruck.cluster.handlers.services import AGAIN_S_MIN
+from garbagetruck.cluster.handlers.services import RETRY_DELAY_S_MIN
 from garbagetruck.cluster.handlers.settings import UNFENCED
 
 REQUESTS_IN_FLIGHT_MAX = 8
@@ -262,7 +262,7 @@ class Removal:
         again_in_s = max(error.again_in_s or 0.0 for _, error in self._errors) or None
         if worst.put_off:
             if again_in_s is None and self._removed:
-                again_in_s = AGAIN_S_MIN
+                again_in_s = RETRY_DELAY_S_MIN
             return CleanupResult.accepted(message, again_in_s=again_in_s, put_off=not (self._removed or self._in_doubt))
         retryable = any(error.retryable for _, error in self._errors)
         return CleanupResult.failed(

@@ -25,13 +25,13 @@ from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.reading import FileError, read_secret
 from garbagetruck.cluster.handlers import PLAIN_NAME, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
-from garbagetruck.cluster.handlers.services import place_of
+from garbagetruck.cluster.handlers.services import format_store_address
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_duration_ms,
     read_options,
     refuse_empty_secret,
-    store_options,
+    serialize_store_options,
 )
 from garbagetruck.cluster.handlers.sql import advice, syntax
 from garbagetruck.cluster.handlers.sql.parameters import (
@@ -502,7 +502,7 @@ def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, .
     """
     stores = [_describe_database(Address(options.dsn), catalogue.prefix)]
     for name, written in sorted(options.statements.items()):
-        texts = store_options(
+        texts = serialize_store_options(
             parameters=written.parameters,
             target="/".join(catalogue.statements[name].target_parts),
             steps=[(canonical_sql(step.sql), step.rows_min, step.rows_max) for step in written.steps],
@@ -528,11 +528,11 @@ def _describe_database(address: Address, prefix: str) -> Store:
         if name.startswith("/"):  # the host is the folder of a Unix socket
             hosts.add(f"{name.rstrip('/')}:{port}")
         else:
-            hosts.add(place_of(name, port))
+            hosts.add(format_store_address(name, port))
     given = address.at_start | address.settings
     schemas = [quoted or plain.lower() for quoted, plain in _SCHEMA.findall(given.pop("search_path", ""))]
     settings = {name: value for name, value in given.items() if not name.endswith("_timeout")}
     place = f"{','.join(sorted(hosts))}/{address.database}"
     if schemas:  # handlers that use different schemas of one database, as for tenants, count as different stores
         place += f" ({', '.join(schemas)})"
-    return Store("", place, prefix, store_options(settings=settings))
+    return Store("", place, prefix, serialize_store_options(settings=settings))

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from garbagetruck.cluster.handlers import AttemptError, changed
+from garbagetruck.cluster.handlers import AttemptError, identity_changed_error
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.sql import advice, queries, syntax
 from garbagetruck.cluster.handlers.sql.errors import LeftoverError
@@ -38,7 +38,7 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
     values = {**statement.normalize_values(call.parameters), **built_in_values(call)}
     identity = await queries.observe_target(statement, values, transaction)
     if identity != call.identity:
-        raise changed(call.identity, identity)
+        raise identity_changed_error(call.identity, identity)
     ran: dict[Step, Touched] = {}
     leftovers = Leftovers(transaction, values)
     for step in statement.steps:

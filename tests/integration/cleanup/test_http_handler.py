@@ -7,7 +7,7 @@ import pytest
 from aiohttp import web
 
 from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, CleanupResult, Verdict
-from garbagetruck.cluster.handlers.services import AGAIN_S_MAX, ANSWER_CHARACTERS_SHOWN
+from garbagetruck.cluster.handlers.services import ANSWER_CHARACTERS_SHOWN, RETRY_DELAY_S_MAX
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.http_service import SECRET, TOKEN, Service, http_handler
 
@@ -116,12 +116,12 @@ async def test_each_status_maps_to_verdict(
     [
         ("3600", 3_600),
         ("0", 1),
-        ("99999999999999999999", AGAIN_S_MAX),
+        ("99999999999999999999", RETRY_DELAY_S_MAX),
         ("Fri, 15 Jan 2027 08:10:00 GMT", 600),
         ("Friday, 15-Jan-27 08:10:00 GMT", 600),
         ("Fri Jan 15 08:10:00 2027", 600),
         ("Fri, 15 Jan 2027 07:00:00 GMT", 1),
-        ("Fri, 15 Jan 2055 08:10:00 GMT", AGAIN_S_MAX),
+        ("Fri, 15 Jan 2055 08:10:00 GMT", RETRY_DELAY_S_MAX),
         ("Fri, 15 Jan 2027 08:10:00 +99999999999999999999", None),
         ("soon", None),
         ("-5", None),

@@ -92,7 +92,7 @@ class Node:
         self.log.lease(name, cleanup=self.registry.complete(handler, parameters))
 
     def options(self, name):
-        return self.registry.find(name).settings.revealed()
+        return self.registry.find(name).settings.options_with_secrets()
 
     @asynccontextmanager
     async def running(self, tables=None):

@@ -68,7 +68,7 @@ def test_no_interval_exceeds_rate_plus_burst(attempts: int, period_ms: int, burs
     for first in range(len(began_ns)):
         for last in range(first, len(began_ns)):
             stretch_ns = began_ns[last] - began_ns[first]
-            assert last - first + 1 <= burst + stretch_ns / rate.apart_ns
+            assert last - first + 1 <= burst + stretch_ns / rate.interval_ns
 
 
 # -- the executor -----------------------------------------------------------------------------------------------

@@ -54,7 +54,7 @@ def test_a_node_can_be_configured_by_the_environment_alone() -> None:
     settings = load_settings(None, environment).settings
     assert settings.member.id == "n1"
     assert settings.handlers["file"].kind == "file"
-    assert settings.handlers["file"].revealed() == {"roots": ["/srv"]}
+    assert settings.handlers["file"].options_with_secrets() == {"roots": ["/srv"]}
     assert (settings.queue.renewals_reserved, settings.queue.operations_max) == (0.5, 5000)
 
 
@@ -222,7 +222,7 @@ def test_secret_from_file_or_variable_is_masked(tmp_path: Path) -> None:
     loaded = load(tmp_path, text, {"INDEX_PASSWORD": "swordfish"})
     handler = loaded.settings.handlers["index"]
     assert handler.options["password"] == Secret("swordfish")
-    assert handler.revealed() == {
+    assert handler.options_with_secrets() == {
         "base": "http://127.0.0.1:9000",
         "password": "swordfish",
         "headers": {"Authorization": "hunter2"},
@@ -292,7 +292,7 @@ def test_secret_may_leave_other_source_empty(tmp_path, source):
     (key := tmp_path / "key").write_text("swordfish")
     text = MINIMAL + f'[handlers.index]\nkind = "http"\nsigning_secret = {{ {source.format(key)} }}\n'
     handler = load(tmp_path, text, {"KEY": "swordfish"}).settings.handlers["index"]
-    assert handler.revealed() == {"signing_secret": "swordfish"}
+    assert handler.options_with_secrets() == {"signing_secret": "swordfish"}
 
 
 @pytest.mark.parametrize("variable", ["https_proxy", "HTTPS_PROXY", "http_proxy"])

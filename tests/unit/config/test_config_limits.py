@@ -17,7 +17,7 @@ def test_limits_are_read_but_not_passed_to_handler(tmp_path: Path) -> None:
     handler = settings.handlers["file"]
     assert (handler.slots_max, handler.attempt_timeout_ms, handler.attempts_max) == (4, 10_000, 3)
     assert (handler.rate, handler.embargo_ms) == (Rate(30, 60_000, 7), 3_600_000)
-    assert handler.revealed() == {"roots": ["/srv"]}
+    assert handler.options_with_secrets() == {"roots": ["/srv"]}
 
 
 @pytest.mark.parametrize(

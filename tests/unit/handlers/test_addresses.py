@@ -9,7 +9,7 @@ from garbagetruck.cluster.handlers.services import (
     AddressRefusedError,
     AllowedAddresses,
     Resolve,
-    host_problem,
+    find_host_problem,
     read_networks,
     resolve_by_system,
 )
@@ -22,7 +22,7 @@ def allowed(*networks: str) -> AllowedAddresses:
 
 @pytest.mark.parametrize("address", ["8.8.8.8", "93.184.215.14", "2606:4700::1111", "2a00:1450:4001::200e"])
 def test_a_public_address_is_allowed(address: str) -> None:
-    assert allowed().refusal(address) is None
+    assert allowed().explain_if_forbidden(address) is None
 
 
 @pytest.mark.parametrize(
@@ -59,11 +59,11 @@ def test_a_public_address_is_allowed(address: str) -> None:
     ],
 )
 def test_non_public_address_needs_allow_entry(address: str, kind: str) -> None:
-    refusal = allowed().refusal(address)
+    refusal = allowed().explain_if_forbidden(address)
     assert refusal is not None
     assert kind in refusal
     assert "`allow_addresses`" in refusal
-    assert allowed(address.partition("%")[0]).refusal(address) is None
+    assert allowed(address.partition("%")[0]).explain_if_forbidden(address) is None
 
 
 @pytest.mark.parametrize(
@@ -82,22 +82,24 @@ def test_non_public_address_needs_allow_entry(address: str, kind: str) -> None:
     ],
 )
 def test_ipv4_embedded_in_ipv6_is_checked(address: str) -> None:
-    assert allowed().refusal(address) is not None
-    assert allowed("127.0.0.0/8", "10.0.0.0/8").refusal(address) is not None, "the form itself is not named"
-    assert allowed("::/0").refusal(address) is not None, "what is inside is not named"
+    assert allowed().explain_if_forbidden(address) is not None
+    assert allowed("127.0.0.0/8", "10.0.0.0/8").explain_if_forbidden(address) is not None, (
+        "the form itself is not named"
+    )
+    assert allowed("::/0").explain_if_forbidden(address) is not None, "what is inside is not named"
 
 
 @pytest.mark.parametrize("address", ["::ffff:8.8.8.8", "64:ff9b::8.8.8.8", "2002:808:808::1"])
 def test_embedded_public_ipv4_needs_allow_entry(address: str) -> None:
-    refusal = allowed().refusal(address)
+    refusal = allowed().explain_if_forbidden(address)
     assert refusal is not None
     assert "in another form" in refusal
-    assert allowed(address).refusal(address) is None
+    assert allowed(address).explain_if_forbidden(address) is None
 
 
 def test_private_nat64_address_needs_both_entries() -> None:
-    assert allowed("64:ff9b::/96").refusal("64:ff9b::10.0.0.3") is not None
-    assert allowed("64:ff9b::/96", "10.0.0.0/8").refusal("64:ff9b::10.0.0.3") is None
+    assert allowed("64:ff9b::/96").explain_if_forbidden("64:ff9b::10.0.0.3") is not None
+    assert allowed("64:ff9b::/96", "10.0.0.0/8").explain_if_forbidden("64:ff9b::10.0.0.3") is None
 
 
 def test_cloud_metadata_address_needs_exact_entry() -> None:
@@ -108,13 +110,13 @@ def test_cloud_metadata_address_needs_exact_entry() -> None:
         "fd00:a9fe:a9fe::1",
         "::ffff:169.254.169.254",
     ):
-        assert allowed("0.0.0.0/0", "::/0").refusal(address) is not None
-        assert allowed(address).refusal(address) is None
+        assert allowed("0.0.0.0/0", "::/0").explain_if_forbidden(address) is not None
+        assert allowed(address).explain_if_forbidden(address) is None
 
 
 def test_allowed_network_covers_only_its_ip_family() -> None:
-    assert allowed("::/0").refusal("10.0.0.1") is not None
-    assert allowed("0.0.0.0/0").refusal("fc00::1") is not None
+    assert allowed("::/0").explain_if_forbidden("10.0.0.1") is not None
+    assert allowed("0.0.0.0/0").explain_if_forbidden("fc00::1") is not None
 
 
 @pytest.mark.parametrize(
@@ -133,7 +135,7 @@ def test_allowed_network_covers_only_its_ip_family() -> None:
     ],
 )
 def test_abbreviated_numeric_host_is_refused(host: str) -> None:
-    problem = host_problem(host)
+    problem = find_host_problem(host)
     assert problem is not None
     assert "write that address in full" in problem
 
@@ -142,12 +144,12 @@ def test_abbreviated_numeric_host_is_refused(host: str) -> None:
     "host", ["", "a..b", "-a.b", "a b", "ü.example", "a/b", "a@b", "a" * 64, "127.0.0.1%eth0", "."]
 )
 def test_malformed_host_name_is_refused(host: str) -> None:
-    assert host_problem(host) is not None
+    assert find_host_problem(host) is not None
 
 
 @pytest.mark.parametrize("host", ["localhost", "index.internal", "a_b.c", "xn--bcher-kva.example", "127.0.0.1", "::1"])
 def test_host_names_and_full_addresses_are_valid(host: str) -> None:
-    assert host_problem(host) is None
+    assert find_host_problem(host) is None
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1/8", "10.0.0", "internal", "", "10.0.0.0/33", "*"])

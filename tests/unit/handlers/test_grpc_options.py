@@ -31,7 +31,7 @@ ROW = {"path": "rows/42"}
         ({"address": "x:1", "metadata": {"grpc-timeout": "1S"}}, "is set by gRPC itself"),
         ({"address": "x:1", "metadata": {"a": "b\nc"}}, "metadata.a: its value cannot be sent"),
         ({"address": "x:1", "metadata": {"a": {}}}, "metadata.*Expected `str`"),
-        ({"address": "x:1", "metadata": {f"a{number}": "b" for number in range(33)}}, "metadata: are too many"),
+        ({"address": "x:1", "metadata": {f"a{number}": "b" for number in range(33)}}, "metadata: has too many entries"),
         ({"address": "x:1", "tls": {"key": "/k"}}, "tls.certificate: is missing"),
         ({"address": "x:1", "tls": {"authority": "ca.pem"}}, "tls.authority: is not an absolute path"),
         ({"address": "x:1", "tls": {"server_name": "a/b"}}, "tls.server_name: is not a host name"),

@@ -69,7 +69,7 @@ KUBECONFIG = {"server": "", "service_account": "", "kubeconfig": "/etc//kube", "
 def handler_of(kind, **changes):
     factories = {"sql": sql_handlers, "kubernetes": kubernetes_handlers, "http": http_handlers, "grpc": grpc_handlers}
     factory = s3_handler if kind == "s3" else factories[kind](run_directly)
-    return factory(HandlerSettings(name="h", kind=kind, options=OPTIONS[kind] | changes).revealed(), "h")
+    return factory(HandlerSettings(name="h", kind=kind, options=OPTIONS[kind] | changes).options_with_secrets(), "h")
 
 
 def row(**changes):
@@ -149,7 +149,7 @@ async def test_error_hides_a_secret_path():
         raise OSError("no such name")
 
     options = HandlerSettings(name="h", kind="http", options={"base_url": Secret("https://index.example/hush")})
-    handler = http_handlers(run_directly, resolve=resolve)(options.revealed(), "h")
+    handler = http_handlers(run_directly, resolve=resolve)(options.options_with_secrets(), "h")
     await handler.start()
     result = await handler.clean(call_of(handler, {"path": "a"}))
     await handler.stop()

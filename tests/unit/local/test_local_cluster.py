@@ -55,7 +55,7 @@ def test_the_files_written_are_configurations_that_load(tmp_path: Path) -> None:
         assert settings.node.data_dir == node.data_dir
         assert str(settings.api_listen) == node.api
         roots = {"files": str(tmp_path / "data" / "files"), "files-2": str(extra)}
-        assert settings.handlers["file"].revealed() == {"roots": roots, "default_root": True}
+        assert settings.handlers["file"].options_with_secrets() == {"roots": roots, "default_root": True}
     assert (tmp_path / "data" / "files").is_dir()
 
 
@@ -270,7 +270,7 @@ def test_file_handler_limits_can_be_set_keeping_roots(tmp_path: Path) -> None:
     cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more))
     handler = load_settings(cluster.nodes[0].config, {}).settings.handlers["file"]
     assert (handler.attempt_timeout_ms, handler.slots_max) == (90_000, 3)
-    assert handler.revealed() == {
+    assert handler.options_with_secrets() == {
         "roots": {"files": str(tmp_path / "data" / "files")},
         "default_root": True,
         "directories": True,

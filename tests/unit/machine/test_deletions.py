@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.cleanup.reports import report_of
-from garbagetruck.cluster.handlers.http import result_of
+from garbagetruck.cluster.handlers.http import response_to_result
 from garbagetruck.cluster.machine import sweep
 from garbagetruck.cluster.machine.model import Bounds, CleanupOutcome, ReportResult
 from garbagetruck.cluster.machine.operations import BoundStories, SetLimits
@@ -70,7 +70,7 @@ def test_i13_http_429_does_not_count_as_deletion(statuses, outcome):
     log.release(log.lease(cleanup=file("r")).id)
 
     for status in statuses:
-        log.one(report_of(("default", "r"), log.claim().token, result_of(status, b"", again_in_s=1)))
+        log.one(report_of(("default", "r"), log.claim().token, response_to_result(status, b"", again_in_s=1)))
         log.outlast(1_000)
 
     assert record(log.machine) == [("h", outcome)]
