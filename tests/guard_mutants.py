@@ -57,7 +57,7 @@ MUTANTS = {
         "integration/temporary/test_blocks.py::test_i18_block_locks_its_thing",
     ),
     "what-is-still-written-goes": (
-        "cluster.handlers.file.uses._changed_s",
+        "cluster.handlers.file.uses._find_change_time",
         lambda *_: 0.0,
         "integration/cleanup/test_file_uses.py::test_i18_change_anywhere_within_is_a_use",
     ),
@@ -82,7 +82,7 @@ MUTANTS = {
         "integration/cleanup/test_restored_cleanups.py",
     ),
     "an-old-trash-note-passes-for-ours": (
-        "cluster.handlers.file.removal.Removal._is_of_earlier_life",
+        "cluster.handlers.file.removal.Removal._is_note_about_other_file",
         lambda *_: False,
         "integration/cleanup/test_file_earlier_lives.py::test_i13_file_written_after_restore_is_removed",
     ),

@@ -1,6 +1,6 @@
-"""`garbagetruck trash`: list, restore and purge the trash of a root. It works on the folder, and calls no cluster.
+"""`garbagetruck trash`: list, restore and purge the trash of a root. It reads the folder directly, without a cluster.
 
-One entry that fails does not stop the others. The exit code is 0 only if everything that was asked for was done.
+If one entry fails, the others are still processed. The exit code is 0 only if all selected entries succeeded.
 """
 
 from collections import Counter
@@ -15,13 +15,34 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
-from garbagetruck.cli.arguments.flags import CONFIRMATION, LOCAL, Invocation, Output, chooser, command, moment, period
+from garbagetruck.cli.arguments.flags import (
+    CONFIRMATION,
+    LOCAL,
+    Invocation,
+    Output,
+    command,
+    filter_option,
+    parse_time_range,
+    time_option,
+)
 from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
-from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError, root_above, root_trash
-from garbagetruck.cluster.handlers.file.selection import Selected, Selection, SelectionError, find, plan_restore
+from garbagetruck.cluster.handlers.file.entries import (
+    Entry,
+    RootTrash,
+    TrashError,
+    find_ancestor_with_trash,
+    open_root_trash,
+)
+from garbagetruck.cluster.handlers.file.selection import (
+    Selected,
+    Selection,
+    SelectionError,
+    plan_restore,
+    select_entries,
+)
 
 app = typer.Typer(name="trash", help="List, restore and purge the files in a root's trash.", no_args_is_help=True)
 
@@ -49,22 +70,27 @@ CHANGES = (*FILTERS, "all", "dry_run")
 
 @dataclass(frozen=True)
 class Chosen(Invocation):
-    """Adds the flags that choose entries."""
+    """An `Invocation` with the flags that select entries of the trash."""
 
-    prefix: Annotated[str, chooser("--prefix", help="Only paths that begin with this text.")] = ""
+    prefix: Annotated[str, filter_option("--prefix", help="Only paths that begin with this text.")] = ""
     since: Annotated[
-        Moment | None, moment("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")
+        Moment | None, time_option("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")
     ] = None
-    until: Annotated[Moment | None, moment("--until", help="Only what was trashed at or before this time.")] = None
+    until: Annotated[Moment | None, time_option("--until", help="Only what was trashed at or before this time.")] = None
     all: Annotated[bool, typer.Option("--all", help="Everything in the trash.")] = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be done, and change nothing.")] = False
 
-    def selection(self, paths: list[str] | None, *, everything: bool = False) -> Selection:
-        period(self.since, self.until)
+    def build_selection(self, paths: list[str] | None, *, everything: bool = False) -> Selection:
+        """Build a `Selection` from the flags and paths.
+
+        At least one of them is required, unless `everything` is true.
+        """
+        parse_time_range(self.since, self.until)
         if not (everything or self.all or paths or self.prefix or self.since or self.until):
             raise typer.BadParameter("nothing is chosen; give a PATH, --prefix, --since, --until or --all")
         since_ms = self.since.first_ms if self.since else None
-        return Selection(paths or (), self.prefix, since_ms, self.until.last_ms if self.until else None)
+        until_ms = self.until.last_ms if self.until else None
+        return Selection(paths or (), self.prefix, since_ms, until_ms)
 
 
 @command(
@@ -76,11 +102,13 @@ class Chosen(Invocation):
 )
 def list_(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """List what is in the trash, oldest first."""
-    with _opened(root) as trash:
-        found = _find(trash, invocation.selection(paths, everything=True))
-        _print(invocation.output, trash, [*found.entries, *dict.fromkeys(each for _, each in found.enclosed)], COLUMNS)
+    with _open_trash(root) as trash:
+        found = _find_entries(trash, invocation.build_selection(paths, everything=True))
+        _print_entries(
+            invocation.output, trash, [*found.entries, *dict.fromkeys(each for _, each in found.enclosed)], COLUMNS
+        )
         for path, folder in found.enclosed:
-            note(_enclosed(trash, path, folder))
+            note(_describe_path_in_trashed_folder(trash, path, folder))
 
 
 @command(
@@ -99,20 +127,24 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     Nothing is overwritten. If the filters match several versions of a path, the newest comes back. The cluster does
     not track a restored thing until it is leased again.
     """
-    selection = invocation.selection(paths)
+    selection = invocation.build_selection(paths)
     dry_run = invocation.dry_run
-    with _opened(root) as trash:
-        found = _find(trash, selection)
+    with _open_trash(root) as trash:
+        found = _find_entries(trash, selection)
         plan = plan_restore(trash, found, dry_run=dry_run)
         for entry, folder in plan.outdated:
             note(f"{entry.path}: the folder {folder.path} has a newer version, so this one stays in the trash")
-        done, failed = _each(trash, plan.entries, plan.restore, "restorable" if dry_run else "restored")
+        done, failed = _apply_to_entries(trash, plan.entries, plan.restore, "restorable" if dry_run else "restored")
         versions = Counter(each.path for each in found.entries if each.path)
         for entry in done:
             if versions[entry.path] > 1:
-                which = f"the newest of {versions[entry.path]} versions, trashed at {shapes.local(entry.trashed_ms)}"
+                which = (
+                    f"the newest of {versions[entry.path]} versions, trashed at {shapes.format_local(entry.trashed_ms)}"
+                )
                 note(f"{entry.path}: this is {which}; --until chooses an older one")
-        code = _report(invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored")
+        code = _print_result(
+            invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored"
+        )
         if found.missing:
             note("Purged files cannot be restored. The log names those that were purged early to free space.")
             note("Files that were deleted while the trash was full are lost, too; see `garbagetruck cleanup history`.")
@@ -135,35 +167,43 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
 
     Every chosen version of a path is deleted. If --until is a whole day or week, what was trashed during it stays.
     """
-    selection = invocation.selection(paths)
+    selection = invocation.build_selection(paths)
     dry_run = invocation.dry_run
-    if (until := invocation.until) and until.last_ms > until.first_ms + 999:  # in doubt, less is deleted
+    until = invocation.until
+    # If --until is a whole day or week, stop at its beginning, which is the reading that deletes less.
+    if until and until.last_ms > until.first_ms + 999:
         selection = replace(selection, until_ms=until.first_ms)
         note(
             "What was trashed on the day of --until stays, or in its week if you gave one. To purge that, too, give the last"
             " day with the time 23:59:59."
         )
-    with _opened(root) as trash:
-        if not trash.exists and not trash.is_marked():  # an erasure must not pass on a wrong path or a missing disk
+    with _open_trash(root) as trash:
+        # A purge must not appear to succeed when the path is wrong or the disk is not mounted.
+        if not trash.exists and not trash.is_marked():
             fail(f"{root} is not a root: no node or worker has marked it; check the path, and mount its disk")
-        found = _find(trash, selection)
+        found = _find_entries(trash, selection)
         if found.entries and not dry_run:
-            invocation.confirm(f"This deletes {_amount(found.entries)} from the trash of {trash.root.real} for good.")
+            invocation.confirm(
+                f"This deletes {_summarize_entries(found.entries)} from the trash of {trash.root.real} for good."
+            )
         chosen = found.in_purge_order()
-        done, failed = (chosen, []) if dry_run else _each(trash, chosen, trash.purge, "purged")
-        raise typer.Exit(_report(invocation.output, trash, found, done, failed, "Would purge" if dry_run else "Purged"))
+        done, failed = (chosen, []) if dry_run else _apply_to_entries(trash, chosen, trash.purge, "purged")
+        raise typer.Exit(
+            _print_result(invocation.output, trash, found, done, failed, "Would purge" if dry_run else "Purged")
+        )
 
 
 @contextmanager
-def _opened(root: str) -> Iterator[RootTrash]:
+def _open_trash(root: str) -> Iterator[RootTrash]:
+    """Open the trash of the folder given by --root. Print a message and exit if that or the block fails."""
     if not root:
         raise typer.BadParameter("is empty; name a folder", param_hint="--root")
     if is_list_of_folders(root):
         fail(f"--root: {list_problem(root, 'run the command once for each root')}")
     try:
-        with root_trash(root) as trash:
+        with open_root_trash(root) as trash:
             if not trash.exists:
-                if above := root_above(trash.root.real):
+                if above := find_ancestor_with_trash(trash.root.real):
                     fail(f"{root} is no root, but lies within one; give --root {above}", Exit.USAGE)
                 note(f"{root} has no trash: nothing was moved there, or it is not a root.")
             yield trash
@@ -173,17 +213,18 @@ def _opened(root: str) -> Iterator[RootTrash]:
         fail(error)
 
 
-def _find(trash: RootTrash, selection: Selection) -> Selected:
-    found = find(trash, selection)
+def _find_entries(trash: RootTrash, selection: Selection) -> Selected:
+    """Find the selected entries, and print a note about each entry whose original path is unknown."""
+    found = select_entries(trash, selection)
     for entry in found.pathless:
         note(f"The path of an entry is unknown, so choose it by a time or with --all: {trash.location(entry)}")
     return found
 
 
-def _each(
+def _apply_to_entries(
     trash: RootTrash, entries: Sequence[Entry], act: Callable[[Entry], None], verb: str
 ) -> tuple[list[Entry], list[Fields]]:
-    """Return the entries that were done, and the rows of those that failed."""
+    """Apply `act` to each entry. Return the entries that succeeded, and output rows for those that failed."""
     done = list[Entry]()
     failed = list[Fields]()
     progress = Progress()
@@ -192,44 +233,50 @@ def _each(
             act(entry)
             done.append(entry)
         except TrashError as error:
-            failed.append({**_shape(trash, entry), "error": str(error)})
+            failed.append({**_entry_to_json(trash, entry), "error": str(error)})
             note(f"Not {verb}: {entry.path or entry.key}: {error} (in the trash as {trash.location(entry)})")
         progress.note(f"{len(done):,} of {len(entries):,} {verb}")
     return done, failed
 
 
-def _report(
+def _print_result(
     output: Output, trash: RootTrash, found: Selected, done: Sequence[Entry], failed: Sequence[Fields], verb: str
 ) -> Exit:
-    enclosed = [{**_shape(trash, each), "error": _enclosed(trash, path, each)} for path, each in found.enclosed]
+    """Print the result of a restore or purge, and return the exit code."""
+    enclosed = [
+        {**_entry_to_json(trash, each), "error": _describe_path_in_trashed_folder(trash, path, each)}
+        for path, each in found.enclosed
+    ]
     if done or output.is_structured:
-        _print(output, trash, done, DONE_COLUMNS, failed=[*failed, *enclosed], missing=found.missing)
+        _print_entries(output, trash, done, DONE_COLUMNS, failed=[*failed, *enclosed], missing=found.missing)
     for row in enclosed:
         note(f"{row['error']}; choose the whole folder, or work on it there")
     for path in found.missing:
         note(f"Not in the trash, or not chosen by the other flags: {path}")
-    left = f"; {len(failed) + len(enclosed):,} failed" if failed or enclosed else ""
-    note(f"{verb} {_amount(done)}{left}.")
-    return Exit.REFUSED if left else Exit.NOT_FOUND if found.missing else Exit.DONE
+    failures = f"; {len(failed) + len(enclosed):,} failed" if failed or enclosed else ""
+    note(f"{verb} {_summarize_entries(done)}{failures}.")
+    if failures:
+        return Exit.REFUSED
+    return Exit.NOT_FOUND if found.missing else Exit.DONE
 
 
-def _print(
+def _print_entries(
     output: Output, trash: RootTrash, entries: Sequence[Entry], columns: Sequence[Column], **fields: object
 ) -> None:
     printer = ListPrinter(output, "entries", columns, "path")
     for batch in batched(entries, ROWS_PER_PRINT):
-        printer.add([_shape(trash, each) for each in batch])
+        printer.add([_entry_to_json(trash, each) for each in batch])
     printer.finish("", **fields)
 
 
-def _shape(trash: RootTrash, entry: Entry) -> Fields:
+def _entry_to_json(trash: RootTrash, entry: Entry) -> Fields:
     known = entry.note
     return {
         "path": entry.path,
         "type": "folder" if entry.size is None else "file",
         "bytes": entry.size,
-        "trashed_at": shapes.moment(entry.trashed_ms),
-        "trash_until_at": known and shapes.moment(known.until_ms),
+        "trashed_at": shapes.format_utc_or_none(entry.trashed_ms),
+        "trash_until_at": known and shapes.format_utc_or_none(known.until_ms),
         "partly_purged": entry.is_purging,
         "namespace": known and known.namespace,
         "resource": known and known.resource,
@@ -237,12 +284,14 @@ def _shape(trash: RootTrash, entry: Entry) -> Fields:
     }
 
 
-def _amount(entries: Sequence[Entry]) -> str:
+def _summarize_entries(entries: Sequence[Entry]) -> str:
+    """Summarize entries, as in `2 files (300 bytes) and 1 folder`."""
     sizes = [each.size for each in entries if each.size is not None]
     files = [f"{counted(len(sizes), 'file')} ({counted(sum(sizes), 'byte')})"] if sizes else []
     folders = [counted(len(entries) - len(sizes), "folder")] if len(entries) > len(sizes) else []
     return " and ".join(files + folders) or "nothing"
 
 
-def _enclosed(trash: RootTrash, path: str, folder: Entry) -> str:
+def _describe_path_in_trashed_folder(trash: RootTrash, path: str, folder: Entry) -> str:
+    """Explain that a path has no trash entry of its own, because it is inside a folder that was trashed as a whole."""
     return f"{path} lies within the trashed folder {folder.path}, at {printable(trash.location_within(folder, path))}"

@@ -1,7 +1,8 @@
-"""Runs `garbagetruck worker` until a signal comes, or its root is gone.
+"""Runs `garbagetruck worker` until it receives a signal, or its root folder disappears.
 
-A root's host id is checked before each cleanup (by the client), after it, and every second. The worker ends when the id
-is gone, so that its supervisor starts it on whatever folder is there now. The cleanups of the old id wait.
+The root's host id is verified before each cleanup (by the client), after each cleanup, and every second. If the id is
+gone, the worker exits, so that its supervisor restarts it on whatever folder is now at that path. Cleanups for the old
+id stay pending.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 ROOT_CHECK_S = 1.0
 ARGUMENTS = {"handler": "NAME", "host": "--root"}
-"""By the field of a Poll."""
+"""Maps a field of the worker's Poll request to the command-line argument to name in an error."""
 
 Check = Callable[[], Awaitable[HostError | None]]
 
@@ -39,8 +40,9 @@ def open_root(folder: str, handler: str) -> "HostRoot":
 
     if not IS_LINUX:
         fail(NEEDS_LINUX)
-    try:  # `open` explains a missing folder
-        root = HostRoot(real_path(folder) if Path(folder).exists() else str(Path(folder).absolute()), handler)
+    try:  # a missing folder is reported by `root.open` below, with a better message
+        path = real_path(folder) if Path(folder).exists() else str(Path(folder).absolute())
+        root = HostRoot(path, handler)
     except OSError as error:
         raise HostError(f"{error.strerror}; name the folder by its real path") from error
     root.open()
@@ -49,13 +51,13 @@ def open_root(folder: str, handler: str) -> "HostRoot":
     return root
 
 
-def _cluster_of(truck: Truck) -> str:
-    return truck._caller.connection.works_for  # noqa: SLF001  # it is no public name
+def _connected_cluster(truck: Truck) -> str:
+    return truck._caller.connection.works_for  # noqa: SLF001  # the client has no public accessor
 
 
 @dataclass(frozen=True, slots=True)
 class RunningWorker:
-    """A worker from its start to its end. For the main thread, where signals arrive."""
+    """A worker's settings and main loop. It must run in the main thread, because it installs signal handlers."""
 
     name: str
     argv: Sequence[str]
@@ -67,12 +69,16 @@ class RunningWorker:
     free_space_min: str = ""
 
     async def until_signal(self, truck: Truck) -> Exit:
+        """Run the worker until SIGTERM or SIGINT, and return the exit code.
+
+        The first signal lets the running cleanups finish. Further signals stop them.
+        """
         loop = asyncio.get_running_loop()
         received = list[int]()
         command = CommandCleaner(self.name, self.argv, self.root.real if self.root else None, self.kill_after_ms)
-        working = asyncio.create_task(self._work(truck, command))
+        working = asyncio.create_task(self._process_tasks(truck, command))
 
-        def leave(number: int) -> None:
+        def on_stop_signal(number: int) -> None:
             received.append(number)
             is_leaving = working.cancelling()
             if is_leaving and self.argv and not command.stopping.is_set():
@@ -83,12 +89,12 @@ class RunningWorker:
                 working.cancel()
 
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, leave, number)
+            loop.add_signal_handler(number, on_stop_signal, number)
         watching = asyncio.create_task(self._watch_root(truck, working))
         await asyncio.wait([working])
         watching.cancel()
         if self.root is not None and self.root.cluster_id:
-            await asyncio.to_thread(self.root.leave)
+            await asyncio.to_thread(self.root.release_reservation)
         for ended in await asyncio.gather(watching, working, return_exceptions=True):
             if isinstance(ended, InvalidArgument) and ended.violations and ended.violations[0].field in ARGUMENTS:
                 field = ended.violations[0].field
@@ -104,33 +110,35 @@ class RunningWorker:
                 await asyncio.sleep(ROOT_CHECK_S)
                 await asyncio.to_thread(self.root.verify)
                 if self.root.cluster_id:
-                    await asyncio.to_thread(self.root.stay, _cluster_of(truck))
+                    await asyncio.to_thread(self.root.renew_reservation, _connected_cluster(truck))
         except HostError:
             if not working.cancelling():
                 working.cancel()
             raise
 
-    async def _work(self, truck: Truck, command: CommandCleaner) -> None:
+    async def _process_tasks(self, truck: Truck, command: CommandCleaner) -> None:
         on_ready = partial(self._on_ready, truck)
         work = partial(truck.work, self.name, concurrency=self.concurrency, root=command.root, on_ready=on_ready)
         if self.root is None:
-            await work(partial(self._clean, None, command.clean))
+            await work(partial(self._clean_and_report, None, command.clean))
             return
-        from garbagetruck.cli.processes.worker_files import file_cleaner, observe_uses, root_check
+        from garbagetruck.cli.processes.worker_files import file_cleaner, make_root_checker, postpone_if_in_use
 
-        clean = partial(self._clean, root_check(self.root))
+        clean = partial(self._clean_and_report, make_root_checker(self.root))
         if self.argv:
-            uses = partial(observe_uses, self.root)
-            observe = partial(self._observe, lambda task: asyncio.to_thread(uses, task))
+            uses = partial(postpone_if_in_use, self.root)
+            observe = partial(self._observe_and_report, lambda task: asyncio.to_thread(uses, task))
             await work(partial(clean, command.clean), observe=observe)
             return
         async with file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
-            await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
+            await work(
+                partial(clean, files.clean), observe=partial(self._observe_and_report, files.observe), fences=True
+            )
 
     def _on_ready(self, truck: Truck) -> None:
         if self.root is not None:
-            self.root.claim()
-            self.root.enter(_cluster_of(truck))  # no task may begin before this has returned
+            self.root.bind_to_handler()
+            self.root.reserve_for_cluster(_connected_cluster(truck))  # no task may begin before this has returned
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
         note(f"ready: the cluster has accepted this worker for {self.name}{where}")
         if self.root is not None:
@@ -138,16 +146,18 @@ class RunningWorker:
 
             Notifier(os.environ).send("READY=1")
 
-    async def _observe(self, observe: Callable[[Task], Awaitable[str | None]], task: Task) -> str | None:
+    async def _observe_and_report(self, observe: Callable[[Task], Awaitable[str | None]], task: Task) -> str | None:
         identity = await observe(task)
         if task.answer is not None:
             self.on_answer(task)
         return identity
 
-    async def _clean(self, check_root: Check | None, clean: Callable[[Task], Awaitable[None]], task: Task) -> None:
+    async def _clean_and_report(
+        self, check_root: Check | None, clean: Callable[[Task], Awaitable[None]], task: Task
+    ) -> None:
         try:
             await clean(task)
-            # In a folder that took the root's place meanwhile, everything is "already gone".
+            # If the root was replaced during the cleanup, the file would wrongly be reported as already gone.
             if check_root is not None and (problem := await check_root()):
                 task.failed(str(problem))
         except HostError as error:

@@ -1,4 +1,7 @@
-"""A folder as a store. The walk follows no symbolic link and enters no other device, as the `file` handler does not."""
+"""Lists a local folder for `scan`.
+
+Like the `file` handler, it follows no symbolic links and crosses no mount points.
+"""
 
 import errno
 import functools
@@ -17,16 +20,21 @@ from garbagetruck.cli.listings import Row
 from garbagetruck.cli.output.advice import quoted
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, folders_above
 from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
-from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, digest_of, hosts_above, markers_above
+from garbagetruck.cluster.handlers.file.markers import (
+    MARKER_PREFIX,
+    find_host_files_above,
+    find_markers_above,
+    hash_root_path,
+)
 
 FOLDERS_CACHED_MAX = 10_000
 _LEADS_NOWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 STAMPS_APART_S_MAX = 0.5
-"""One change of a folder's content may stamp its two times a little apart."""
+"""The largest gap between a folder's mtime and ctime that a single change of its content can cause."""
 
 
 class Folder(Store):
-    """Names are relative to it. Raises `ScanError` and `HostError`."""
+    """A local folder to scan. Names are relative to the folder. Raises `ScanError` and `HostError`."""
 
     def __init__(self, path: str, prefix: str) -> None:
         if sys.getfilesystemencoding() != "utf-8":
@@ -34,14 +42,20 @@ class Folder(Store):
         self.real = os.path.realpath(path)
         self.prefix = prefix
         self._start = self.real.rstrip("/") + "/"
-        self.host = next((host_id(each.parent) for each in hosts_above(self.real)), "")
+        self.host = next((host_id(each.parent) for each in find_host_files_above(self.real)), "")
         self._moved_s: dict[str, float] = {}
-        """When a folder, or one above it, was moved or copied. Moving it changes no time of its files."""
+        """For each folder, when it or one of its parents was last moved or copied.
+
+        Moving a folder does not change the timestamps of its files, so they would otherwise look old.
+        """
         self._links: list[str] = []
         self._outer_links: list[str] = []
-        """Those outside the prefix. The cluster is not asked about them, so each may be in use."""
-        self._unread = ""
-        """The first place that could not be read, and may have a link that keeps a scanned file in use."""
+        """The symbolic links outside the scanned prefix.
+
+        The cluster is not asked about them, so all count as in use.
+        """
+        self._unreadable = ""
+        """Describes the first path that could not be read. It may hide a symbolic link to one of the scanned files."""
         self._real_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(os.path.realpath)
 
     @override
@@ -50,10 +64,10 @@ class Folder(Store):
         while folders:
             folder = folders.pop()
             try:
-                device = os.stat(self._start + folder).st_dev  # noqa: PTH116  # paths are too slow for millions
+                device = os.stat(self._start + folder).st_dev  # noqa: PTH116  # pathlib is too slow here
                 with os.scandir(self._start + folder) as entries:
                     for entry in entries:
-                        if found := self._examine(entry, folder + entry.name, device, folders):
+                        if found := self._visit_entry(entry, folder + entry.name, device, folders):
                             yield found
             except OSError as error:
                 if not folder:
@@ -62,33 +76,41 @@ class Folder(Store):
                     ) from error
                 if self._is_scanned(folder) and not isinstance(error, FileNotFoundError):
                     yield Skipped(folder, error.strerror or "unreadable")
-                if not isinstance(error, PermissionError):  # most roots have a closed folder, such as lost+found
-                    self._note_unread(folder, error)
+                # A permission error is normal: most roots have a folder such as lost+found.
+                if not isinstance(error, PermissionError):
+                    self._record_unreadable(folder, error)
 
-    def _note_unread(self, name: str, error: OSError) -> None:
+    def _record_unreadable(self, name: str, error: OSError) -> None:
         if error.errno not in _LEADS_NOWHERE:
-            self._unread = self._unread or f"{name!r} cannot be read ({error.strerror})"
+            self._unreadable = self._unreadable or f"{name!r} cannot be read ({error.strerror})"
 
     def _is_scanned(self, name: str) -> bool:
+        """Return True if the name is within the scanned prefix, or is a folder on the way to it."""
         return name.startswith(self.prefix) or self.prefix.startswith(name.removesuffix("/") + "/")
 
-    def _pass_by(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> None:
-        """Outside the prefix only links matter, which may lead into it."""
+    def _visit_entry_outside_prefix(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> None:
+        """Handle an entry outside the scanned prefix, where only symbolic links matter, because they may point into
+        it.
+        """
         try:
             if entry.is_symlink():
                 self._outer_links.append(name)
             elif entry.is_dir() and entry.stat().st_dev == device:
                 folders.append(f"{name}/")
         except PermissionError:
-            return  # as in `rows`
+            return  # an inaccessible folder, such as lost+found, is normal
         except OSError as error:
-            self._note_unread(name, error)
+            self._record_unreadable(name, error)
 
-    def _examine(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> Row | Skipped | None:
+    def _visit_entry(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> Row | Skipped | None:
+        """Return a `Row` for a file, or `Skipped` for an entry that cannot be cleaned.
+
+        Append a subfolder to `folders`.
+        """
         if entry.name.startswith(RESERVED_PREFIX):
             return None
         if not self._is_scanned(name):
-            self._pass_by(entry, name, device, folders)
+            self._visit_entry_outside_prefix(entry, name, device, folders)
             return None
         try:
             status = entry.stat(follow_symlinks=False)
@@ -97,7 +119,7 @@ class Folder(Store):
         except OSError as error:
             return Skipped(name, error.strerror or "unreadable")
         if stat.S_ISREG(status.st_mode):
-            changed_s = max(status.st_mtime, status.st_ctime, self._moved_above_s(name))
+            changed_s = max(status.st_mtime, status.st_ctime, self._parent_move_time_s(name))
             return Row(0, name, status.st_size, changed_s) if name.startswith(self.prefix) else None
         if stat.S_ISLNK(status.st_mode):
             self._links.append(name)
@@ -107,26 +129,32 @@ class Folder(Store):
         if status.st_dev != device:
             return Skipped(f"{name}/", "a mount point")
         was_moved = status.st_ctime > status.st_mtime + STAMPS_APART_S_MAX
-        if moved_s := max(status.st_ctime if was_moved else 0, self._moved_above_s(name)):
+        own_move_s = status.st_ctime if was_moved else 0
+        if moved_s := max(own_move_s, self._parent_move_time_s(name)):
             self._moved_s[name] = moved_s
         folders.append(f"{name}/")
         return None
 
-    def _moved_above_s(self, name: str) -> float:
+    def _parent_move_time_s(self, name: str) -> float:
         return self._moved_s.get(name.rpartition("/")[0], 0)
 
-    # -- whether targets are these files ---------------------------------------------------------------------------
+    # -- checking that the cleanups' targets are the scanned files -------------------------------------------------
 
     @override
-    def can_judge(self, target: str) -> bool:
+    def can_verify_target(self, target: str) -> bool:
         return target.startswith("file:") or (bool(self.host) and target.startswith("worker:"))
 
     @override
-    def mismatch(self, base: str) -> str:
+    def describe_mismatch(self, base: str) -> str:
         is_worker = base.startswith("worker:")
-        if self._is_hosted_at(base) if is_worker else (base == f"file:{self._start}" or self._is_marked_as(base)):
+        if is_worker:
+            is_this_folder = self._matches_worker_root(base)
+        else:
+            is_this_folder = base == f"file:{self._start}" or self._matches_node_marker(base)
+        if is_this_folder:
             return ""
-        mark = next(hosts_above(self.real) if is_worker else markers_above(self.real), None)
+        marks = find_host_files_above(self.real) if is_worker else find_markers_above(self.real)
+        mark = next(marks, None)
         if mark is None:
             return "name the handler's root as --folder; no node has marked a root at or above this one"
         if mark.parent == Path(self.real):
@@ -142,75 +170,88 @@ class Folder(Store):
     def doubt(self, base: str) -> str:
         if not base:
             return f"the handler is no `file` handler or worker of {self.real}, so its targets may be other things"
-        if base.startswith("file:") and not self._is_marked_as(base):
+        if base.startswith("file:") and not self._matches_node_marker(base):
             return f"no node has left its marker in {self.real} or above it, so the nodes may see another disk there"
-        return self._unread and f"{self._unread}, so it may hide a link to a file that seems unexplained"
+        if self._unreadable:
+            return f"{self._unreadable}, so it may hide a link to a file that seems unexplained"
+        return ""
 
-    def _is_hosted_at(self, base: str) -> bool:
-        root = next(hosts_above(self.real)).parent
+    def _matches_worker_root(self, base: str) -> bool:
+        """Return True if the target prefix `base` names this folder within a worker's root."""
+        root = next(find_host_files_above(self.real)).parent
         return base.split("/")[2:] == [self.host, *Path(self.real).relative_to(root).parts, ""]
 
-    def _is_marked_as(self, base: str) -> bool:
-        """A marker tells under which path the nodes have a root, which may be mounted elsewhere here."""
+    def _matches_node_marker(self, base: str) -> bool:
+        """Return True if a node's marker file shows that the target prefix `base` names this folder.
+
+        A marker's name has a hash of the root's path on the node. The root may be mounted at another path on this
+        machine.
+        """
         here = Path(self.real)
         there = Path(base.removeprefix("file:"))
-        while not os.path.lexists(here / f"{MARKER_PREFIX}{digest_of(str(there))}"):
+        while not os.path.lexists(here / f"{MARKER_PREFIX}{hash_root_path(str(there))}"):
             if not here.name or here.name != there.name:
                 return False
             here = here.parent
             there = there.parent
         return True
 
-    # -- after the references ----------------------------------------------------------------------------------------
+    # -- the steps after the references have been read ---------------------------------------------------------------
 
     @override
-    def behind_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
+    def follow_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
         inside = (name for name in chain(names, links, self._outer_links) if not name.startswith(OUTSIDE))
-        found = {each for name in inside for each in self._way_of(name)}
+        found = {each for name in inside for each in self._trace_links(name)}
         left = set(self._links)
         while used := {link for link in left if any(each in names or each in found for each in folders_above(link))}:
-            found |= {each for link in used for each in self._way_of(link)}
+            found |= {each for link in used for each in self._trace_links(link)}
             left -= used
         return found
 
-    def _way_of(self, name: str) -> Iterator[str]:
-        """Where links lead a name, and the links on the way: the folder of each is needed, too."""
-        if (real := self._resolved(name)) == name:
+    def _trace_links(self, name: str) -> Iterator[str]:
+        """Yield the path to which symbolic links resolve a name, and each link on the way, which is needed as well."""
+        real = self._resolve_links(name)
+        if real == name:
             return
         if real is not None:
             yield real
         paths = [Path(self._start + name)]
         links = set[Path]()
         while paths:
-            for step in ((path := paths.pop()), *path.parents):
-                if (link := Path(self._real_folder(str(step.parent)), step.name)) not in links:
-                    with suppress(OSError):  # it is no link
+            path = paths.pop()
+            for step in (path, *path.parents):
+                link = Path(self._real_folder(str(step.parent)), step.name)
+                if link not in links:
+                    with suppress(OSError):  # `readlink` fails if the path is not a symbolic link
                         paths.append(link.parent / link.readlink())
                         links.add(link)
         inside = {str(each).removeprefix(self._start) for each in links if each.is_relative_to(self._start)}
         yield from inside - {name}
 
-    def _resolved(self, name: str) -> str | None:
-        """None if it leads out of the folder."""
+    def _resolve_links(self, name: str) -> str | None:
+        """Resolve the symbolic links in a name, relative to the scanned folder.
+
+        Return None if the result is outside the folder, and `EVERYTHING` if it is the folder itself or a parent.
+        """
         try:
             os.stat(self._start + name)  # noqa: PTH116  # `islink` and `realpath` hide every error
         except OSError as error:
-            self._note_unread(name, error)
+            self._record_unreadable(name, error)
         folder, _, last = (self._start + name).rpartition("/")
         real = f"{self._real_folder(folder or '/').rstrip('/')}/{last}"
-        if os.path.islink(real):  # noqa: PTH114  # as above
+        if os.path.islink(real):  # noqa: PTH114  # pathlib is too slow here
             real = os.path.realpath(real)
         if self._start.startswith(real.rstrip("/") + "/"):
             return EVERYTHING
         return real.removeprefix(self._start) if real.startswith(self._start) else None
 
     @override
-    def look_again(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
+    def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
         for name in names:
             try:
                 status = os.lstat(self._start + name)
                 yield name, max(status.st_mtime, status.st_ctime)
             except (FileNotFoundError, NotADirectoryError):
                 continue
-            except OSError:  # it may exist
+            except OSError:  # the file may still exist, but its time is unknown
                 yield name, None

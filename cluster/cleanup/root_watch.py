@@ -275,7 +275,7 @@ class RootWatch:
         """
         machine = self.machine
         first_index = self._first_index
-        self._present_ids[root.file.root] = await self.run_blocking(root.file.present_id)
+        self._present_ids[root.file.root] = await self.run_blocking(root.file.read_current_root_id)
         before = root.found
         found = await self.run_blocking(root.file.read)
         if not self._still_leads(first_index):

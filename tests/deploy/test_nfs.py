@@ -204,14 +204,14 @@ def test_i16_a_swapped_link_above_a_root_is_followed_at_once(site):
     program = site.program("n1")
     program("""
         from garbagetruck.cluster.handlers.file.paths import Root
-        from garbagetruck.cluster.handlers.file.roots import Markers, RootState, examine
+        from garbagetruck.cluster.handlers.file.roots import Markers, RootState, examine_root
         state, markers = RootState(Root("", *["/srv/scratch/releases/current"] * 2)), Markers()
         for _ in range(80):
-            state = examine(state, markers)
+            state = examine_root(state, markers)
             time.sleep(0.1)
     """)
     site.type("cd /srv/scratch/releases; ln -s 2 next; mv -T next current", user=USER)
-    assert program("examine(state, markers).root.real") == "/srv/scratch/releases/2"
+    assert program("examine_root(state, markers).root.real") == "/srv/scratch/releases/2"
 
 
 RETRIED_JOB = """
@@ -346,10 +346,11 @@ def test_i5_the_fence_holds_between_hosts(site, holder, rival):
         program("from garbagetruck.cluster.handlers.file.fence import Fence")
         program(f"fence = Fence({'/export/second' if host == 'nfs' else '/srv/scratch'!r}, '{holder} {rival}')")
     attempt = (
-        "try:\n  with fence as table: said = table.admit('a', 1)\nexcept Exception as error:\n  said = error\nsaid"
+        "try:\n  with fence as table: said = table.admit_token('a', 1)\n"
+        "except Exception as error:\n  said = error\nsaid"
     )
 
-    programs[0]("stack.enter_context(fence).admit('a', 2)")
+    programs[0]("stack.enter_context(fence).admit_token('a', 2)")
     assert "holds the lock" in programs[1](attempt)
     programs[0]("stack.close()")
     assert "overtaken" in programs[1](attempt)

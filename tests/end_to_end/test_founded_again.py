@@ -64,7 +64,7 @@ def fill_the_fence(root):
     """Leave high tokens in every bucket, as a cluster does that has cleaned for months."""
     with closing(Fence(str(root), "tests")) as fence, fence as tokens:
         for number in range(3 * BUCKETS * ENTRIES_PER_BUCKET):
-            tokens.admit(f"file:/{number}", 2**41 + number)
+            tokens.admit_token(f"file:/{number}", 2**41 + number)
 
 
 @pytest.mark.parametrize("earlier", long_except(["today", "5cb3d20d", "restored"], "today"))

@@ -35,7 +35,7 @@ HANDLERS_NEVER_START = """
 import sys
 if "garbagetruck.cluster.node" in sys.orig_argv:
     from garbagetruck.cluster.handlers.file.handler import FileHandler
-    FileHandler._examine_all = lambda self: open("/no/such/root")
+    FileHandler._examine_all_roots = lambda self: open("/no/such/root")
 """
 LATE_START = """
 import pathlib, sys, time
@@ -44,7 +44,7 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
     from garbagetruck.cluster.handlers.file.progress import ProgressFile
     folder = pathlib.Path("{folder}")
 
-    def resolve_all(self, resolve_all=FileHandler._resolve_all):
+    def resolve_all(self, resolve_all=FileHandler._resolve_root_paths):
         while not (folder / "start").exists():
             time.sleep(0.1)
         return resolve_all(self)
@@ -55,7 +55,7 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
             (folder / "answered").touch()
         return read(self)
 
-    FileHandler._resolve_all, ProgressFile.read = resolve_all, read
+    FileHandler._resolve_root_paths, ProgressFile.read = resolve_all, read
 """
 SLOW_ROOT = """
 import pathlib, sys, time

@@ -7,7 +7,7 @@ from pathlib import Path
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cluster.handlers.file.entries import root_trash
+from garbagetruck.cluster.handlers.file.entries import open_root_trash
 from tests.integration.cleanup.calls import clean, file_handler
 
 _NUMBERS = itertools.count(1_000)
@@ -30,7 +30,7 @@ async def throw_away(root: Path, *paths: str, **options: object) -> None:
 
 
 def in_trash(root: Path) -> list[str]:
-    with root_trash(str(root)) as trash:
+    with open_root_trash(str(root)) as trash:
         return sorted(each.path for each in trash.entries())
 
 

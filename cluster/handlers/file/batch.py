@@ -22,8 +22,8 @@ from typing import Self
 from garbagetruck.base.nfs import is_exported, is_nfs
 from garbagetruck.base.privileged import open_plain
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable
-from garbagetruck.cluster.handlers.file.trash import TRASH, Trash, opened_trash
-from garbagetruck.cluster.handlers.file.walk import Folders, look
+from garbagetruck.cluster.handlers.file.trash import TRASH, Trash, open_trash
+from garbagetruck.cluster.handlers.file.walk import Folders, lstat_at
 
 HOLD_S_MAX = 0.01
 FILES_PER_HOLD_MAX = 32
@@ -151,7 +151,7 @@ class Batch:
         trash.
         """
         if self._has_trash is None:
-            self._has_trash = look(self.folders.root(), TRASH.encode()) is not None
+            self._has_trash = lstat_at(self.folders.root(), TRASH.encode()) is not None
         return self._has_trash
 
     def open_trash(self, owner: int | None) -> Trash:
@@ -161,5 +161,5 @@ class Batch:
         """
         if self._trash is None:
             self._has_trash = True
-            self._trash = self._hold.enter_context(opened_trash(self.folders.root(), create=True, owner=owner))
+            self._trash = self._hold.enter_context(open_trash(self.folders.root(), create=True, owner=owner))
         return self._trash

@@ -28,7 +28,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     Shard,
     Trash,
     move,
-    opened_trash,
+    open_trash,
     trash_entry_name,
     trash_entry_path,
 )
@@ -37,7 +37,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     ForbiddenError,
     closing,
     device_of,
-    look,
+    lstat_at,
     open_directory,
     open_subfolder,
     rename_no_replace,
@@ -131,7 +131,7 @@ class RootTrash:
         """Raise `TrashError`, as `restore` would, if the entry is damaged or its path is taken. Changes nothing."""
         note, parents, name = self._resolve_destination(entry)
         with _as_trash_error(), self._open_parent_folder(parents, note, None) as parent:
-            if parent is not None and look(parent, name) is not None:
+            if parent is not None and lstat_at(parent, name) is not None:
                 raise FileExistsError
 
     def restore(self, entry: Entry) -> None:
@@ -145,7 +145,7 @@ class RootTrash:
                 raise TrashError("it is partly purged")
             with self._open_parent_folder(parents, note, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
                 assert parent is not None, "missing folders were created"
-                if look(parent, name) is not None:
+                if lstat_at(parent, name) is not None:
                     raise FileExistsError
                 # Mark the entry as restored before moving it, so that a retried cleanup never deletes it again.
                 with contextlib.suppress(FileNotFoundError):
@@ -183,7 +183,7 @@ class RootTrash:
         with contextlib.ExitStack() as opened:
             folder = self._descriptor
             for name, access in zip(names, note.parents, strict=True):
-                if look(folder, name) is None:
+                if lstat_at(folder, name) is None:
                     if temporary_name is None:
                         yield None
                         return
@@ -195,7 +195,7 @@ class RootTrash:
 
 
 @contextlib.contextmanager
-def root_trash(folder: str) -> Iterator[RootTrash]:
+def open_root_trash(folder: str) -> Iterator[RootTrash]:
     """Open the trash of the root at the path `folder`. Raises `TrashError`."""
     root = Root("", os.path.abspath(folder), os.path.realpath(folder))  # noqa: PTH100 - links must stay unresolved
     refresh_path(Path(root.real, TRASH))
@@ -203,13 +203,13 @@ def root_trash(folder: str) -> Iterator[RootTrash]:
         with _as_trash_error(f"{folder}: "):
             descriptor = opened.enter_context(closing(os.open(root.real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))
             trash = None
-            if (found := look(descriptor, TRASH.encode())) is not None:
+            if (found := lstat_at(descriptor, TRASH.encode())) is not None:
                 owner = _find_trusted_owner(root.real, descriptor, found)
-                trash = opened.enter_context(opened_trash(descriptor, owner=owner, lock_wait_s=LOCK_WAIT_S))
+                trash = opened.enter_context(open_trash(descriptor, owner=owner, lock_wait_s=LOCK_WAIT_S))
         yield RootTrash(root, descriptor, trash)
 
 
-def root_above(real: str) -> Path | None:
+def find_ancestor_with_trash(real: str) -> Path | None:
     """Return the nearest ancestor of the path `real` that contains a trash, or None."""
     return next((each for each in Path(real).parents if os.path.lexists(each / TRASH)), None)
 

@@ -137,15 +137,15 @@ def require_unlocked(path: str) -> None:
 class FenceTable:
     """The fencing tokens of a root's targets. Use it only while holding the root's lock.
 
-    `admit` only buffers a token. The token is written by the next `note`, `store` or `admit`, and at the latest before
-    the lock is released. Nobody else can read it before then, and the delay lets a token and a fingerprint share one
-    write.
+    `admit_token` only buffers a token. The token is written by the next `record_fingerprint`, `flush` or `admit_token`,
+    and at the latest before the lock is released. Nobody else can read it before then, and the delay lets a token and a
+    fingerprint share one write.
     """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._target: str | None = None
-        """The target of the latest `admit` call."""
+        """The target of the latest `admit_token` call."""
         self._offset = 0
         self._bucket: list[Any] = []
         """The current target's bucket as a flat list: the floor, then each entry's key, token and fingerprint.
@@ -156,12 +156,12 @@ class FenceTable:
         """The index of the current target's key in `_bucket`."""
         self._changed = False
 
-    def admit(self, target: str, token: int) -> bytes | None:
+    def admit_token(self, target: str, token: int) -> bytes | None:
         """Record `token` for `target`, and return the file fingerprint that an earlier attempt recorded, if any.
 
         Raises `OvertakenError` if a higher token was, or may have been, recorded for the target.
         """
-        self.store()
+        self.flush()
         key = int.from_bytes(hashlib.blake2b(target.encode(), digest_size=8).digest(), "little") or 1
         offset = _TABLE_OFFSET + (key % BUCKETS) * _BUCKET.size
         bucket = [*_BUCKET.unpack(os.pread(self._descriptor, _BUCKET.size, offset).ljust(_BUCKET.size, b"\0"))]
@@ -186,15 +186,18 @@ class FenceTable:
         self._entry = entry
         return None if noted == _NO_FINGERPRINT else noted
 
-    def note(self, target: str, fingerprint: bytes) -> None:
+    def record_fingerprint(self, target: str, fingerprint: bytes) -> None:
         """Record the fingerprint of the file about to be renamed, so that a later attempt can recognize the file."""
         assert self._target == target, "a target is noted after it was admitted, under the same lock"
         self._bucket[self._entry + 2] = fingerprint
         self._changed = True
-        self.store()
+        self.flush()
 
-    def store(self) -> None:
-        """Write the buffered token to the file. An attempt must call this or `note` before it changes anything."""
+    def flush(self) -> None:
+        """Write the buffered token to the file.
+
+        An attempt must call this or `record_fingerprint` before it changes anything.
+        """
         if self._changed:
             self._changed = False
             if os.pwrite(self._descriptor, _BUCKET.pack(*self._bucket), self._offset) != _BUCKET.size:
@@ -244,7 +247,7 @@ class Fence:
     def __exit__(self, *_: object) -> None:
         try:
             try:
-                self._table.store()
+                self._table.flush()
             finally:
                 _lock_bytes(self._descriptor, self._file[0], fcntl.F_UNLCK)
                 fcntl.flock(self._descriptor, fcntl.LOCK_UN)

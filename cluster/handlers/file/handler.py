@@ -48,7 +48,7 @@ from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, Purger
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_target_specific, observe
-from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine, problem_with
+from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine_root, find_root_problem
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.uses import (
     LongWalkError,
@@ -133,7 +133,7 @@ class RootTable:
         self._paths: dict[str, tuple[str, ...]] = {}
         self._identities: dict[str, Mapping[str, RootIdentity]] = {}
 
-    def enter(self, handler: str, paths: Sequence[str]) -> None:
+    def register_paths(self, handler: str, paths: Sequence[str]) -> None:
         """Set the paths of a handler's roots. Raises `HandlerSettingsError` if one root is inside another."""
         present = [(owner, path) for owner, owned in self._paths.items() if owner != handler for path in owned]
         present += [(handler, path) for path in paths]
@@ -148,7 +148,7 @@ class RootTable:
                     )
         self._paths[handler] = tuple(paths)
 
-    def identify(self, handler: str, identities: Mapping[str, RootIdentity]) -> None:
+    def register_identities(self, handler: str, identities: Mapping[str, RootIdentity]) -> None:
         """Set the device and inode of each of a handler's roots.
 
         Raises `HandlerSettingsError` if two roots are the same folder, mounted twice.
@@ -188,7 +188,7 @@ class FileHandler(BatchHandler):
         self._purgers = {root.name: Purger(trash_ms) for root in roots}
         self._own_changes = {root.name: OwnChanges() for root in roots}
         self._markers = markers
-        self._examine = partial(examine, markers=markers, with_trash=trash_ms > 0)
+        self._examine = partial(examine_root, markers=markers, with_trash=trash_ms > 0)
         self._run_blocking = run_blocking
         self._roots = tuple(roots)
         self._stores = _describe_stores(roots)
@@ -266,8 +266,8 @@ class FileHandler(BatchHandler):
     @override
     async def start(self) -> None:
         # Set the resolved paths first, so that `canonical_target` uses them even if the checks below fail.
-        self._set_roots(await self._run_start(self._resolve_all))
-        for state in await self._run_start(self._examine_all):
+        self._set_roots(await self._run_start(self._resolve_root_paths))
+        for state in await self._run_start(self._examine_all_roots):
             self._set_root_state(state)
         for name in self._states:
             self._watchers.append(asyncio.create_task(self._watch_root(name)))
@@ -359,7 +359,7 @@ class FileHandler(BatchHandler):
             removal = self._create_removal(call, locate(call.parameters, self._roots))
         except (InvalidParametersError, RootChangedError):
             return None
-        return removal if removal.is_short() else None
+        return removal if removal.expects_quick_removal() else None
 
     async def _continue_removal(self, removal: Removal, state: RootState) -> CleanupResult:
         try:
@@ -489,7 +489,7 @@ class FileHandler(BatchHandler):
         return self._get_queue(self._observations, root, CALLS_PER_HOP_MAX)
 
     def _choose_removal_queue(self, removal: Removal) -> GatheredCalls[Batch]:
-        if removal.is_short():
+        if removal.expects_quick_removal():
             return self._get_queue(self._removals, removal.place.root, CALLS_PER_HOP_MAX)
         return self._get_queue(self._emptyings, removal.place.root, 1)
 
@@ -537,7 +537,7 @@ class FileHandler(BatchHandler):
             except Exception as error:  # noqa: BLE001 - the loop must continue, since the next purge may work
                 purger.record_failure(TRASH, error)
                 pause_s = CLOCK_EVERY_S
-            for event, path in purger.take_lost():
+            for event, path in purger.take_early_deletions():
                 _log.warning(event, handler=self._name, root=name, path=printable(path))
             problem = purger.space.purge_problem
             if problem and problem != logged:
@@ -561,7 +561,7 @@ class FileHandler(BatchHandler):
         assert state.identity is not None, "a usable root has an identity"
         return state.identity
 
-    def _resolve_all(self) -> list[Root]:
+    def _resolve_root_paths(self) -> list[Root]:
         return [replace(root, real=self._markers.resolve(root.configured)) for root in self._roots]
 
     def _set_roots(self, roots: Sequence[Root]) -> None:
@@ -569,13 +569,13 @@ class FileHandler(BatchHandler):
             self._roots = tuple(roots)
             self._stores = _describe_stores(roots)
 
-    def _examine_all(self) -> list[RootState]:
+    def _examine_all_roots(self) -> list[RootState]:
         """Check all roots, and return their states. Blocks.
 
         Raises `OSError` if canonical targets cannot be computed safely for a root. `probe` reports other problems.
         """
         for root in self._roots:
-            problem = problem_with(root.configured) or spelling_problem(root.real)
+            problem = find_root_problem(root.configured) or spelling_problem(root.real)
             if problem is not None:
                 raise OSError(problem)
         return [self._examine(RootState(root)) for root in self._roots]
@@ -638,8 +638,8 @@ class FileHandler(BatchHandler):
 
     def _register_usable_roots(self) -> None:
         usable = {each.root.real: each.identity for each in self._states.values() if each.identity is not None}
-        self._table.enter(self._name, sorted(usable))
-        self._table.identify(self._name, usable)
+        self._table.register_paths(self._name, sorted(usable))
+        self._table.register_identities(self._name, usable)
 
     async def _close_fences(self, fences: Sequence[Fence]) -> None:
         with contextlib.suppress(TimeoutError):  # A call that hangs is abandoned, and ends with the process.
@@ -659,7 +659,7 @@ def _run_purge_slice(purger: Purger, folders: Folders, fences: Sequence[Fence]) 
     for fence in fences:
         fence.close_if_idle()
     with folders:
-        return purger.turn(folders.root())
+        return purger.run_time_slice(folders.root())
 
 
 def _check_target(place: Place, committed: str) -> None:
@@ -689,7 +689,7 @@ def file_handlers(
             floor = parse_floor(parsed.free_space_min)
         except ValueError as error:
             raise HandlerSettingsError(name, "free_space_min", "is not a size or a percentage", str(error)) from None
-        configured.enter(name, [root.configured for root in roots])
+        configured.register_paths(name, [root.configured for root in roots])
         return FileHandler(
             name, roots, real, options=parsed, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking, floor=floor
         )
@@ -709,7 +709,7 @@ def configured_roots(handlers: Iterable[HandlerSettings]) -> list[str]:
             continue
         options = read_options(handler.name, handler.options, FileOptions)
         handler_paths = [root.configured for root in _read_roots(handler.name, options.roots)]
-        table.enter(handler.name, handler_paths)
+        table.register_paths(handler.name, handler_paths)
         paths += handler_paths
     return list(dict.fromkeys(paths))
 

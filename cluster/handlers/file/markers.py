@@ -43,28 +43,28 @@ Nodes touch the file whenever they compare their stores, which is every two seco
 _CLUSTER_BYTES_MAX = 128
 
 
-def digest_of(real: str) -> str:
+def hash_root_path(real: str) -> str:
     """Return the hash of a root's real path, which follows `MARKER_PREFIX` in the name of the root's marker file."""
     return hashlib.blake2b(os.fsencode(real), digest_size=6).hexdigest()
 
 
-def hosts_above(real: str) -> Iterator[Path]:
+def find_host_files_above(real: str) -> Iterator[Path]:
     """Yield the workers' host id files in the folder `real` and in its ancestors."""
     return filter(os.path.lexists, (folder / HOST_FILE for folder in path_and_ancestors(real)))
 
 
-def markers_above(real: str) -> Iterator[Path]:
+def find_markers_above(real: str) -> Iterator[Path]:
     """Yield the nodes' marker files in the folder `real` and in its ancestors.
 
     Each folder is also listed, because a node that mounts it at a different path gives its marker a different name.
     """
     for folder in path_and_ancestors(real):
-        yield from filter(os.path.lexists, [folder / f"{MARKER_PREFIX}{digest_of(str(folder))}"])
+        yield from filter(os.path.lexists, [folder / f"{MARKER_PREFIX}{hash_root_path(str(folder))}"])
         names = (each.name for each in islice(_scan_ignoring_errors(folder), ENTRIES_MAX))
         yield from (folder / name for name in names if name.startswith(MARKER_PREFIX))
 
 
-def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
+def find_marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
     """Yield the host id files and marker files below a root, searching breadth-first through `ENTRIES_MAX` entries.
 
     The search does not enter symbolic links or mount points.

@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 
-from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, statuses_within
+from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, walk_statuses
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX
 
 DENIED = "Permission denied"
@@ -71,7 +71,7 @@ def _find_inaccessible_folder(top: Path) -> os.stat_result | None:
     own_status = top.lstat()
     if not stat.S_ISDIR(own_status.st_mode):
         return None
-    for status in chain([own_status], islice(statuses_within(str(top)), ENTRIES_MAX)):
+    for status in chain([own_status], islice(walk_statuses(str(top)), ENTRIES_MAX)):
         if stat.S_ISDIR(status.st_mode) and not (_may_delete_in(status) and _has_rights(status, os.R_OK)):
             return status
     return None

@@ -73,7 +73,7 @@ class ProgressFile:
     def path(self) -> Path:
         return Path(self.root, f"{RESERVED_PREFIX}fence-progress-{self.cluster_id}")
 
-    def present_id(self) -> str:
+    def read_current_root_id(self) -> str:
         """Return the id that the root folder currently has, without comparing it to `root_id`.
 
         Raises `OSError`, or `RootChangedError` if the id file is damaged.

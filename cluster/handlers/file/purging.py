@@ -27,7 +27,7 @@ from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.floor import Floor, Room
 from garbagetruck.cluster.handlers.file.sizes import Size, freed_file_bytes
 from garbagetruck.cluster.handlers.file.survey import Survey
-from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, opened_trash
+from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, open_trash
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, ForbiddenError, StoppedError, closing
 from garbagetruck.cluster.handlers.interface import Space
 
@@ -119,7 +119,7 @@ class _Pass:
 class Purger:
     """Purges and measures one root's trash.
 
-    Only one thread at a time may call `turn`. Other threads may read the attributes.
+    Only one thread at a time may call `run_time_slice`. Other threads may read the attributes.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class Purger:
         self.lost: deque[tuple[str, str]] = deque()
         """The files that were deleted early for lack of space, as (`PURGED_EARLY` or `BYPASSED`, path).
 
-        Any thread may append, and `take_lost` removes the items.
+        Any thread may append, and `take_early_deletions` removes the items.
         """
         self._room = Room(floor)
         self._size = Size()
@@ -149,11 +149,11 @@ class Purger:
         self._turn_ends_s = 0.0
         self._has_removed = False
 
-    def turn(self, root: int) -> float:
+    def run_time_slice(self, root: int) -> float:
         """Purge and measure for at most `TURN_S_MAX`, and return the seconds until the next call. Raises `OSError`."""
         self._turn_ends_s = time.monotonic() + TURN_S_MAX
         try:
-            with opened_trash(root, owner=self.owner) as trash:
+            with open_trash(root, owner=self.owner) as trash:
                 now_ms = self.clock.now_ms(trash)
                 if now_ms >= self._next_clock_ms:
                     now_ms = self.clock.synchronize(trash)
@@ -169,10 +169,10 @@ class Purger:
             return TURN_S_MAX
         return PAUSE_S_MIN if self.floor is None else FLOOR_EVERY_S
 
-    def take_lost(self) -> list[tuple[str, str]]:
+    def take_early_deletions(self) -> list[tuple[str, str]]:
         """Return the files that were deleted early since the last call, and add their number to `space`.
 
-        Do not call this while `turn` is running.
+        Do not call this while `run_time_slice` is running.
         """
         if taken := [self.lost.popleft() for _ in range(len(self.lost))]:
             count = self.space.purged_early + len(taken)

@@ -16,7 +16,7 @@ from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.privileged import pinned
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.file.trash import Note, find_trash_problem, opened_trash, trash_entry_name
+from garbagetruck.cluster.handlers.file.trash import Note, find_trash_problem, open_trash, trash_entry_name
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, closing, open_directory, rename_no_replace
 
 PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
@@ -117,7 +117,7 @@ def _trash_and_purge(folder: int, file: str, stage: str, owner: int | None) -> N
     try:
         with (
             closing(open_directory(folder, stage.encode())) as above,
-            opened_trash(above, create=True, owner=owner) as trash,
+            open_trash(above, create=True, owner=owner) as trash,
             trash.shard(key, create=True) as shard,
         ):
             with shard.locked():

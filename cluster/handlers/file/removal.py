@@ -64,7 +64,7 @@ from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, Purger, wall_ms
-from garbagetruck.cluster.handlers.file.roots import find_mount, mount_within
+from garbagetruck.cluster.handlers.file.roots import find_mount, find_mount_within
 from garbagetruck.cluster.handlers.file.sizes import freed_file_bytes, measure_folder_bytes
 from garbagetruck.cluster.handlers.file.trash import (
     PURGING,
@@ -74,7 +74,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     UntrustedTrashError,
     has_note,
     move,
-    opened_trash,
+    open_trash,
     trash_entry_name,
     trash_entry_path,
 )
@@ -94,7 +94,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     identity,
     is_file_identity,
     is_same_after_rename,
-    look,
+    lstat_at,
     rename_no_replace,
 )
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep, SizedIdentity
@@ -147,7 +147,7 @@ def observe(place: Place, folders: Folders, device: int, *, directories: bool) -
     `device` is the root's device number. Raises `ForbiddenError`, `RootChangedError` or `OSError`.
     """
     parent = folders.open_folder(place.parents)
-    if parent is None or (status := look(parent, place.name)) is None:
+    if parent is None or (status := lstat_at(parent, place.name)) is None:
         if folders.fresh:
             return ABSENT
         folders.clear_cache()
@@ -230,7 +230,7 @@ class Removal:
     def untouched(self) -> bool:
         return self._untouched
 
-    def is_short(self) -> bool:
+    def expects_quick_removal(self) -> bool:
         """Return True if the next `remove` call is expected to be quick, because it need not empty a directory."""
         call = self.call
         expects_no_directory = is_file_identity(call.identity) or (call.identity == ABSENT and call.attempt == 1)
@@ -329,7 +329,7 @@ class Removal:
         parent = batch.open_folder(self.place.parents)
         if parent is None:
             table = batch.lock(self._fence)
-            table.admit(self.place.target, self.call.fencing_token)
+            table.admit_token(self.place.target, self.call.fencing_token)
             self._is_in_trash(batch, None, table)
         else:
             # A claim for a file needs no mount check, since a directory in its place fails the identity comparison.
@@ -370,10 +370,10 @@ class Removal:
         This runs before anything in the directory is deleted. The search for subvolumes is limited to half of the
         attempt's time, so that even a huge directory gets removed.
         """
-        status = look(parent, self.place.name)
+        status = lstat_at(parent, self.place.name)
         if status is None or not stat.S_ISDIR(status.st_mode):
             return
-        point = mount_within(self._path)
+        point = find_mount_within(self._path)
         until_s = self.call.remaining_s() / 2
         if not point and os.major(self._device) == 0 and find_mount(self._path, self._device)[1] == "btrfs":
             point = find_subvolume(self._path, self._device, lambda: self.call.remaining_s() > until_s)
@@ -388,8 +388,8 @@ class Removal:
         """
         parents = self.place.parents
         with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
-            table.admit(self.place.target, self.call.fencing_token)
-            table.store()
+            table.admit_token(self.place.target, self.call.fencing_token)
+            table.flush()
             for depth in reversed(range(len(parents))):
                 above = folders.open_folder(parents[:depth])
                 if above is not None and self.call.may_proceed():
@@ -403,10 +403,10 @@ class Removal:
         path.
         """
         table = batch.lock(self._fence)
-        noted = table.admit(self.place.target, self.call.fencing_token)
-        if (left := look(parent, self._tombstone)) is not None:
+        noted = table.admit_token(self.place.target, self.call.fencing_token)
+        if (left := lstat_at(parent, self._tombstone)) is not None:
             self._untouched = False
-            table.store()
+            table.flush()
             if (inode := self._finish_earlier_attempt(parent, left, table, noted)) is not None:
                 return inode
         if self._renamed or self._is_in_trash(batch, parent, table):
@@ -452,12 +452,12 @@ class Removal:
         if is_partial:  # A partly deleted directory must not go to the trash, where it would appear complete.
             self._untouched = False
         elif self._trash_ms:
-            table.store()
+            table.flush()
             if self._move_to_trash(batch, parent, status):
                 return None
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         mark = self._partial_deletion_mark(status) if is_partial else fingerprint(status)
-        table.note(self.place.target, mark)
+        table.record_fingerprint(self.place.target, mark)
         try:
             rename_no_replace(parent, name, self._tombstone)
         except OSError as error:
@@ -469,7 +469,7 @@ class Removal:
             raise
         self._renamed = True
         self._untouched = False
-        moved = look(parent, self._tombstone)
+        moved = lstat_at(parent, self._tombstone)
         if moved is None:
             self._removed = True  # This attempt renamed the target, so it counts as this attempt's removal.
             self._deleted_bytes += freed_file_bytes(status)
@@ -496,7 +496,7 @@ class Removal:
         def should_continue() -> bool:
             return left > 0 and self._may_continue()
 
-        found = look(parent, name)
+        found = lstat_at(parent, name)
         if found is None or not is_same_after_rename(status, found) or self._has_folder_moved_on_nfs(parent):
             raise AttemptError(REPLACED, of_target=True)
         if not self.call.may_proceed():
@@ -506,7 +506,7 @@ class Removal:
             os.unlink(name, dir_fd=parent)
             self._deleted_bytes += freed_file_bytes(status)
         else:
-            table.note(self.place.target, self._partial_deletion_mark())
+            table.record_fingerprint(self.place.target, self._partial_deletion_mark())
             try:
                 root = self.place.root.real
                 empty_tree(parent, name, status.st_ino, self._device, should_continue, record_progress, root)
@@ -516,7 +516,7 @@ class Removal:
                 raise StoppedError
             os.rmdir(name, dir_fd=parent)
             # Clear the partial mark, because a cluster restored from a backup may repeat this cleanup for a new folder.
-            table.note(self.place.target, fingerprint(status))
+            table.record_fingerprint(self.place.target, fingerprint(status))
         self._removed = True
         self._renamed = True
 
@@ -537,8 +537,8 @@ class Removal:
         Returns the inode of a directory that has to be emptied first, and otherwise None.
         """
         if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._partial_deletion_mark(left)):
-            if stat.S_ISDIR(left.st_mode) and look(parent, self.place.name) is None:
-                table.note(
+            if stat.S_ISDIR(left.st_mode) and lstat_at(parent, self.place.name) is None:
+                table.record_fingerprint(
                     self.place.target, self._partial_deletion_mark()
                 )  # It may be a copy of the partly deleted directory.
             self._undo_rename(parent, "an interrupted attempt had renamed something else")
@@ -670,10 +670,10 @@ class Removal:
         if not folders.fresh:
             # The caller retries with a reopened folder. A wrongly trashed file must not be restored into a cached one.
             return True
-        table.store()
-        with opened_trash(folders.root(), owner=self._owner) as trash, trash.shard(key) as shard, shard.locked():
+        table.flush()
+        with open_trash(folders.root(), owner=self._owner) as trash, trash.shard(key) as shard, shard.locked():
             note = shard.read_note(key)
-            if note is not None and self._is_of_earlier_life(shard, note, parent):
+            if note is not None and self._is_note_about_other_file(shard, note, parent):
                 shard.move_to_random_key(key, note)
                 return False
             if note is not None and (found := shard.lstat(trash_entry_name(key, note))) is not None:
@@ -693,7 +693,7 @@ class Removal:
                 return False
         return True
 
-    def _is_of_earlier_life(self, shard: Shard, note: Note, parent: int | None) -> bool:
+    def _is_note_about_other_file(self, shard: Shard, note: Note, parent: int | None) -> bool:
         """Return True if the trash note under this cleanup's key describes a different file than the current target.
 
         This happens when a cluster is restored from a backup, and then uses an idempotency key a second time.
@@ -704,7 +704,7 @@ class Removal:
         is_same_incarnation = note.token >> _TOKEN_COUNTER_BITS == call.fencing_token >> _TOKEN_COUNTER_BITS
         if call.attempt > 1 and is_same_incarnation:
             return False
-        present = None if parent is None else look(parent, self.place.name)
+        present = None if parent is None else lstat_at(parent, self.place.name)
         was_restored = shard.lstat(f"{call.idempotency_key}.{RESTORED}") is not None
         if present is None:
             return was_restored and shard.lstat(trash_entry_name(call.idempotency_key, note)) is None
@@ -715,7 +715,7 @@ class Removal:
         self._to_erase = ""
         if not self.call.may_proceed():
             raise StoppedError
-        with opened_trash(root, owner=self._owner) as trash, trash.shard(name) as shard:
+        with open_trash(root, owner=self._owner) as trash, trash.shard(name) as shard:
             if not shard.purge(name, self._may_continue, self._record_progress):
                 raise AttemptError("it has just been restored from the trash, or purged", of_target=True)
         self._removed = True

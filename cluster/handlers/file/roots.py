@@ -33,11 +33,11 @@ from garbagetruck.base.reasons import WarningReason, with_reason
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
-    digest_of,
     find_cluster_conflict,
+    find_host_files_above,
+    find_marks_below,
     format_overlap_error,
-    hosts_above,
-    marks_below,
+    hash_root_path,
     path_and_ancestors,
     read_cluster_file,
     touch_cluster_file,
@@ -55,7 +55,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     RootIdentity,
     closing,
     identify_root,
-    look,
+    lstat_at,
     rename_no_replace,
 )
 
@@ -137,20 +137,20 @@ class Markers:
 
         Raises `OSError`.
         """
-        return look(folder, f"{MARKER_PREFIX}{digest_of(real)}".encode(), refresh=False) is not None
+        return lstat_at(folder, f"{MARKER_PREFIX}{hash_root_path(real)}".encode(), refresh=False) is not None
 
     def find_problem(self, real: str, folder: int) -> str | None:
         """Return why the open `folder` cannot be used as the root at the path `real`, or None if it can.
 
         This changes nothing on disk. Raises `OSError`.
         """
-        if mark := next(hosts_above(real), None):
+        if mark := next(find_host_files_above(real), None):
             return format_overlap_error(real, mark)
         if problem := self.find_rival_cluster(real):
             return problem
         if self.is_marked(real, folder):
             return None
-        digest = digest_of(real)
+        digest = hash_root_path(real)
         command = shlex.join(["touch", f"{real}/{MARKER_PREFIX}{digest}"])
         remedy = f"Mount its disk, or, if this is the right folder, go on with `{command}`"
         if digest in self._seen or self._read_recorded_id(digest) is not None:
@@ -159,7 +159,7 @@ class Markers:
             problem = f"the root {real} is empty, and no other node has left its marker there. {remedy}"
             return with_reason(problem, WarningReason.ROOT_NOT_MARKED)
         # Only a new root needs this search for workers. A worker that starts later finds this root's marker itself.
-        below = (each for each in marks_below(real, mount_points()) if each.name == HOST_FILE)
+        below = (each for each in find_marks_below(real, mount_points()) if each.name == HOST_FILE)
         return next((format_overlap_error(real, each) for each in below), None)
 
     def find_rival_cluster(self, real: str) -> str | None:
@@ -170,7 +170,7 @@ class Markers:
         if not self.cluster_id:
             return None
         is_newcomer = read_cluster_file(Path(real)) != (self.cluster_id, True)
-        below = (each.parent for each in marks_below(real, mount_points())) if is_newcomer else ()
+        below = (each.parent for each in find_marks_below(real, mount_points())) if is_newcomer else ()
         problem = find_cluster_conflict(real, self.cluster_id, chain(path_and_ancestors(real), below))
         self.rivals[real] = problem
         return problem
@@ -183,7 +183,7 @@ class Markers:
         """
         # Write through the descriptor. If the disk has just been unmounted, the path leads to the empty mount point,
         # which must not be marked.
-        digest = digest_of(real)
+        digest = hash_root_path(real)
         is_marked = self.is_marked(real, folder)
         stored = self._read_recorded_id(digest)
         if is_marked and stored is None:
@@ -191,7 +191,7 @@ class Markers:
         known = self._seen.get(digest) or stored or ""
         found = read_id(real, folder)
         if not found and (known or time.monotonic() >= self._waits_until_s.get(digest, 0)):
-            _offer_id(folder, known or secrets.token_hex(16))
+            _try_create_id_file(folder, known or secrets.token_hex(16))
             found = read_id(real, folder)
         known = found or known
         self._seen[digest] = known
@@ -227,7 +227,7 @@ def read_id(real: str, folder: int) -> str:
     except FileNotFoundError:
         return ""
     except PermissionError:
-        if look(folder, ID_FILE.encode()) is None:
+        if lstat_at(folder, ID_FILE.encode()) is None:
             raise
         raise RootChangedError(f"{real}/{ID_FILE} cannot be read; let every user read it") from None
     if found == MOVED:
@@ -238,7 +238,7 @@ def read_id(real: str, folder: int) -> str:
     return found
 
 
-def _offer_id(folder: int, root_id: str) -> None:
+def _try_create_id_file(folder: int, root_id: str) -> None:
     """Try to create the root's id file. Do nothing if another node creates it first, or if the disk is full.
 
     The file is written under a temporary name and then renamed, so readers never see a partial id.
@@ -291,7 +291,7 @@ class RootState:
         raise RootChangedError(f"the root {self.root.configured} has just changed")
 
 
-def examine(before: RootState, markers: Markers, *, closely: bool = False, with_trash: bool = False) -> RootState:
+def examine_root(before: RootState, markers: Markers, *, closely: bool = False, with_trash: bool = False) -> RootState:
     """Check a root again, and return its current state.
 
     If the path still leads to the same folder, this takes only a few system calls. A different folder is checked in
@@ -314,7 +314,7 @@ def examine(before: RootState, markers: Markers, *, closely: bool = False, with_
             elif closely:
                 os.fstatvfs(folder)
                 problem = (
-                    problem_with(real)
+                    find_root_problem(real)
                     or _check_nfs_lookup_cache(real, os.fstat(folder).st_dev)
                     or markers.find_rival_cluster(real)
                 )
@@ -332,7 +332,7 @@ def examine(before: RootState, markers: Markers, *, closely: bool = False, with_
 
 
 def check_root(configured: str, markers: Markers, *, with_trash: bool = False) -> str | None:
-    """Return the problem that `examine` would report for a root, or None. This leaves no files in the root."""
+    """Return the problem that `examine_root` would report for a root, or None. This leaves no files in the root."""
     try:
         with _open_root(configured) as (real, folder):
             problem, _ = _check_root_fully(real, folder, markers, with_trash=with_trash)
@@ -370,7 +370,7 @@ def _check_without_writing(real: str, folder: int, markers: Markers) -> str | No
     if real == "/":
         return "a root is a symbolic link to /; point it to a folder other than /"
     return (
-        problem_with(real)
+        find_root_problem(real)
         or _check_nfs_lookup_cache(real, os.fstat(folder).st_dev)
         or markers.find_problem(real, folder)
     )
@@ -428,12 +428,12 @@ def mount_points() -> frozenset[str]:
     return frozenset(_read_mount_points(MOUNTS, 4))
 
 
-def mount_within(directory: str) -> str | None:
+def find_mount_within(directory: str) -> str | None:
     """Return a mount point at or below the real path `directory`, or None if there is none."""
     return next((point for point in _read_mount_points(MOUNTS, 4) if _is_ancestor_or_same(directory, point)), None)
 
 
-def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | None:
+def find_root_problem(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | None:
     """Return why a folder cannot be used as a root, or None if it can. This does not write to the folder."""
     if not Path(root).is_dir():
         return f"the root {root} is not a folder; mount what belongs there, or create it"

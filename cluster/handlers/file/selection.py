@@ -82,7 +82,7 @@ class RestorePlan:
         self.restored.add(entry.name)
 
 
-def find(trash: RootTrash, selection: Selection) -> Selected:
+def select_entries(trash: RootTrash, selection: Selection) -> Selected:
     """Return the trash entries that match a selection, oldest first.
 
     Raises `SelectionError`, or `TrashError` if the trash cannot be read.

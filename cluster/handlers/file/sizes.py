@@ -55,7 +55,7 @@ def measure_folder_bytes(folder: str, should_continue: Callable[[], bool] = lamb
     """
     total = 0
     with contextlib.suppress(OSError):
-        for count, size in enumerate(sizes_within(folder)):
+        for count, size in enumerate(walk_sizes(folder)):
             if count == ENTRIES_MAX or not should_continue():
                 return None
             total += size.file_bytes
@@ -63,16 +63,16 @@ def measure_folder_bytes(folder: str, should_continue: Callable[[], bool] = lamb
     return None
 
 
-def sizes_within(folder: str) -> Iterator[Size]:
+def walk_sizes(folder: str) -> Iterator[Size]:
     """Yield the size of each file and subfolder below `folder`, whose path must contain no links. Raises `OSError`."""
     links_seen = Counter[int]()
-    for status in statuses_within(folder):
+    for status in walk_statuses(folder):
         if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
             links_seen[status.st_ino] += 1
         yield freed_size(status, links_seen.get(status.st_ino, 1))
 
 
-def statuses_within(folder: str, *, refresh: bool = False) -> Iterator[os.stat_result]:
+def walk_statuses(folder: str, *, refresh: bool = False) -> Iterator[os.stat_result]:
     """Yield the `lstat` result of each file and subfolder below `folder`, whose path must contain no links.
 
     With `refresh`, the NFS client's cache is bypassed for each entry. Raises `OSError`.

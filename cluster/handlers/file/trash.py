@@ -45,7 +45,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     descriptor_path,
     device_of,
     empty_tree,
-    look,
+    lstat_at,
     open_directory,
     rename_no_replace,
 )
@@ -107,7 +107,9 @@ def has_note(root: int, key: str, owner: int | None) -> bool:
             closing(open_directory(root, TRASH.encode())) as top,
             closing(open_directory(top, key[:2].encode())) as shard,
         ):
-            return look(shard, key.encode()) is not None or look(shard, f"{key}.{RESTORED}".encode()) is not None
+            return (
+                lstat_at(shard, key.encode()) is not None or lstat_at(shard, f"{key}.{RESTORED}".encode()) is not None
+            )
     except OSError as error:
         is_missing = error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
         if is_missing or (error.errno == errno.EACCES and _is_foreign_trash(root, key, owner)):
@@ -122,7 +124,7 @@ def _is_foreign_trash(root: int, key: str, owner: int | None) -> bool:
     """
     owner = os.geteuid() if owner is None else owner
     device = device_of(os.fstat(root))
-    statuses = (look(root, each.encode()) for each in (TRASH, f"{TRASH}/{key[:2]}"))
+    statuses = (lstat_at(root, each.encode()) for each in (TRASH, f"{TRASH}/{key[:2]}"))
     return any(each is None or _explain_if_untrusted(each, owner, device) for each in statuses)
 
 
@@ -156,7 +158,7 @@ class Trash:
 
 
 @contextlib.contextmanager
-def opened_trash(
+def open_trash(
     root: int, *, create: bool = False, owner: int | None = None, lock_wait_s: float = LOCK_WAIT_S
 ) -> Iterator[Trash]:
     """Open the trash in the open folder `root`. The trash must belong to `owner`, which defaults to this user.
@@ -207,7 +209,7 @@ def _open_private_folder(above: int, name: str, owner: int, *, create: bool) -> 
                 os.mkdir(name, stat.S_IRWXU, dir_fd=above)
             descriptor = open_directory(above, name.encode(), to_list=True)
     except OSError as error:
-        found = look(above, name.encode())
+        found = lstat_at(above, name.encode())
         if found is not None and (problem := _explain_if_untrusted(found, owner, device_of(os.fstat(above)))):
             raise UntrustedTrashError(error.errno, _format_untrusted_error(name, problem)) from error
         raise
@@ -265,7 +267,7 @@ class Shard:
         return os.listdir(self.descriptor)  # noqa: PTH208 - by descriptor
 
     def lstat(self, name: str) -> os.stat_result | None:
-        return look(self.descriptor, name.encode())
+        return lstat_at(self.descriptor, name.encode())
 
     def read_note(self, key: str) -> Note | None:
         """Return the metadata stored for `key`, or None if it is missing or damaged."""
@@ -419,7 +421,7 @@ def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool
     try:
         rename_no_replace(source, old, new, into=destination, by_link=by_link)
     except PermissionError:
-        status = look(source, old)
+        status = lstat_at(source, old)
         if status is None or not stat.S_ISDIR(status.st_mode) or status.st_mode & stat.S_IWUSR:
             raise
         # Moving a folder rewrites its `..` entry, so make a read-only folder writable briefly. Only its owner can.

@@ -14,8 +14,8 @@ from garbagetruck.base.nfs import is_nfs
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.paths import Place
-from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, statuses_within
-from garbagetruck.cluster.handlers.file.walk import look
+from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, walk_statuses
+from garbagetruck.cluster.handlers.file.walk import lstat_at
 from garbagetruck.cluster.handlers.witnesses import Locked, TimedWait
 
 WALK_S_MAX = 2.0
@@ -56,12 +56,12 @@ def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_
     parent = batch.folders.open_folder(place.parents)
     if parent is None:
         return
-    status = look(parent, place.name)
+    status = lstat_at(parent, place.name)
     if status is None:
         return
     now_s = time.time() if is_local_disk else _read_server_time(parent)
     since_s = now_s - quiet_ms / 1_000
-    left_s = _changed_s(f"{place.root.real}/{place.path}", status, since_s) - since_s
+    left_s = _find_change_time(f"{place.root.real}/{place.path}", status, since_s) - since_s
     if left_s > 0:
         raise TimedWait(STILL_WRITTEN, again_in_s=min(left_s, quiet_ms / 1_000))
 
@@ -80,7 +80,7 @@ def require_no_late_writer(
     parent = batch.folders.open_folder(place.parents)
     if parent is None:
         return
-    status = look(parent, place.name)
+    status = lstat_at(parent, place.name)
     if status is None or not stat.S_ISDIR(status.st_mode):
         return
     pause_s = min(max(PAUSE_S_MIN, PAUSE_SHARE * orphaned_for_s), PAUSE_S_MAX)
@@ -88,7 +88,7 @@ def require_no_late_writer(
         pause_s += NFS_DELAY_MS / 1_000
     now_s = time.time() if is_local_disk else _read_server_time(parent)
     since_s = now_s - min(pause_s, orphaned_for_s)
-    if changed_s := _changed_s(f"{place.root.real}/{place.path}", status, since_s, is_brief=is_brief):
+    if changed_s := _find_change_time(f"{place.root.real}/{place.path}", status, since_s, is_brief=is_brief):
         unchanged_for_s = max(0.0, now_s - changed_s)
         raise TimedWait(WRITTEN_AFTER_RELEASE, again_in_s=pause_s - unchanged_for_s)
 
@@ -112,9 +112,9 @@ def _read_server_time(folder: int) -> float:
     return time.time()
 
 
-def _changed_s(path: str, status: os.stat_result, since_s: float, *, is_brief: bool = False) -> float:
+def _find_change_time(path: str, status: os.stat_result, since_s: float, *, is_brief: bool = False) -> float:
     """Return the time of any change after `since_s` to the file or folder at `path`, or 0 if none is found."""
-    within = statuses_within(path, refresh=is_nfs(status.st_dev)) if stat.S_ISDIR(status.st_mode) else ()
+    within = walk_statuses(path, refresh=is_nfs(status.st_dev)) if stat.S_ISDIR(status.st_mode) else ()
     ends_s = time.monotonic() + WALK_S_MAX
     try:
         for count, each in enumerate(chain((status,), islice(within, ENTRIES_MAX))):

@@ -94,7 +94,7 @@ def rename_no_replace(
         else:
             os.unlink(old, dir_fd=directory)
             return
-    if look(into, new) is not None:
+    if lstat_at(into, new) is not None:
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), old, None, new)
     os.rename(old, new, src_dir_fd=directory, dst_dir_fd=into)
 
@@ -369,7 +369,7 @@ def open_subfolder(directory: int, name: bytes, device: int) -> int | None:
     except FileNotFoundError:
         return None
     except NotADirectoryError:
-        found = look(directory, name)
+        found = lstat_at(directory, name)
         if found is not None and stat.S_ISLNK(found.st_mode):
             raise ForbiddenError(
                 f"{_quote_name(name)} on the way is a symbolic link; links are never followed"
@@ -385,7 +385,7 @@ def open_subfolder(directory: int, name: bytes, device: int) -> int | None:
     return below
 
 
-def look(directory: int, name: bytes, *, refresh: bool = True) -> os.stat_result | None:
+def lstat_at(directory: int, name: bytes, *, refresh: bool = True) -> os.stat_result | None:
     """Return the `lstat` result of `name` in an open folder, or None if it does not exist.
 
     On NFS, the client's cache is bypassed unless `refresh` is False.

@@ -24,16 +24,16 @@ from garbagetruck.cluster.handlers.file.fence import NOT_OURS
 from garbagetruck.cluster.handlers.file.markers import (
     TOUCHED_S_MAX,
     find_cluster_conflict,
+    find_host_files_above,
+    find_markers_above,
+    find_marks_below,
     format_overlap_error,
-    hosts_above,
     leave_root,
-    markers_above,
-    marks_below,
     read_cluster_file,
     touch_cluster_file,
 )
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
-from garbagetruck.cluster.handlers.file.roots import Markers, mount_points, problem_with
+from garbagetruck.cluster.handlers.file.roots import Markers, find_root_problem, mount_points
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.walk import closing, descriptor_path
 
@@ -82,7 +82,7 @@ class HostRoot(Markers):
         """
         if self.real == "/":
             raise HostError("a worker's root cannot be /; choose another folder")
-        if problem := problem_with(self.real):
+        if problem := find_root_problem(self.real):
             raise HostError(problem)
         try:
             with pinned(self.real) as folder, closing(os.open(folder, O_PATH)) as descriptor:
@@ -96,15 +96,15 @@ class HostRoot(Markers):
         above = str(Path(self.real).parent)
         # An established root needs no search at or below it, since any later node or worker there finds its host id.
         first_searched = above if has_id and is_bound else self.real
-        marks = chain(hosts_above(above), markers_above(first_searched))
+        marks = chain(find_host_files_above(above), find_markers_above(first_searched))
         if not is_bound:
-            marks = chain(marks, marks_below(self.real, mount_points()))
+            marks = chain(marks, find_marks_below(self.real, mount_points()))
         if mark := next(marks, None):
             raise HostError(format_overlap_error(self.real, mark))
         self.host = ensure_host_id(self.real, label)
         self._mount = mounts_at(self.real).get(mount_id(Path(self.real)))
 
-    def claim(self) -> None:
+    def bind_to_handler(self) -> None:
         """Bind the root to this worker's handler, by writing the handler's name to a file in the root.
 
         Call this only after the cluster has accepted the name, so that a typo is never stored. Programs of all users
@@ -159,7 +159,7 @@ class HostRoot(Markers):
         with suppress(OSError), pinned(self.real) as folder:
             (folder / TRASH).mkdir(0o700)
 
-    def enter(self, cluster_id: str) -> None:
+    def reserve_for_cluster(self, cluster_id: str) -> None:
         """Start using the root for a cluster.
 
         If another cluster has used the root recently, wait up to `TOUCHED_S_MAX` for its reservation to expire.
@@ -169,9 +169,9 @@ class HostRoot(Markers):
             if time.monotonic() > until_s:
                 raise HostError(problem)
             time.sleep(_POLL_S)
-        self.stay(cluster_id)
+        self.renew_reservation(cluster_id)
 
-    def stay(self, cluster_id: str) -> None:
+    def renew_reservation(self, cluster_id: str) -> None:
         """Renew this cluster's reservation of the root. Call this every second.
 
         Raises `HostError` if another cluster keeps using the root.
@@ -186,7 +186,7 @@ class HostRoot(Markers):
             with suppress(OSError), pinned(self.real) as folder:
                 touch_cluster_file(folder, cluster_id, self.owners)
 
-    def leave(self) -> None:
+    def release_reservation(self) -> None:
         """Let this cluster's reservation of the root expire after `LEAVE_S`."""
         with suppress(OSError), pinned(self.real) as folder:
             leave_root(folder, self.cluster_id, self.owners, after_s=LEAVE_S)
@@ -236,7 +236,7 @@ class HostRoot(Markers):
 
     @override
     def find_rival_cluster(self, real: str) -> str | None:
-        """Return None, because a worker detects other clusters in `stay`, and exits if it finds one."""
+        """Return None, because a worker detects other clusters in `renew_reservation`, and exits if it finds one."""
         return None
 
     @override

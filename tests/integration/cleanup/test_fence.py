@@ -27,7 +27,7 @@ def the_fence(root: Path) -> Path:
 def test_i5_only_a_later_founding_empties_the_table(root: Path) -> None:
     def admit(token, founded_ms):
         with closing(Fence(str(root), "c", founded_ms=founded_ms)) as opened, opened as table:
-            table.admit("file:/x", token)
+            table.admit_token("file:/x", token)
 
     admit(1_000, founded_ms=0)
     admit(100, founded_ms=5)
@@ -40,14 +40,14 @@ def test_i5_only_a_later_founding_empties_the_table(root: Path) -> None:
 def test_i5_lower_token_is_refused_equal_is_retry(root: Path) -> None:
     one, other = Fence(str(root), "c"), Fence(str(root), "c")
     with one as table:
-        assert table.admit("file:/x", 10) is None
-        table.note("file:/x", b"12345678")
+        assert table.admit_token("file:/x", 10) is None
+        table.record_fingerprint("file:/x", b"12345678")
     with other as table:
-        assert table.admit("file:/x", 10) == b"12345678"
+        assert table.admit_token("file:/x", 10) == b"12345678"
         with pytest.raises(OvertakenError):
-            table.admit("file:/x", 9)
-        assert table.admit("file:/x", 11) == b"12345678", "the note outlives the next attempt's arrival"
-        assert table.admit("file:/y", 1) is None
+            table.admit_token("file:/x", 9)
+        assert table.admit_token("file:/x", 11) == b"12345678", "the note outlives the next attempt's arrival"
+        assert table.admit_token("file:/y", 1) is None
     one.close()
     other.close()
 
@@ -57,14 +57,14 @@ def test_i5_full_bucket_evicts_oldest_safely(root: Path, monkeypatch: pytest.Mon
     one = Fence(str(root), "c")
     with one as table:
         for token in range(1, fence.ENTRIES_PER_BUCKET + 3):
-            table.admit(f"file:/{token}", token)
+            table.admit_token(f"file:/{token}", token)
         for forgotten in (1, 2):
             with pytest.raises(OvertakenError):
-                table.admit(f"file:/{forgotten}", forgotten - 1)
+                table.admit_token(f"file:/{forgotten}", forgotten - 1)
         with pytest.raises(OvertakenError):
-            table.admit("file:/never-seen", 1)
-        assert table.admit("file:/never-seen", 100) is None, "a new claim's token is higher than all"
-        assert table.admit("file:/7", 7) is None, "what is remembered is compared with itself alone"
+            table.admit_token("file:/never-seen", 1)
+        assert table.admit_token("file:/never-seen", 100) is None, "a new claim's token is higher than all"
+        assert table.admit_token("file:/7", 7) is None, "what is remembered is compared with itself alone"
     one.close()
 
 
@@ -76,7 +76,7 @@ def test_the_table_agrees_with_a_plain_dictionary(root: Path, seed: int) -> None
             target, token = f"file:/{draw.randrange(2_000)}", draw.randrange(1, 1 << 53)
             overtaken = token < seen.get(target, 0)
             try:
-                table.admit(target, token)
+                table.admit_token(target, token)
             except OvertakenError:
                 assert overtaken
             else:
@@ -109,7 +109,7 @@ def test_emptied_fence_resets_foreign_one_is_refused(root: Path) -> None:
     the_fence(root).write_bytes(bytes(size))
     other = Fence(str(root), "c")
     with other as table:
-        table.admit("file:/x", 1)
+        table.admit_token("file:/x", 1)
     other.close()
     the_fence(root).write_bytes(b"garbagetruck fence 2\n")
     foreign = Fence(str(root), "c")

@@ -75,8 +75,8 @@ async def test_i4_slow_operations_run_outside_lock(root, monkeypatch):
     async with file_handler(root, directories=True) as handler:
         await clean(handler, "none")
         calls, seen = await calls_for(handler, root, ["a/1", "a/2", "a/tree", "a/3", "b/1"]), set()
-        monkeypatch.setattr(removal.Removal, "is_short", lambda _self: True)
-        slow = ((walk, "open_directory"), (removal, "mount_within"), (removal, "empty_tree"), (os, "close"))
+        monkeypatch.setattr(removal.Removal, "expects_quick_removal", lambda _self: True)
+        slow = ((walk, "open_directory"), (removal, "find_mount_within"), (removal, "empty_tree"), (os, "close"))
         for module, name in (*slow, (removal, "rename_no_replace")):
             watch(monkeypatch, module, name, lambda *_, name=name: seen.add((name, is_locked(root))))
         assert await asyncio.gather(*map(handler.clean, calls)) == [DELETED] * 5

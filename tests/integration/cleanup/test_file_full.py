@@ -17,7 +17,7 @@ from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import Markers, fence, file_handlers, floor, purging, removal, trash, walk
 from garbagetruck.cluster.handlers.file import handler as handler_module
-from garbagetruck.cluster.handlers.file.entries import TrashError, root_trash
+from garbagetruck.cluster.handlers.file.entries import TrashError, open_root_trash
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from tests.integration.cleanup.calls import CLUSTER_ID, call_of, clean, descriptors_in, file_handler, names_in
@@ -245,17 +245,17 @@ async def test_the_floor_purges_without_room_and_without_a_clock(tmp_path, monke
     monkeypatch.setattr(floor.Room, "needs_purge", lambda *_: True)
     purger = purging.Purger(0, floor=floor.Floor(share=0.05))
     with no_room(), walk.closing(os.open(tmp_path, O_PATH)) as descriptor:
-        await eventually(lambda: purger.turn(descriptor) and not traces(tmp_path))
-    assert ([path for _, path in purger.take_lost()], purger.space.purges_failed) == (["folder", "file"], 0)
+        await eventually(lambda: purger.run_time_slice(descriptor) and not traces(tmp_path))
+    assert ([path for _, path in purger.take_early_deletions()], purger.space.purges_failed) == (["folder", "file"], 0)
 
 
 async def test_i13_a_folder_that_was_partly_purged_in_place_is_not_restored(tmp_path):
     folder_of(tmp_path, 4)
     await throw_away(tmp_path, "folder")
-    with root_trash(str(tmp_path)) as listed, walk.closing(os.open(tmp_path, O_PATH)) as descriptor:
+    with open_root_trash(str(tmp_path)) as listed, walk.closing(os.open(tmp_path, O_PATH)) as descriptor:
         (entry,), removed = listed.entries(), []
         stops = pytest.raises(walk.StoppedError)
-        with trash.opened_trash(descriptor) as opened, opened.shard(entry.key) as shard, no_room(), stops:
+        with trash.open_trash(descriptor) as opened, opened.shard(entry.key) as shard, no_room(), stops:
             shard.purge(entry.name, lambda: not removed, removed.append)
         with pytest.raises(TrashError, match="partly purged"):
             listed.restore(entry)
@@ -269,7 +269,7 @@ async def test_the_lock_of_a_removed_shard_is_not_held(tmp_path, monkeypatch):
         return True
 
     await throw_away(tmp_path, "42")
-    with walk.closing(os.open(tmp_path, O_PATH)) as descriptor, trash.opened_trash(descriptor) as opened:
+    with walk.closing(os.open(tmp_path, O_PATH)) as descriptor, trash.open_trash(descriptor) as opened:
         (name,) = opened.shards()
         opened.remove_if_empty(name)
         trash_command(tmp_path, "restore", "42")

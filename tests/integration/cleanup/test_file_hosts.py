@@ -39,7 +39,7 @@ async def files(disk, monkeypatch):
 def serving(folder, handler="scratch"):
     root = HostRoot(str(folder), handler)
     root.open()
-    root.claim()
+    root.bind_to_handler()
     return root
 
 
@@ -118,11 +118,11 @@ def test_i1_root_is_bound_to_first_accepted_handler(disk):
     typo = HostRoot(str(disk), "scrach")
     typo.open()
     assert serving(disk).host == serving(disk).host == typo.host
-    for step in (typo.claim, typo.open):
+    for step in (typo.bind_to_handler, typo.open):
         with pytest.raises(HostError, match="serves the handler 'scratch'") as refused:
             step()
     follow_the_advice(str(refused.value))
-    typo.claim()
+    typo.bind_to_handler()
 
 
 def test_a_missing_root_is_not_made(disk):

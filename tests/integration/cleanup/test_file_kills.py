@@ -170,13 +170,13 @@ async def test_fencing_tokens_survive_kill(
 @pytest.mark.long
 async def test_retry_finishes_with_other_device_number(root, target, leader, monkeypatch):
     kill_at(root, "after rename")
-    look = removal.look
+    look = removal.lstat_at
 
     def look_from_another_machine(*arguments):
         if (status := look(*arguments)) is None:
             return None
         return os.stat_result((*status[:2], status.st_dev + 1, *status[3:]), {"st_mtime_ns": status.st_mtime_ns})
 
-    monkeypatch.setattr(removal, "look", look_from_another_machine)
+    monkeypatch.setattr(removal, "lstat_at", look_from_another_machine)
     assert await clean(leader, "42", token=200, attempt=2) == DELETED
     assert names_in(root) == set()

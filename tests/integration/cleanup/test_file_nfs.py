@@ -154,7 +154,7 @@ async def test_i4_a_lock_that_stays_taken_is_named_and_costs_no_attempt(root, mo
         with (
             Fence(str(root), CLUSTER_ID),
             walk.closing(os.open(root, O_PATH)) as folder,
-            trash.opened_trash(folder, create=True) as opened,
+            trash.open_trash(folder, create=True) as opened,
             opened.shard(call.idempotency_key, create=True) as shard,
             shard.locked(),
         ):

@@ -9,7 +9,7 @@ from garbagetruck.base.hosts import HostError
 from garbagetruck.base.roots import CLUSTER_FILE
 from garbagetruck.cluster.handlers.file import Markers, worker_root
 from garbagetruck.cluster.handlers.file.paths import Root
-from garbagetruck.cluster.handlers.file.roots import RootState, check_root, examine
+from garbagetruck.cluster.handlers.file.roots import RootState, check_root, examine_root
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from tests.integration.cleanup.mounting import Mounts
 
@@ -19,7 +19,7 @@ OVERLAPS = [("root", "root"), ("root", "root/a/b"), ("root/a/b", "root")]
 def started(root, markers):
     """What a node does when it starts."""
     root.mkdir(parents=True, exist_ok=True)
-    return examine(RootState(Root("", str(root), str(root))), markers)
+    return examine_root(RootState(Root("", str(root), str(root))), markers)
 
 
 def let_a_minute_pass(root):
@@ -31,7 +31,7 @@ def test_i1_root_of_a_running_cluster_is_refused(tmp_path, first, second):
     (tmp_path / "root/a/b").mkdir(parents=True)
     state = started(tmp_path / first, running := Markers(cluster_id="old"))
     let_a_minute_pass(tmp_path / first)
-    assert examine(state, running, closely=True) == state
+    assert examine_root(state, running, closely=True) == state
     before = sorted(tmp_path.rglob("*"))
 
     assert "another cluster" in check_root(str(tmp_path / second), Markers(cluster_id="new"))
@@ -59,8 +59,8 @@ def test_i1_only_one_cleans_when_the_first_comes_back(tmp_path, first, second, r
     let_a_minute_pass(tmp_path / first)
     of_new = started(tmp_path / second, new)
 
-    of_old = started(tmp_path / first, old) if restarts else examine(of_old, old, closely=True)
-    of_new = examine(of_new, new, closely=True)
+    of_old = started(tmp_path / first, old) if restarts else examine_root(of_old, old, closely=True)
+    of_new = examine_root(of_new, new, closely=True)
 
     assert ["another cluster" in each.problem for each in (of_old, of_new)] == [True, False]
 
@@ -79,20 +79,20 @@ def test_file_that_cannot_be_touched_is_replaced(tmp_path, monkeypatch):
     state = started(tmp_path, old := Markers(cluster_id="old"))
     let_a_minute_pass(tmp_path)
     monkeypatch.setattr(os, "utime", of_another_user)
-    examine(state, old, closely=True)
+    examine_root(state, old, closely=True)
     assert "another cluster" in check_root(str(tmp_path), Markers(cluster_id="new"))
 
 
 def worker_of(root, cluster_id):
     (worker := HostRoot(str(root), "host")).open()
-    worker.enter(cluster_id)
+    worker.reserve_for_cluster(cluster_id)
     return worker
 
 
 def test_i1_worker_of_another_cluster_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(worker_root, "TOUCHED_S_MAX", 0)  # it waits no longer
     _, leaving = worker_of(tmp_path, "old"), worker_of(tmp_path, "old")
-    leaving.leave()
+    leaving.release_reservation()
     with pytest.raises(HostError, match="another cluster"):
         worker_of(tmp_path, "new")
     let_a_minute_pass(tmp_path)
@@ -101,13 +101,13 @@ def test_i1_worker_of_another_cluster_is_refused(tmp_path, monkeypatch):
 
 def test_late_worker_follows_to_a_new_cluster_or_ends(tmp_path):
     prompt, late, stranded = (worker_of(tmp_path, "old") for _ in range(3))
-    prompt.stay("new")
+    prompt.renew_reservation("new")
     for _ in range(worker_root.RIVALRIES_MAX):
-        late.stay("old")
-        stranded.stay("old")
-    late.stay("new")
+        late.renew_reservation("old")
+        stranded.renew_reservation("old")
+    late.renew_reservation("new")
     with pytest.raises(HostError, match="another cluster"):
-        stranded.stay("old")
+        stranded.renew_reservation("old")
 
 
 def test_worker_follows_to_a_new_cluster_on_a_full_disk(tmp_path):
@@ -118,7 +118,7 @@ def test_worker_follows_to_a_new_cluster_on_a_full_disk(tmp_path):
         worker = worker_of(root, "the-old-one")
         with pytest.raises(OSError, match="No space"):
             (root / "filler").write_bytes(bytes(100_000))
-        worker.stay("new")
+        worker.renew_reservation("new")
         assert (root / CLUSTER_FILE).read_text() == "new\n"
     finally:
         mounts.take_down()

@@ -147,7 +147,7 @@ async def test_command_of_a_failed_purge_lets_it_succeed(root, tmp_path):
         with (
             as_node(),
             walk.closing(os.open(root, os.O_RDONLY)) as descriptor,
-            trash.opened_trash(descriptor) as opened,
+            trash.open_trash(descriptor) as opened,
             opened.shard(entry.name) as shard,
         ):
             return shard.purge(entry.name)

@@ -11,9 +11,9 @@ import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import Markers, file_handlers, removal, roots, walk
-from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, digest_of, markers_above
+from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, find_markers_above, hash_root_path
 from garbagetruck.cluster.handlers.file.paths import Root
-from garbagetruck.cluster.handlers.file.roots import ID_FILE, RootState, examine
+from garbagetruck.cluster.handlers.file.roots import ID_FILE, RootState, examine_root
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import ObservationError, Store, Verdict, WrongStore
 from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler
@@ -45,7 +45,7 @@ async def id_seen_by(home, root):
 
 
 def touch_marker(root):
-    (root / f"{MARKER_PREFIX}{digest_of(str(root))}").touch()
+    (root / f"{MARKER_PREFIX}{hash_root_path(str(root))}").touch()
 
 
 def wipe(root):
@@ -58,10 +58,10 @@ def wipe(root):
 def test_i16_nodes_that_start_together_agree(root, monkeypatch, like_nfs):
     if like_nfs:
         monkeypatch.setattr(walk, "_renameat2", lambda: None)
-    together, offer = threading.Barrier(4, timeout=20), roots._offer_id
-    monkeypatch.setattr(roots, "_offer_id", lambda *given: (together.wait(), offer(*given)))
+    together, offer = threading.Barrier(4, timeout=20), roots._try_create_id_file
+    monkeypatch.setattr(roots, "_try_create_id_file", lambda *given: (together.wait(), offer(*given)))
     with ThreadPoolExecutor(4) as pool:
-        states = pool.map(lambda _: examine(RootState(Root("", str(root), str(root))), Markers()), range(4))
+        states = pool.map(lambda _: examine_root(RootState(Root("", str(root), str(root))), Markers()), range(4))
     assert {each.id for each in states} == {(root / ID_FILE).read_text().strip()}
     assert len([*root.iterdir()]) == 3
 
@@ -73,7 +73,7 @@ async def test_id_is_public_and_moves_with_folder(tmp_path, root):
     finally:
         os.umask(umask)
     assert (root / ID_FILE).stat().st_mode & 0o777 == 0o644
-    assert root / ID_FILE not in set(markers_above(str(root)))
+    assert root / ID_FILE not in set(find_markers_above(str(root)))
     assert await id_seen_by(tmp_path / "n1", root.rename(tmp_path / "moved")) == first
     assert await id_seen_by(tmp_path / "n1", write(tmp_path, "other/42").parent) not in (first, None)
 
@@ -94,7 +94,7 @@ async def test_new_node_draws_id_after_waiting(tmp_path, root, monkeypatch):
 
 async def test_upgraded_root_gets_id_at_once(tmp_path, root):
     touch_marker(root)
-    write(tmp_path, f"n1/roots/{digest_of(str(root))}", "")
+    write(tmp_path, f"n1/roots/{hash_root_path(str(root))}", "")
     assert await id_seen_by(tmp_path / "n1", root)
 
 

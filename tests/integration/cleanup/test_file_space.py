@@ -54,7 +54,7 @@ class FakeDisk:
         for number, purger in enumerate(purgers * count):
             self.now_ms += 0 if number % len(purgers) else 1_000
             with walk.closing(os.open(self.root, O_PATH)) as descriptor:
-                purger.turn(descriptor)
+                purger.run_time_slice(descriptor)
         return in_trash(self.root)
 
     async def throw_away(self, *paths, **options):
@@ -106,8 +106,8 @@ async def test_a_root_without_a_trash_tells_its_space(tmp_path, disk, monkeypatc
 
 
 async def test_the_trash_is_followed_and_a_folder_measured_once(tmp_path, disk, monkeypatch):
-    walked, sizes_within = [], survey.sizes_within
-    monkeypatch.setattr(survey, "sizes_within", lambda folder: walked.append(folder) or sizes_within(folder))
+    walked, walk_sizes = [], survey.walk_sizes
+    monkeypatch.setattr(survey, "walk_sizes", lambda folder: walked.append(folder) or walk_sizes(folder))
     await disk.throw_away("file", "folder/a", "folder/b/c")
     disk.turns(purger := Purger(0))
     assert (purger.space.trash_entries, purger.space.trash_bytes) == (2, 3 * UNIT)
@@ -133,7 +133,7 @@ async def test_purges_at_their_time_are_counted(disk, monkeypatch):
     await disk.throw_away("file", "folder/a", "folder/b", trash="1s")
     monkeypatch.setattr(purging, "wall_ms", lambda: 1 << 60)
     assert disk.turns(purger := Purger(0)) == []
-    assert (purger.space.purged_bytes, purger.take_lost(), purger.space.trash_bytes) == (3 * UNIT, [], 0)
+    assert (purger.space.purged_bytes, purger.take_early_deletions(), purger.space.trash_bytes) == (3 * UNIT, [], 0)
 
 
 # -- The floor ---------------------------------------------------------------------------------------------------------
@@ -148,7 +148,7 @@ async def test_the_oldest_go_until_the_floor_is_met(disk, monkeypatch, nodes):
     assert disk.turns(*purgers) == NAMES
     disk.others = 3
     assert disk.turns(*purgers) == NAMES[3:]
-    assert sorted(path for each in purgers for _, path in each.take_lost()) == NAMES[:3]
+    assert sorted(path for each in purgers for _, path in each.take_early_deletions()) == NAMES[:3]
     assert sum(each.space.purged_bytes for each in purgers) == 3 * UNIT
 
 
@@ -416,5 +416,5 @@ async def test_a_disk_that_frees_late_keeps_its_newest_entries(small, kind, monk
     purger = Purger(0, floor=Floor(size_bytes=shutil.disk_usage(small.path).free + 6 * MIB))
     with walk.closing(os.open(small.path, O_PATH)) as descriptor:
         for _ in range(20):
-            purger.turn(descriptor)
+            purger.run_time_slice(descriptor)
     assert in_trash(small.path) == NAMES[2:]

@@ -21,7 +21,7 @@ from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import file_handlers, purging, removal, trash, walk
 from garbagetruck.cluster.handlers.file import handler as handler_module
-from garbagetruck.cluster.handlers.file.entries import TrashError, root_trash
+from garbagetruck.cluster.handlers.file.entries import TrashError, open_root_trash
 from garbagetruck.cluster.handlers.file.purging import Purger
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep, Verdict
@@ -282,7 +282,7 @@ async def test_a_crash_at_any_step_of_a_restore_loses_nothing(root, leader):
     for steps in range(20):
         write(root, "a/b/42").parent.chmod(0o751)
         await clean(leader, "a/b/42", generation=steps)
-        with root_trash(str(root)) as opened, crash_after(steps) as left:
+        with open_root_trash(str(root)) as opened, crash_after(steps) as left:
             opened.restore(*opened.entries())
         if left[0] < 0:
             assert (await clean(leader, "a/b/42", generation=steps)).trash_until_s
@@ -318,7 +318,7 @@ def clocks(monkeypatch):
 
 def turn(purger, root):
     with walk.closing(os.open(root, O_PATH)) as descriptor:
-        return purger.turn(descriptor)
+        return purger.run_time_slice(descriptor)
 
 
 def run(purger, root):
@@ -445,7 +445,7 @@ async def test_restore_racing_purges_is_all_or_nothing(root, clocks):
     purgers, restored = [started(root), started(root)], []
     threads = [threading.Thread(target=run, args=(each, root)) for each in purgers]
     clocks.advance(8)
-    with root_trash(str(root)) as opened:
+    with open_root_trash(str(root)) as opened:
         first, *middle, _ = opened.entries()
         opened.restore(first)
         for thread in threads:
@@ -469,7 +469,7 @@ async def test_purge_runs_and_logs_without_trash_option(root, clocks, monkeypatc
     await throw_away(root, "42", "folder")
     purger = started(root)
     clocks.advance(8)
-    with walk.closing(os.open(root, O_PATH)) as descriptor, trash.opened_trash(descriptor) as opened:
+    with walk.closing(os.open(root, O_PATH)) as descriptor, trash.open_trash(descriptor) as opened:
         purger.clock.synchronize(opened)
     monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
     monkeypatch.setattr(trash, "empty_tree", refuse)
@@ -562,6 +562,6 @@ async def test_read_only_folder_is_trashed_and_restored(public_root):
     with as_user(NODE):
         write(root, "cache/a").parent.chmod(0o555)
         await throw_away(root, "cache")
-        with root_trash(str(root)) as opened:
+        with open_root_trash(str(root)) as opened:
             opened.restore(*opened.entries())
     assert stat.S_IMODE((root / "cache").stat().st_mode) == 0o555

@@ -15,12 +15,12 @@ from garbagetruck.cli.processes.worker_files import file_cleaner
 from garbagetruck.cli.processes.worker_running import open_root
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.file import rehearsal, trash, walk
-from garbagetruck.cluster.handlers.file.entries import TrashError, root_trash
+from garbagetruck.cluster.handlers.file.entries import TrashError, open_root_trash
 from garbagetruck.cluster.handlers.file.fence import Fence
-from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, marks_below
+from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, find_marks_below
 from garbagetruck.cluster.handlers.file.purging import RunningClock
-from garbagetruck.cluster.handlers.file.selection import Selection, find
-from garbagetruck.cluster.handlers.file.sizes import sizes_within
+from garbagetruck.cluster.handlers.file.selection import Selection, select_entries
+from garbagetruck.cluster.handlers.file.sizes import walk_sizes
 from tests.support.users import ANN, BOB, needs_root, state_of
 
 pytestmark = needs_root
@@ -54,7 +54,7 @@ def root(tmp_path, monkeypatch):
 
 def serving(folder):
     root = open_root(str(folder), "host")
-    root.claim()
+    root.bind_to_handler()
     return root
 
 
@@ -127,14 +127,14 @@ def test_hard_link_that_is_removed_after_opening_is_refused(root, outside, monke
     fstat = os.fstat
     monkeypatch.setattr(os, "fstat", lambda file: (root / HANDLER_FILE).unlink(missing_ok=True) or fstat(file))
     with pytest.raises(HostError, match="second name"):
-        opened.claim()
+        opened.bind_to_handler()
 
 
 @pytest.mark.parametrize("kind", ["link new", "hard empty", "pipe"])
 def test_planted_clock_is_not_written(root, outside, kind):
     (root / trash.TRASH).mkdir()
     plant(root / trash.TRASH / "clock", kind, outside)
-    with walk.closing(os.open(root, O_PATH)) as folder, trash.opened_trash(folder) as opened:
+    with walk.closing(os.open(root, O_PATH)) as folder, trash.open_trash(folder) as opened:
         assert RunningClock().synchronize(opened) > 0
 
 
@@ -201,7 +201,7 @@ def test_only_links_of_root_lead_to_a_root(root, outside, tmp_path):
 async def test_root_that_is_swapped_during_the_start_is_not_followed(root, outside):
     opened = open_root(str(root), "host")
     swap(root, outside)
-    for step in (opened.claim, lambda: ensure_host_id(opened.real)):
+    for step in (opened.bind_to_handler, lambda: ensure_host_id(opened.real)):
         with pytest.raises(HostError, match="link"):
             step()
     with pytest.raises(OSError, match="link"):
@@ -238,7 +238,7 @@ async def test_folder_that_leaves_the_root_is_emptied_no_further(root, tmp_path,
 
 def test_sizes_are_not_read_through_a_swapped_folder(root, outside):
     (root / "a").mkdir()
-    sizes = sizes_within(str(root))
+    sizes = walk_sizes(str(root))
     next(sizes)
     swap(root / "a", outside)
     with pytest.raises(OSError, match="link"):
@@ -249,7 +249,7 @@ def test_marks_are_not_searched_through_a_swapped_folder(root, tmp_path):
     for folder in (root / "a", root / "b", tmp_path / "other"):
         folder.mkdir()
         (folder / HOST_FILE).touch()
-    marks = marks_below(str(root), ())
+    marks = find_marks_below(str(root), ())
     first = next(marks).parent
     swap(root / ({"a", "b"} - {first.name}).pop(), tmp_path / "other")
     assert list(marks) == []
@@ -267,7 +267,7 @@ async def trashed(root, outside):
     async with file_cleaner(serving(root), "host", 60_000) as files:
         await clean(files, "a/b")
     (root / "a").rmdir()
-    with root_trash(str(root)) as opened:
+    with open_root_trash(str(root)) as opened:
         yield opened
 
 
@@ -282,7 +282,7 @@ def test_restore_and_purge_follow_no_link(root, outside, trashed):
 
 @pytest.mark.parametrize("chosen", [Selection(["a/b/link/id"]), Selection(prefix="a/b/link/i")])
 def test_path_behind_a_link_is_not_said_to_be_in_the_trash(trashed, chosen):
-    assert find(trashed, chosen).enclosed == []
+    assert select_entries(trashed, chosen).enclosed == []
 
 
 def test_restore_gives_away_no_folder_that_was_swapped_in(root, trashed, monkeypatch):

@@ -10,7 +10,7 @@ from garbagetruck.base import in_use
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers.file import uses
-from garbagetruck.cluster.handlers.file.sizes import statuses_within
+from garbagetruck.cluster.handlers.file.sizes import walk_statuses
 from garbagetruck.cluster.handlers.interface import NotYet
 from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
 from tests.integration.cleanup.calls import file_handler
@@ -101,17 +101,17 @@ async def test_i4_link_from_elsewhere_is_no_use_but_a_write_is(root, use_of):
     await eventually(is_quiet_while_linked)
     since_s = time.time() - QUIET_MS / 2_000
     file.write_text("more")
-    assert uses._changed_s(str(root / "work"), (root / "work").stat(), since_s) > since_s
+    assert uses._find_change_time(str(root / "work"), (root / "work").stat(), since_s) > since_s
 
 
 async def test_i18_change_in_the_last_of_many_folders_is_a_use(root, use_of):
     for number in range(3_000):
         (root / f"work/{number}").mkdir()
-    *_, last = statuses_within(str(root / "work"))
+    *_, last = walk_statuses(str(root / "work"))
     since_s = time.time()
     await eventually(lambda: time.time() > since_s + 0.05)
     next(each for each in (root / "work").rglob("*") if each.stat().st_ino == last.st_ino).chmod(0o700)
-    assert uses._changed_s(str(root / "work"), (root / "work").stat(), since_s) > since_s
+    assert uses._find_change_time(str(root / "work"), (root / "work").stat(), since_s) > since_s
 
 
 async def test_i18_remote_store_is_judged_by_its_own_clock(use_of, monkeypatch):
