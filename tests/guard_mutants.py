@@ -21,7 +21,7 @@ def _only_the_leaf(shown, trusted):
     return Chain((link_of(shown[0], is_trusted=shown[0] in trusted),))
 
 
-def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.note_expiry):
+def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.record_lease_expiry):
     note_expiry(state, lease, kinds.of(state, lease) if state.features.departures else kind)
 
 
@@ -32,7 +32,7 @@ MUTANTS = {
         "unit/machine/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
     ),
     "an-older-lease-asks-its-resource-too-late": (
-        "cluster.machine.brakes.note_expiry",
+        "cluster.machine.brakes.record_lease_expiry",
         _reading_the_kind_late,
         "released/test_random_upgrades.py",
     ),
@@ -42,7 +42,7 @@ MUTANTS = {
         "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[4-f422cee9]",
     ),
     "a-silent-holder-passes-for-exited": (
-        "cluster.machine.departures.is_closed",
+        "cluster.machine.departures.is_stream_closed",
         lambda *_: True,
         "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
@@ -67,7 +67,7 @@ MUTANTS = {
         "unit/machine/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
     ),
     "replacements-keep-the-brake-off": (
-        "cluster.machine.departures.newcomers",
+        "cluster.machine.departures.count_newcomers",
         lambda *_: 0,
         "unit/machine/test_departures.py::test_i1_replaced_pods_that_are_cut_off_lose_nothing",
     ),

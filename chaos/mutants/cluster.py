@@ -184,13 +184,13 @@ def claim_ignores_resource_revision(patch: Patch) -> None:
 @mutant(guard="brake", breaks="I1", catcher=in_cluster("fleet", names="cut off with all others"))
 def the_brake_never_engages(patch: Patch) -> None:
     """When all holders are cut off at once, all their resources are cleaned."""
-    patch.setattr(brakes, "judge", lambda state, namespace_name: None)
+    patch.setattr(brakes, "evaluate_namespace_brake", lambda state, namespace_name: None)
 
 
 @mutant(guard="fleet brake", breaks="I1", catcher=in_cluster("fleet", names="cut off with all others"))
 def the_fleet_has_no_brake(patch: Patch) -> None:
     """When a network is cut, many small namespaces lose everything."""
-    patch.setattr(brakes, "judge_fleet", lambda state, alarmed: None)
+    patch.setattr(brakes, "evaluate_fleet_brake", lambda state, alarmed: None)
 
 
 @mutant(

@@ -21,7 +21,7 @@ ACTOR = "when_absent"
 """FORMAT: the name that events and the history record, in place of an operator's name, for an automatic discard."""
 
 
-def note(state: State, operation: NoteAbsentHost) -> Acknowledged:
+def record_absence(state: State, operation: NoteAbsentHost) -> Acknowledged:
     """Record that a host is absent, or remove that record. A host that is already absent keeps its start time."""
     key = (operation.handler, operation.host)
     if not operation.is_absent:
@@ -57,7 +57,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
     The host must have been absent, and the resource unused, for more than `absent_ms_max`. A hold, a running cleanup, a
     lease that is being renewed, or anything that pauses the resource's cleanup prevents the discard.
     """
-    host = only_host(resource)
+    host = common_host(resource)
     if host is None or host not in state.absent_hosts:
         return False
     if resource.holds or resource.claim is not None or not state.will_be_cleaned(resource):
@@ -69,7 +69,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
     return has_waited and not obstacles.stops_of(state, resource)
 
 
-def only_host(resource: Resource) -> HostKey | None:
+def common_host(resource: Resource) -> HostKey | None:
     """Return the (handler, host) that all of the resource's remaining cleanups share, or None if there is none."""
     host_keys = {(each.handler, each.host) for each in resource.cleanups_left}
     if len(host_keys) != 1:

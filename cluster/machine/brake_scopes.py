@@ -45,12 +45,12 @@ def window_ms(state: State, scope: str) -> int:
     return state.namespaces[scope].brake.window_ms
 
 
-def too_many(thresholds: Settings, missing: int, known: int) -> bool:
+def too_many_missing(thresholds: Settings, missing: int, known: int) -> bool:
     """Return True if `missing` out of `known` holders is enough to engage a brake with these thresholds."""
     return missing >= thresholds.holders_min and missing > thresholds.share * known
 
 
-def count_sources(holders: Iterable[HolderKey]) -> int:
+def count_distinct_holders(holders: Iterable[HolderKey]) -> int:
     """Count distinct holders, for comparison with the brake's `holders_min` threshold.
 
     With access control, one host uses several holder names for its temporary files. Those names count as one holder.
@@ -92,7 +92,7 @@ def engaged_since_ms(state: State, scope: str) -> int | None:
     return namespace.brake_since_ms if namespace.brake_engaged else None
 
 
-def known_holders(state: State, scope: str) -> int:
+def holder_count_when_engaged(state: State, scope: str) -> int:
     """Return the total number of holders at the time when the brake engaged.
 
     0 means that no total was recorded, so the brake waits for every missing holder to return.
@@ -102,14 +102,14 @@ def known_holders(state: State, scope: str) -> int:
     return state.namespaces[scope].brake_known_holders
 
 
-def awaited(state: State, scope: str) -> Iterable[HolderKey]:
+def awaited_holders(state: State, scope: str) -> Iterable[HolderKey]:
     """Return the missing holders that the engaged brake is waiting for."""
     if scope == FLEET:
         return state.fleet_missing
     return ((scope, holder) for holder in state.brake_missing.get(scope, ()))
 
 
-def awaits(state: State, scope: str, key: HolderKey) -> bool:
+def is_waiting_for(state: State, scope: str, key: HolderKey) -> bool:
     """Return True if the scope's brake is waiting for this holder to return."""
     if scope == FLEET:
         return key in state.fleet_missing
@@ -117,14 +117,14 @@ def awaits(state: State, scope: str, key: HolderKey) -> bool:
     return holder in state.brake_missing.get(scope, ())
 
 
-def count_awaited(state: State, scope: str) -> int:
+def count_awaited_holders(state: State, scope: str) -> int:
     """Return the number of missing holders that the scope's brake is waiting for."""
     if scope == FLEET:
         return len(state.fleet_missing)
     return len(state.brake_missing.get(scope, ()))
 
 
-def store_engaged(state: State, scope: str, reason: str, known: int) -> None:
+def mark_engaged(state: State, scope: str, reason: str, known: int) -> None:
     """Mark the brake as engaged from now on. `known` is the total number of holders, including the missing ones."""
     now_ms = state.clock_ms
     if scope == FLEET:
@@ -147,7 +147,7 @@ def store_engaged(state: State, scope: str, reason: str, known: int) -> None:
     state.namespaces.put(scope, engaged)
 
 
-def store_released(state: State, scope: str, cleanups_not_before_ms: int) -> None:
+def mark_released(state: State, scope: str, cleanups_not_before_ms: int) -> None:
     """Mark the brake as released. It keeps delaying cleanups until `cleanups_not_before_ms`."""
     if scope == FLEET:
         fleet = _require_fleet_brake(state)

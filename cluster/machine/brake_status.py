@@ -52,8 +52,8 @@ def count_missing(state: State, scope: str) -> Missing:
     """Count the silent and the exited holders that the scope's brake is waiting for."""
     exited = 0
     if state.exits.rows:
-        exited = sum(departures.has_exited(state, key) for key in brake_scopes.awaited(state, scope))
-    return Missing(brake_scopes.count_awaited(state, scope) - exited, exited)
+        exited = sum(departures.has_exited(state, key) for key in brake_scopes.awaited_holders(state, scope))
+    return Missing(brake_scopes.count_awaited_holders(state, scope) - exited, exited)
 
 
 def needs_operator(state: State, scope: str) -> bool:
@@ -97,7 +97,7 @@ def _is_about_to_be_confirmed(state: State, review: BrakeReview) -> bool:
     return all(max(each, default=0) > review.began_ms for each in renewals_ms)
 
 
-def count_cut_off(state: State) -> dict[str, int]:
+def count_disconnected_holders(state: State) -> dict[str, int]:
     """Return the number of silent holders for each engaged brake that suspects a network failure, keyed by scope.
 
     A holder without a session stream also appears silent when it was simply killed. Such holders therefore count only
@@ -109,7 +109,9 @@ def count_cut_off(state: State) -> dict[str, int]:
     nobody_renews = not state.sessions.rows and not any(state.renewers_with_leases.values())
     silent_counts = {}
     for scope, names in scopes.items():
-        is_silence_meaningful = nobody_renews or any(departures.losses(state, name).had_stream for name in names)
+        is_silence_meaningful = nobody_renews or any(
+            departures.get_loss_record(state, name).had_stream for name in names
+        )
         review = scale_ins.review_of(state, scope)
         if is_silence_meaningful and review is not None and _suspects_network_cut(state, review):
             silent_counts[scope] = count_missing(state, scope).silent

@@ -33,7 +33,7 @@ from garbagetruck.cluster.machine import (
     scale_ins,
     sentences,
 )
-from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many
+from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many_missing
 from garbagetruck.cluster.machine.mass_losses import MassLoss
 from garbagetruck.cluster.machine.model import (
     TOKEN_COUNTER_BITS,
@@ -70,18 +70,18 @@ FLEET_CHECK_MS = 1_000
 # -- Which cleanups a brake delays -------------------------------------------------------------------------------------
 
 
-def concerns(state: State, orphan: Resource) -> bool:
+def applies_to_orphan(state: State, orphan: Resource) -> bool:
     """Return True if brakes apply to this orphan: one of its leases expired, and its time limit has not passed.
 
     This does not check whether any brake is currently engaged.
     """
     if not orphan.lost_a_lease:
         return False
-    is_past_limit = 0 < limit_ms(state, orphan) <= state.clock_ms
+    is_past_limit = 0 < delay_limit_ms(state, orphan) <= state.clock_ms
     return not is_past_limit
 
 
-def limit_ms(state: State, resource: Resource) -> int:
+def delay_limit_ms(state: State, resource: Resource) -> int:
     """Return the time after which no brake may delay this orphan's cleanup, even if a brake engages again.
 
     Return 0 if there is no such time yet, for example because the resource still has leases.
@@ -91,7 +91,7 @@ def limit_ms(state: State, resource: Resource) -> int:
     return resource.orphaned_ms + state.grace_ms(resource) + state.namespaces[resource.namespace].brake_wait_ms_max
 
 
-def holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
+def delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
     """Return True if the namespace's brake currently delays the cleanups of the orphans that brakes apply to.
 
     Pass `with_scale_ins=False` for orphans that no missing holder has leased. A brake that was caused by a scale-in
@@ -104,14 +104,14 @@ def holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
     return with_scale_ins or not scale_ins.is_scaled_in(state, namespace.name, namespace.name)
 
 
-def fleet_holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
+def fleet_delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
     """Return True if the cluster-wide brake currently delays cleanups in this namespace.
 
-    `with_scale_ins` has the same meaning as in `brakes.holds`.
+    `with_scale_ins` has the same meaning as in `brakes.delays_cleanups`.
     """
     if not _is_fleet_brake_active(state) or not namespace.brake.enabled:
         return False
-    if state.features.departures and not departures.losses(state, namespace.name).is_held:
+    if state.features.departures and not departures.get_loss_record(state, namespace.name).is_held:
         return False
     assert state.fleet is not None, "a brake that is on exists"
     if state.fleet.cleanups_not_before_ms > state.clock_ms:
@@ -160,7 +160,7 @@ def is_timer(state: State, lease: Lease) -> bool:
     return kinds.is_unrenewed(state, lease)
 
 
-def renewers(state: State, namespace_name: str) -> Container[str] | None:
+def known_renewing_holders(state: State, namespace_name: str) -> Container[str] | None:
     """Return the namespace's holders that are known to renew their leases.
 
     Return None if the cluster's feature level is too old to record them.
@@ -168,14 +168,14 @@ def renewers(state: State, namespace_name: str) -> Container[str] | None:
     return state.renewers.get(namespace_name, ()) if state.features.renewers else None
 
 
-def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
+def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     """Record that one of a holder's leases just expired, so that the brakes count the holder as missing.
 
-    The sweep calls `brakes.judge` afterwards, once for all of its expiries.
+    The sweep calls `brakes.evaluate_namespace_brake` afterwards, once for all of its expiries.
     """
     if state.doubts.rows and _is_covered_by_doubt(state, lease):
         return
-    silent_since_ms = departures.note_loss(state, lease) if state.features.departures else None
+    silent_since_ms = departures.record_lease_expiry(state, lease) if state.features.departures else None
     if silent_since_ms is not None:
         if kind is HEARTBEAT and _is_straggler(state, lease, silent_since_ms):
             _engage_for_straggler(state, lease.namespace)
@@ -197,15 +197,15 @@ def _is_covered_by_doubt(state: State, lease: Lease) -> bool:
     if doubt is None or not state.features.doubt_replaces_brakes:
         return False
     is_from_backup = lease.token >> TOKEN_COUNTER_BITS < doubt.before_incarnation
-    return is_from_backup and departures.is_before_restore(state, departures.last_heard_ms(state, lease))
+    return is_from_backup and departures.has_no_contact_since_restore(state, departures.last_renewal_ms(state, lease))
 
 
-def note_silence(state: State, session: Session) -> None:
+def record_overdue_session(state: State, session: Session) -> None:
     """Record that a session's heartbeats just became overdue, so that the brakes count its holder as missing.
 
-    The caller must evaluate the brakes afterwards, with `brakes.judge` and `judge_fleet`.
+    The caller must evaluate the brakes afterwards, with `brakes.evaluate_namespace_brake` and `evaluate_fleet_brake`.
     """
-    departures.note_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
+    departures.record_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
     _record_missing_holder(state, session.namespace, session.holder)
 
 
@@ -228,15 +228,15 @@ def _add_awaited_holder(state: State, missing: dict[K, None], holder: K) -> None
         missing[holder] = None
 
 
-def listens(state: State, namespace_name: str) -> bool:
-    """Return True if a brake is waiting for missing holders, so that renewals must call `note_return`.
+def is_waiting_for_holders(state: State, namespace_name: str) -> bool:
+    """Return True if a brake is waiting for missing holders, so that renewals must call `record_holder_return`.
 
     Usually no brake is waiting, and renewals can skip that call.
     """
     return namespace_name in state.brake_missing or (bool(state.fleet_missing) and state.features.fleet_renewals)
 
 
-def note_return(state: State, name: str, holder: str) -> None:
+def record_holder_return(state: State, name: str, holder: str) -> None:
     """Record that a holder is alive, because it acquired or renewed a lease, or opened a session.
 
     The holder no longer counts as missing, which may release the namespace's brake.
@@ -260,7 +260,7 @@ def _forget_old_expiries(state: State, namespace: Namespace) -> None:
     oldest_ms = state.clock_ms - namespace.brake.window_ms
     for holder in list(takewhile(lambda each: recent[each] <= oldest_ms, recent)):
         del recent[holder]
-        departures.forget(state, (namespace.name, holder))
+        departures.forget_exit(state, (namespace.name, holder))
 
 
 def forget_namespace(state: State, name: str) -> None:
@@ -280,7 +280,7 @@ def forget_namespace(state: State, name: str) -> None:
 # -- How a brake engages -----------------------------------------------------------------------------------------------
 
 
-def judge(state: State, namespace_name: str) -> None:
+def evaluate_namespace_brake(state: State, namespace_name: str) -> None:
     """Engage the namespace's brake if too many of its holders are missing.
 
     This counts all recent expiries, so call it once per sweep and not once per expiry.
@@ -293,7 +293,7 @@ def judge(state: State, namespace_name: str) -> None:
         _engage_namespace_brake(state, namespace, loss)
 
 
-def judge_fleet(state: State, *, alarmed: bool) -> None:
+def evaluate_fleet_brake(state: State, *, alarmed: bool) -> None:
     """Engage or release the cluster-wide brake as needed. Call this once per sweep.
 
     `alarmed` is True if the sweep expired a lease or ended a grace period. Only then can the brake engage.
@@ -304,7 +304,7 @@ def judge_fleet(state: State, *, alarmed: bool) -> None:
     if may_have_mass_loss and (loss := _find_new_mass_loss(state, FLEET)):
         _engage_fleet_brake(state, loss)
     if state.fleet.engaged:
-        end_if_over(state, FLEET)
+        release_if_timed_out_or_replaced(state, FLEET)
         _release_fleet_if_returned(state, state.fleet)
         scale_ins.review_if_due(state, FLEET)
 
@@ -340,7 +340,7 @@ def _engage_namespace_brake(state: State, namespace: Namespace, loss: MassLoss) 
     if name not in state.brake_missing:
         state.brake_missing[name] = dict.fromkeys(holder for _, holder in loss.holders)
     _begin_scale_in_review(state, name, loss)
-    brake_scopes.store_engaged(state, name, reason, loss.known)
+    brake_scopes.mark_engaged(state, name, reason, loss.known)
     state.emit(EventType.BRAKE_ENGAGED, name, detail=reason)
 
 
@@ -352,7 +352,7 @@ def _engage_fleet_brake(state: State, loss: MassLoss) -> None:
         state.fleet_missing = dict.fromkeys(loss.holders)
         _choose_held_namespaces(state)
     _begin_scale_in_review(state, FLEET, loss)
-    brake_scopes.store_engaged(state, FLEET, reason, loss.known)
+    brake_scopes.mark_engaged(state, FLEET, reason, loss.known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED, detail=reason)
 
 
@@ -364,7 +364,7 @@ def _begin_scale_in_review(state: State, scope: str, loss: MassLoss) -> None:
     if not state.features.scale_ins:
         return
     for name, holder in loss.unheard:
-        if not brake_scopes.awaits(state, scope, (name, holder)):
+        if not brake_scopes.is_waiting_for(state, scope, (name, holder)):
             _record_missing_holder(state, name, holder)
     for key in loss.idle_exits:
         state.exits.put(key, Marked(*key))
@@ -377,7 +377,7 @@ def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
     The brake did not know about this holder, because its long TTL had not expired yet. `heard_ms` is the time of the
     holder's last renewal.
     """
-    replaced_ms = max(departures.losses(state, scope).replaced_ms for scope in (lease.namespace, FLEET))
+    replaced_ms = max(departures.get_loss_record(state, scope).replaced_ms for scope in (lease.namespace, FLEET))
     if not replaced_ms or heard_ms > replaced_ms:
         return False
     was_known_to_be_silent = state.features.silence_waits and heard_ms + lease.ttl_ms < replaced_ms
@@ -393,14 +393,14 @@ def _engage_for_straggler(state: State, name: str) -> None:
         return
     reason = sentences.brake_engaged_again()
     state.brake_missing[name] = {}
-    brake_scopes.store_engaged(state, name, reason, known=0)
+    brake_scopes.mark_engaged(state, name, reason, known=0)
     state.emit(EventType.BRAKE_ENGAGED, name, detail=reason)
 
 
 # -- How a brake ends --------------------------------------------------------------------------------------------------
 
 
-def ends_ms(state: State, scope: str) -> int:
+def timeout_at_ms(state: State, scope: str) -> int:
     """Return when the engaged brake times out, or 0 if it is not engaged or has no time limit.
 
     The fleet brake uses the longest time limit among the namespaces whose brake is enabled.
@@ -412,27 +412,27 @@ def ends_ms(state: State, scope: str) -> int:
     return since_ms + max((each.brake_wait_ms_max for each in namespaces if each.brake.enabled), default=0)
 
 
-def end_if_over(state: State, scope: str) -> None:
+def release_if_timed_out_or_replaced(state: State, scope: str) -> None:
     """Release a brake if it has timed out, or if its missing holders have all exited and been replaced."""
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None:
         return
-    if 0 < ends_ms(state, scope) <= state.clock_ms:
-        release(state, scope, sentences.brake_timed_out(brake_scopes.count_awaited(state, scope)), waits=False)
+    if 0 < timeout_at_ms(state, scope) <= state.clock_ms:
+        release(state, scope, sentences.brake_timed_out(brake_scopes.count_awaited_holders(state, scope)), waits=False)
     else:
         _release_if_replaced(state, scope, since_ms)
 
 
 def _release_if_replaced(state: State, scope: str, since_ms: int) -> None:
     """Release the brake if all of its missing holders have exited, and enough new holders have replaced them."""
-    missing = brake_scopes.count_awaited(state, scope)
+    missing = brake_scopes.count_awaited_holders(state, scope)
     all_may_have_exited = 0 < missing <= len(state.exits) and missing < brake_scopes.AWAITED_MAX
     if not all_may_have_exited:
         return
-    losses = departures.losses(state, scope)
+    losses = departures.get_loss_record(state, scope)
     if state.clock_ms < losses.checked_ms + REPLACED_CHECK_MS:
         return
-    all_have_exited = all(departures.has_exited(state, key) for key in brake_scopes.awaited(state, scope))
+    all_have_exited = all(departures.has_exited(state, key) for key in brake_scopes.awaited_holders(state, scope))
     if all_have_exited and departures.are_replaced(state, scope, since_ms):
         state.losses.put(scope, replace(losses, checked_ms=state.clock_ms, replaced_ms=state.clock_ms))
         release(state, scope, sentences.holders_replaced(missing), returning=True)
@@ -445,7 +445,7 @@ def _release_if_returned(state: State, name: str) -> None:
     namespace = state.namespaces[name]
     missing = len(state.brake_missing[name])
     known = namespace.brake_known_holders
-    is_needed = too_many(namespace.brake, missing, known) if known else missing > 0
+    is_needed = too_many_missing(namespace.brake, missing, known) if known else missing > 0
     if not is_needed:
         release(state, name, sentences.holders_returned(missing, known), returning=True)
 
@@ -459,7 +459,7 @@ def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
         return
     missing = len(state.fleet_missing)
     silent = mass_losses.estimate_silent(state)
-    if too_many(fleet.settings, missing + silent, fleet.known_holders):
+    if too_many_missing(fleet.settings, missing + silent, fleet.known_holders):
         state.fleet = replace(fleet, checked_ms=state.clock_ms)
     else:
         release(state, FLEET, sentences.fleet_returned(missing, fleet.known_holders, silent), returning=True)
@@ -475,7 +475,7 @@ def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, r
     _forget_missing_holders(state, scope)
     state.brake_reviews.discard(scope)
     wait_ms = _wait_after_release_ms(state, scope, waits=waits, returning=returning)
-    brake_scopes.store_released(state, scope, state.passed_ms(wait_ms))
+    brake_scopes.mark_released(state, scope, state.passed_ms(wait_ms))
     event_type = EventType.FLEET_BRAKE_RELEASED if scope == FLEET else EventType.BRAKE_RELEASED
     state.emit(event_type, scope, detail=reason)
 
@@ -490,7 +490,7 @@ def _forget_missing_holders(state: State, scope: str) -> None:
         state.brake_missing.pop(scope, None)
     for name, holder in list(state.exits):
         if scope in (FLEET, name):
-            departures.forget(state, (name, holder))
+            departures.forget_exit(state, (name, holder))
 
 
 def _wait_after_release_ms(state: State, scope: str, *, waits: bool, returning: bool) -> int:
@@ -536,18 +536,18 @@ def _choose_held_namespaces(state: State) -> None:
     # Holders have different TTLs, so the first expiries of one network failure may be up to a maximum TTL old.
     earliest_loss_ms = max(0, state.clock_ms - HEARTBEAT_TTL_MS_MAX)
     for each in state.namespaces.values():
-        losses = departures.losses(state, each.name)
+        losses = departures.get_loss_record(state, each.name)
         has_losses = each.name in with_missing_holders or losses.silent_ms > earliest_loss_ms
         is_still_held = losses.is_held and _is_fleet_brake_active(state)
         _set_held_by_fleet_brake(state, each.name, is_held=has_losses or is_still_held or each.brake_engaged)
 
 
 def _set_held_by_fleet_brake(state: State, name: str, *, is_held: bool) -> None:
-    if (losses := departures.losses(state, name)).is_held != is_held:
+    if (losses := departures.get_loss_record(state, name)).is_held != is_held:
         state.losses.put(name, replace(losses, is_held=is_held))
 
 
-def end_fleet_wait(state: State, name: str) -> None:
+def skip_fleet_release_delay(state: State, name: str) -> None:
     """Let a namespace skip the delay that follows the release of the fleet brake.
 
     Call this when an operator releases the namespace's own brake. It does nothing while the fleet brake is engaged.
@@ -556,11 +556,13 @@ def end_fleet_wait(state: State, name: str) -> None:
         _set_held_by_fleet_brake(state, name, is_held=False)
 
 
-def assume_losses(state: State) -> None:
+def migrate_loss_records(state: State) -> None:
     """On upgrade, mark every namespace that may have lost holders as subject to the fleet brake.
 
     Older feature levels did not record which namespaces had lost holders.
     """
     for name in state.namespaces:
         if _is_fleet_brake_active(state) or state.expired_holders.get(name):
-            state.losses.put(name, replace(departures.losses(state, name), silent_ms=state.clock_ms, is_held=True))
+            state.losses.put(
+                name, replace(departures.get_loss_record(state, name), silent_ms=state.clock_ms, is_held=True)
+            )

@@ -48,7 +48,7 @@ class _Silent(NamedTuple):
 # -- Verdicts ----------------------------------------------------------------------------------------------------------
 
 
-def judge(state: State, session: Session) -> None:
+def evaluate_session_silence(state: State, session: Session) -> None:
     """Record whether this session stopped renewing as part of a network failure.
 
     Call this when the session's silence wait begins. It reads every overdue session, and records the same verdict for
@@ -59,7 +59,7 @@ def judge(state: State, session: Session) -> None:
         _evaluate_silences_near(state, session.namespace, state.heard_ms(session))
 
 
-def judge_idle(state: State, name: str) -> None:
+def evaluate_idle_silences(state: State, name: str) -> None:
     """Record whether the namespace's idle holders that this sweep found silent are part of a network failure."""
     for loss in reversed(state.idle_losses.rows.values()):
         if loss.lost_ms < state.clock_ms:
@@ -110,7 +110,7 @@ def _get_verdict(state: State, silent: _Silent) -> CutVerdict:
 # -- Queries -----------------------------------------------------------------------------------------------------------
 
 
-def count(state: State, sessions: Iterable[Overdue]) -> dict[str, int]:
+def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str, int]:
     """Return how many holders went silent together, for each scope in which a network failure is suspected.
 
     This counts the holders of `sessions`, and the silent holders that have no leases. It includes namespaces whose
@@ -125,7 +125,7 @@ def count(state: State, sessions: Iterable[Overdue]) -> dict[str, int]:
     return silent_counts
 
 
-def is_pending(state: State, scope: str) -> bool:
+def has_pending_cut(state: State, scope: str) -> bool:
     """Return True if the scope has holders that went silent in a network failure, and are still being waited for."""
     in_scope = (each for each in _all_silences(state) if scope in (FLEET, each.namespace))
     verdicts = (_get_verdict(state, each) for each in in_scope)
@@ -145,15 +145,17 @@ def _find_cut(state: State, scope: str, candidates: list[_Silent], silent: list[
     if len(together) < settings.holders_min:
         return None
     busy = _holders_with_leases(together)
-    idle = idle_holders.count(state, set(_namespaces_in_scope(state, scope)), (each.heard_ms for each in together))
-    if brake_scopes.count_sources([*busy, *idle.silent]) < settings.holders_min:
+    idle = idle_holders.count_idle_holders(
+        state, set(_namespaces_in_scope(state, scope)), (each.heard_ms for each in together)
+    )
+    if brake_scopes.count_distinct_holders([*busy, *idle.silent]) < settings.holders_min:
         return None
     missing = len(busy) + len(idle.silent)
     known_busy = _count_holders_with_leases(state, scope, len(busy), silent)
     known = known_busy + len(idle.silent) + idle.present
     known = mass_losses.without_growth(known, scope, (_get_verdict(state, each) for each in together))
     cut = Cut(missing, max(missing, known))
-    return cut if brake_scopes.too_many(settings, cut.silent, cut.known) else None
+    return cut if brake_scopes.too_many_missing(settings, cut.silent, cut.known) else None
 
 
 def _largest_group_in_window(silent: list[_Silent], window_ms: int) -> list[_Silent]:
@@ -179,7 +181,7 @@ def _count_holders_with_leases(state: State, scope: str, missing: int, silent: l
     with_leases = sum(state.renewers_with_leases.get(each, 0) for each in names)
     silent_at_other_times = len(_holders_with_leases(silent)) - missing
     known = with_leases - silent_at_other_times
-    return mass_losses.without_replacements(known, missing, departures.newcomers(state, names))
+    return mass_losses.without_replacements(known, missing, departures.count_newcomers(state, names))
 
 
 def _holders_with_leases(silent: Iterable[_Silent]) -> set[HolderKey]:
@@ -197,7 +199,9 @@ def _silence_of_session(session: Overdue) -> _Silent:
 
 
 def _idle_silences(state: State) -> Iterator[_Silent]:
-    return (_Silent(each.heard_ms, "", each.namespace, each.holder) for each in idle_holders.awaited(state))
+    return (
+        _Silent(each.heard_ms, "", each.namespace, each.holder) for each in idle_holders.awaited_silent_holders(state)
+    )
 
 
 def _group_by_scope(state: State, silent: Iterable[_Silent]) -> dict[str, list[_Silent]]:

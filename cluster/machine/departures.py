@@ -60,7 +60,7 @@ SPANS_MAX = 64
 # -- Streams -----------------------------------------------------------------------------------------------------------
 
 
-def note_attached(state: State, session: Session, opening: RenewSessions) -> None:
+def record_stream_opened(state: State, session: Session, opening: RenewSessions) -> None:
     """Record that the session has opened a new stream, which replaces its previous stream."""
     previous = state.streams.get(session.id)
     steady_ms = previous.steady_ms if previous else 0
@@ -68,7 +68,7 @@ def note_attached(state: State, session: Session, opening: RenewSessions) -> Non
     state.streams.put(session.id, SessionStream(session.id, opening.stream_id, 0, False, on_time_ms, steady_ms))
 
 
-def note_heartbeat(state: State, session: Session) -> None:
+def record_if_heartbeat_late(state: State, session: Session) -> None:
     """If this heartbeat is late, record that closes of the session's stream must not count as an exit for now.
 
     Call this before renewing the session. When a broken network recovers for a moment, it can deliver old heartbeats
@@ -79,7 +79,7 @@ def note_heartbeat(state: State, session: Session) -> None:
         state.streams.put(session.id, replace(stream, steady_ms=state.clock_ms + stream.on_time_ms // 2))
 
 
-def close_is_news(state: State, session_id: str, stream_id: str) -> bool:
+def should_record_close(state: State, session_id: str, stream_id: str) -> bool:
     """Return True if the close of this stream should be recorded as the exit of the session's holder.
 
     A close may have to be recorded twice, because a last renewal from the exiting program invalidates the first record.
@@ -90,14 +90,14 @@ def close_is_news(state: State, session_id: str, stream_id: str) -> bool:
         return False
     if state.heard_ms(session) < stream.steady_ms:
         return False
-    is_already_recorded = is_closed(state, session) if state.features.silence_waits else stream.is_closed
+    is_already_recorded = is_stream_closed(state, session) if state.features.silence_waits else stream.is_closed
     is_counted = state.features.idle_holders or session_id in state.leases_by_session
     return not is_already_recorded and is_counted and session_id not in state.overdue
 
 
-def note_closed(state: State, operation: NoteStreamClosed) -> Acknowledged:
+def record_stream_closed(state: State, operation: NoteStreamClosed) -> Acknowledged:
     """Record that the client closed a session's stream, unless the session has since renewed or opened a new stream."""
-    if close_is_news(state, operation.session_id, operation.stream_id):
+    if should_record_close(state, operation.session_id, operation.stream_id):
         session = state.sessions[operation.session_id]
         if (session.namespace, state.heard_ms(session)) == (operation.namespace, operation.heard_ms):
             closed = replace(state.streams[session.id], heard_ms=operation.heard_ms, is_closed=True)
@@ -107,7 +107,7 @@ def note_closed(state: State, operation: NoteStreamClosed) -> Acknowledged:
     return Acknowledged()
 
 
-def is_closed(state: State, session: Session) -> bool:
+def is_stream_closed(state: State, session: Session) -> bool:
     """Return True if the client closed the session's stream, and the session has not been renewed since.
 
     Every renewal moves the deadline, including renewals by an open stream or a restore. So an unchanged deadline proves
@@ -117,7 +117,7 @@ def is_closed(state: State, session: Session) -> bool:
     return stream is not None and stream.is_closed and stream.heard_ms + session.ttl_ms == session.deadline_ms
 
 
-def could_show_exit(state: State, session: Session) -> bool:
+def is_exit_detectable(state: State, session: Session) -> bool:
     """Return True if the session has had a stream, with heartbeats frequent enough that an exit would be detected."""
     stream = state.streams.get(session.id)
     return stream is not None and _heartbeat_gap_ms_max(stream, session.ttl_ms) <= CLOSE_SHOWN_TTL_MS_MAX
@@ -126,7 +126,7 @@ def could_show_exit(state: State, session: Session) -> bool:
 def is_renewing(state: State, session: Session, since_ms: int) -> bool:
     """Return True if the session was renewed after `since_ms`, its heartbeats are on time, and no close is recorded."""
     on_time_since_ms = state.clock_ms - session.ttl_ms // 2
-    return state.heard_ms(session) > max(since_ms, on_time_since_ms) and not is_closed(state, session)
+    return state.heard_ms(session) > max(since_ms, on_time_since_ms) and not is_stream_closed(state, session)
 
 
 def is_connected(state: State, session: Session) -> bool:
@@ -140,16 +140,16 @@ def is_connected(state: State, session: Session) -> bool:
     return session.deadline_ms != wait_ends_ms and session.deadline_ms <= state.clock_ms + session.ttl_ms
 
 
-def note_session_end(state: State, session: Session, heard_ms: int) -> None:
+def record_session_end(state: State, session: Session, heard_ms: int) -> None:
     """Store an ended session's last heartbeat, and whether its stream was closed, for use when its leases are swept."""
     if (stream := state.streams.get(session.id)) is not None:
-        state.streams.put(session.id, replace(stream, heard_ms=heard_ms, is_closed=is_closed(state, session)))
+        state.streams.put(session.id, replace(stream, heard_ms=heard_ms, is_closed=is_stream_closed(state, session)))
 
 
 # -- Missing holders ---------------------------------------------------------------------------------------------------
 
 
-def last_heard_ms(state: State, lease: Lease) -> int:
+def last_renewal_ms(state: State, lease: Lease) -> int:
     """Return when the holder of an expired lease last renewed it.
 
     For a session without a stream, the result is an estimate that is slightly too late.
@@ -160,7 +160,7 @@ def last_heard_ms(state: State, lease: Lease) -> int:
     return ended_ms - lease.ttl_ms
 
 
-def is_before_restore(state: State, heard_ms: int) -> bool:
+def has_no_contact_since_restore(state: State, heard_ms: int) -> bool:
     """Return True if a holder whose last renewal was at `heard_ms` has not been in contact since the latest restore.
 
     A restore restarts every TTL, so it looks like a renewal at the time of the restore.
@@ -169,7 +169,7 @@ def is_before_restore(state: State, heard_ms: int) -> bool:
     return restore is not None and heard_ms <= restore.clock_ms + SWEEP_LAG_MS
 
 
-def note_loss(state: State, lease: Lease) -> int | None:
+def record_lease_expiry(state: State, lease: Lease) -> int | None:
     """Record whether the holder of an expired lease exited or went silent. Call this before the brakes count the
     expiry.
 
@@ -177,10 +177,10 @@ def note_loss(state: State, lease: Lease) -> int | None:
     """
     key = (lease.namespace, lease.holder)
     stream = state.streams.get(lease.session_id)
-    heard_ms = last_heard_ms(state, lease)
+    heard_ms = last_renewal_ms(state, lease)
     if state.features.scale_ins:
         gone_ms = stream.closed_ms if stream is not None and stream.is_closed else heard_ms
-        note_gone(state, lease.namespace, gone_ms)
+        record_departure_time(state, lease.namespace, gone_ms)
     heartbeat_gap_ms = _heartbeat_gap_ms_max(stream, lease.ttl_ms)
     if state.features.silence_waits:
         verdict = None if stream is None or stream.is_closed else stream.verdict
@@ -191,21 +191,21 @@ def note_loss(state: State, lease: Lease) -> int | None:
         if not is_missing(state, key):
             state.exits.put(key, Marked(*key))
         return None
-    note_silence(state, key, heard_ms, has_stream=stream is not None)
+    record_silence(state, key, heard_ms, has_stream=stream is not None)
     was_exit_detectable = stream is not None and heartbeat_gap_ms <= CLOSE_SHOWN_TTL_MS_MAX
-    if was_exit_detectable and not losses(state, lease.namespace).had_stream:
-        state.losses.put(lease.namespace, replace(losses(state, lease.namespace), had_stream=True))
+    if was_exit_detectable and not get_loss_record(state, lease.namespace).had_stream:
+        state.losses.put(lease.namespace, replace(get_loss_record(state, lease.namespace), had_stream=True))
     return heard_ms
 
 
-def note_gone(state: State, name: str, gone_ms: int) -> None:
+def record_departure_time(state: State, name: str, gone_ms: int) -> None:
     """Update the latest time at which a missing holder of the namespace exited or sent its last heartbeat."""
-    known = losses(state, name)
+    known = get_loss_record(state, name)
     if gone_ms > known.gone_ms:
         state.losses.put(name, replace(known, gone_ms=gone_ms))
 
 
-def note_declared_exit(state: State, session: Session) -> None:
+def record_exit_by_operator(state: State, session: Session) -> None:
     """Record a missing holder as exited because somebody else, usually an operator, has closed its session."""
     key = (session.namespace, session.holder)
     if state.features.declared_exits and is_missing(state, key):
@@ -222,7 +222,7 @@ def _heartbeat_gap_ms_max(stream: SessionStream | None, ttl_ms: int) -> int:
 
 def _record_silence_span(state: State, name: str, span: Span) -> None:
     """Record the time range in which a holder went silent, unless a very similar range was just recorded."""
-    old = losses(state, name)
+    old = get_loss_record(state, name)
     window_ms = state.namespaces[name].brake.window_ms
     step_ms = window_ms // SPANS_PER_WINDOW
     for each in reversed(old.spans):
@@ -239,10 +239,10 @@ def _recent_spans(state: State, name: str) -> list[Span]:
     """
     window_ms = state.namespaces[name].brake.window_ms
     since_ms = state.clock_ms - window_ms - window_ms // SPANS_PER_WINDOW
-    return [each for each in losses(state, name).spans if each.lost_ms >= since_ms]
+    return [each for each in get_loss_record(state, name).spans if each.lost_ms >= since_ms]
 
 
-def spans_of(state: State, recent: Mapping[str, Collection[str]]) -> list[Span]:
+def recent_silence_spans(state: State, recent: Mapping[str, Collection[str]]) -> list[Span]:
     """Return the time ranges in which the holders of recently expired leases went silent.
 
     `recent` maps each namespace to its holders whose leases expired recently.
@@ -261,7 +261,7 @@ def went_silent_alone(state: State, lease: Lease) -> bool:
     return stream.heard_ms + lease.ttl_ms + 2 * state.namespaces[lease.namespace].brake.window_ms < state.clock_ms
 
 
-def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:
+def find_unrelated_silent_holders(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:
     """Return the holders with overdue sessions that are unrelated to the recent lease expiries.
 
     A holder is unrelated if its overdue sessions have no leases, or went silent more than one brake window before or
@@ -287,7 +287,7 @@ def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[Hol
     return {key for key, is_apart in apart.items() if is_apart}
 
 
-def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: bool) -> None:
+def record_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: bool) -> None:
     """Record that a holder went silent, and update the time after which a new holder counts as a possible replacement.
 
     If the holder had no stream, a rolling deployment that kills its processes looks the same as a silence. In that case
@@ -298,7 +298,7 @@ def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: boo
     after_ms = heard_ms
     if has_stream:
         after_ms = max(arrival_ms(state, key), heard_ms - ROLLOUT_MS)
-    old = losses(state, name)
+    old = get_loss_record(state, name)
     if _has_recent_silence(state, old):
         after_ms = max(min(after_ms, old.newcomers_after_ms), heard_ms - ROLLOUT_MS)
     is_same_incident = _has_recent_silence(state, old) or name in state.brake_missing or bool(state.fleet_missing)
@@ -308,7 +308,7 @@ def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: boo
         state.losses.put(name, new)
 
 
-def losses(state: State, scope: str) -> Losses:
+def get_loss_record(state: State, scope: str) -> Losses:
     """Return the brakes' record about the missing holders of a namespace or of the cluster, or an empty record."""
     return state.losses.get(scope) or Losses(scope)
 
@@ -333,7 +333,7 @@ def has_exited(state: State, key: HolderKey) -> bool:
     return key in state.exits.rows and key[1] not in state.overdue.holders.get(key[0], ())
 
 
-def forget(state: State, key: HolderKey) -> None:
+def forget_exit(state: State, key: HolderKey) -> None:
     """Remove the record of a holder's exit, unless a brake still counts the holder as missing."""
     if key in state.exits.rows and not is_missing(state, key):
         state.exits.pop(key)
@@ -356,9 +356,9 @@ def arrival_ms(state: State, key: HolderKey) -> int:
     return state.arrivals[key].at_ms if key in state.arrivals else 0
 
 
-def newcomers(state: State, names: list[str]) -> int:
+def count_newcomers(state: State, names: list[str]) -> int:
     """Count the new holders with leases, in these namespaces, that may be replacements for silent holders."""
-    records = (losses(state, name) for name in names)
+    records = (get_loss_record(state, name) for name in names)
     after_ms = {
         each.scope: each.newcomers_after_ms
         for each in records
@@ -377,11 +377,11 @@ def newcomers(state: State, names: list[str]) -> int:
 
 def are_replaced(state: State, scope: str, since_ms: int) -> bool:
     """Return True if enough of a brake's missing holders were replaced that about as many holders renew as before."""
-    needed = brake_scopes.count_awaited(state, scope)
-    if known := brake_scopes.known_holders(state, scope):
+    needed = brake_scopes.count_awaited_holders(state, scope)
+    if known := brake_scopes.holder_count_when_engaged(state, scope):
         may_stay_away = known - ceil(REPLACED_SHARE * known)
         needed = min(needed, known) - may_stay_away
-    return _count_replaced(state, brake_scopes.awaited(state, scope), since_ms) >= max(1, needed)
+    return _count_replaced(state, brake_scopes.awaited_holders(state, scope), since_ms) >= max(1, needed)
 
 
 def _count_replaced(state: State, missing: Iterable[HolderKey], since_ms: int) -> int:

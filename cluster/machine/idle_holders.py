@@ -36,7 +36,7 @@ class IdleCount(NamedTuple):
     present: int = 0
 
 
-def note_expiry(state: State, session: Session) -> bool:
+def record_session_expiry(state: State, session: Session) -> bool:
     """Record the expiry of a session if its holder had no leases.
 
     Return True if the holder went silent without exiting. The caller must then check for a network failure.
@@ -45,12 +45,12 @@ def note_expiry(state: State, session: Session) -> bool:
     if not state.features.idle_holders or not _is_idle(state, key):
         return False
     heard_ms = state.heard_ms(session)
-    if departures.is_before_restore(state, heard_ms):
+    if departures.has_no_contact_since_restore(state, heard_ms):
         return False
-    has_exited = departures.is_closed(state, session)
-    is_silent = not has_exited and departures.could_show_exit(state, session)
+    has_exited = departures.is_stream_closed(state, session)
+    is_silent = not has_exited and departures.is_exit_detectable(state, session)
     gone_ms = state.streams[session.id].closed_ms if has_exited else heard_ms
-    departures.note_gone(state, session.namespace, gone_ms)
+    departures.record_departure_time(state, session.namespace, gone_ms)
     _forget_old_losses(state)
     state.idle_losses.discard(key)  # reinsert the holder, to keep the table ordered by expiry time
     state.idle_losses.keep(key, IdleLoss(*key, heard_ms, state.clock_ms, is_silent, has_exited), COUNTED_MAX)
@@ -80,7 +80,7 @@ def silent_losses(state: State) -> Iterator[IdleLoss]:
     return (each for each in state.idle_losses.values() if each.is_silent)
 
 
-def awaited(state: State) -> Iterator[IdleLoss]:
+def awaited_silent_holders(state: State) -> Iterator[IdleLoss]:
     """Yield the idle holders that went silent so recently that the cluster would still wait for them if they had
     leases.
     """
@@ -94,7 +94,9 @@ def awaited_until_ms(state: State, loss: IdleLoss) -> int:
     return loss.lost_ms + max(AWAITED_MS_MIN, state.namespaces[loss.namespace].silence_wait_ms)
 
 
-def exited_with_everybody(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> list[HolderKey]:
+def find_exited_if_nobody_renews(
+    state: State, names: Collection[str], heard_times_ms: Iterable[int]
+) -> list[HolderKey]:
     """Return the idle holders that exited together with the missing holders, if nobody in these namespaces renews.
 
     Return an empty list if any session is still sending heartbeats. `heard_times_ms` contains the times of the missing
@@ -103,11 +105,13 @@ def exited_with_everybody(state: State, names: Collection[str], heard_times_ms: 
     if not _can_count(state, names):
         return []
     sessions = (session for name in names for session in state.sessions_in(name))
-    if any(each.id not in state.overdue and not departures.is_closed(state, each) for each in sessions):
+    if any(each.id not in state.overdue and not departures.is_stream_closed(state, each) for each in sessions):
         return []
     times_ms = sorted(heard_times_ms)
     exited = {
-        (each.namespace, each.holder) for each in _idle_sessions(state, names) if departures.is_closed(state, each)
+        (each.namespace, each.holder)
+        for each in _idle_sessions(state, names)
+        if departures.is_stream_closed(state, each)
     }
     for key, loss in state.idle_losses.rows.items():
         is_counted = loss.namespace in names and _is_idle(state, key)
@@ -116,7 +120,7 @@ def exited_with_everybody(state: State, names: Collection[str], heard_times_ms: 
     return sorted(exited)
 
 
-def count(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> IdleCount:
+def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> IdleCount:
     """Count the idle holders of these namespaces that went silent with the missing holders, and those still renewing.
 
     `heard_times_ms` contains the times of the missing holders' last heartbeats.
@@ -192,6 +196,8 @@ def _may_be_replacement(state: State, key: HolderKey, silent_since_ms: int) -> b
     so does not replace them.
     """
     name, _ = key
-    newcomers_after_ms = max(departures.losses(state, name).newcomers_after_ms, silent_since_ms - departures.ROLLOUT_MS)
+    newcomers_after_ms = max(
+        departures.get_loss_record(state, name).newcomers_after_ms, silent_since_ms - departures.ROLLOUT_MS
+    )
     next_rollout_ms = newcomers_after_ms + state.namespaces[name].brake.window_ms
     return departures.arrival_ms(state, key) > min(silent_since_ms, next_rollout_ms)

@@ -123,7 +123,7 @@ def _last_stop_ended_ms(state: State, resource: Resource) -> int:
         fleet = state.fleet or FleetBrake()
         ends_ms += [namespace.cleanups_not_before_ms, fleet.cleanups_not_before_ms]
         if namespace.brake_engaged or fleet.engaged:
-            ends_ms.append(brakes.limit_ms(state, resource))
+            ends_ms.append(brakes.delay_limit_ms(state, resource))
     return max((each for each in ends_ms if each <= state.clock_ms), default=0)
 
 

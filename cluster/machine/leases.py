@@ -150,7 +150,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         state.note_renewer(lease.namespace, lease.holder)
         if state.features.causes and not kind:
             resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
-    brakes.note_return(state, namespace, holder)
+    brakes.record_holder_return(state, namespace, holder)
     return _build_grant(state, view_lease(state, lease, state.clock_ms), resource)
 
 
@@ -272,8 +272,8 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     leases = state.leases.rows
     namespace = operation.namespace
     clock_ms = state.clock_ms
-    is_brake_waiting = brakes.listens(state, namespace)
-    renewers = brakes.renewers(state, namespace)
+    is_brake_waiting = brakes.is_waiting_for_holders(state, namespace)
+    renewers = brakes.known_renewing_holders(state, namespace)
     caller = operation.caller
     lockout_records = state.lockouts.rows
     has_kinds = state.features.lease_kinds
@@ -315,7 +315,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
             if renewers is not None and holder not in renewers:
                 state.note_renewer(namespace, holder)
             if is_brake_waiting:
-                brakes.note_return(state, namespace, holder)
+                brakes.record_holder_return(state, namespace, holder)
     state.leases.prolong(prolonged)
     return LeasesRenewed(tuple(remaining), tuple(refusals))
 
@@ -468,7 +468,7 @@ def end(
         ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
         comebacks.note_absence(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
     if reason in EXPIRY and not brakes.is_timer(state, lease):
-        brakes.note_expiry(state, lease, kind)
+        brakes.record_lease_expiry(state, lease, kind)
 
 
 def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, detail: Sentence = NOTHING) -> None:
@@ -596,9 +596,9 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
         comebacks.note_admitted(state, operation.ticket_id, session)
     lockouts.note_accepted(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
-    if brakes.renewers(state, session.namespace) is not None:
+    if brakes.known_renewing_holders(state, session.namespace) is not None:
         state.note_renewer(session.namespace, session.holder)
-    brakes.note_return(state, session.namespace, session.holder)
+    brakes.record_holder_return(state, session.namespace, session.holder)
     return SessionOpened(view_session(state, session, state.clock_ms))
 
 
@@ -617,14 +617,14 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
     """Extend a session's deadline to one full TTL from now, and return the updated session."""
     if state.lockouts.rows or (caller is not None and caller.expires_unix_ms):
         lockouts.note_accepted(state, lockouts.session_key(session.id), caller)
-    renewers = brakes.renewers(state, session.namespace)
+    renewers = brakes.known_renewing_holders(state, session.namespace)
     if renewers is not None and session.holder not in renewers:
         state.note_renewer(session.namespace, session.holder)
-    if brakes.listens(state, session.namespace):
-        brakes.note_return(state, session.namespace, session.holder)
+    if brakes.is_waiting_for_holders(state, session.namespace):
+        brakes.record_holder_return(state, session.namespace, session.holder)
     deadline_ms = state.clock_ms + session.ttl_ms
     if session.id in state.streams.rows:
-        departures.note_heartbeat(state, session)
+        departures.record_if_heartbeat_late(state, session)
     if state.overdue.rows and state.overdue.discard(session.id):
         # An overdue session's timer may be set to the end of the long wait for silent holders, which is too late.
         state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
@@ -654,7 +654,7 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
         else:
             remaining.append(renew_session(state, session, caller).ttl_ms)
             if operation.stream_id:
-                departures.note_attached(state, session, operation)
+                departures.record_stream_opened(state, session, operation)
     return SessionsRenewed(tuple(remaining), tuple(refusals))
 
 
@@ -671,10 +671,14 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
     if since_ms is not None and (refusal := overdue.refuse_unless_silent(state, session, since_ms)):
         return refusal
     lease_count = state.leases_by_session.count(session.id)
-    if state.features.departures and brakes.listens(state, session.namespace) and not operation.on_behalf:
-        brakes.note_return(state, session.namespace, session.holder)
+    if (
+        state.features.departures
+        and brakes.is_waiting_for_holders(state, session.namespace)
+        and not operation.on_behalf
+    ):
+        brakes.record_holder_return(state, session.namespace, session.holder)
     if operation.on_behalf:
-        departures.note_declared_exit(state, session)
+        departures.record_exit_by_operator(state, session)
     relied_until_ms = overdue.promised_ms(state, session) if operation.on_behalf else 0
     end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor, was_silent=since_ms is not None)
     return SessionClosed(lease_count)
@@ -708,7 +712,7 @@ def end_session(
     if state.leases_by_session.count(session.id):
         state.draining.put(session.id, ended)
         lockouts.note_session_end(state, session, heard_ms)
-        departures.note_session_end(state, session, heard_ms)
+        departures.record_session_end(state, session, heard_ms)
     else:
         retire_session(state, ended)
     state.emit(

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import xxhash
 
 from garbagetruck.cluster.machine import brake_scopes, departures, idle_holders
-from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many
+from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many_missing
 from garbagetruck.cluster.machine.model import CutVerdict, HolderKey, Session, Span
 from garbagetruck.cluster.machine.state import State
 
@@ -96,9 +96,9 @@ def find(state: State, scope: str) -> MassLoss | None:
     if loss.known > loss.missing:
         loss = loss._replace(known=max(loss.missing, without_growth(loss.known, scope, evidence.verdicts)))
     settings = brake_scopes.settings(state, scope)
-    if not too_many(settings, loss.missing, loss.known):
+    if not too_many_missing(settings, loss.missing, loss.known):
         return None
-    sources = brake_scopes.count_sources(loss.holders) + loss.estimated
+    sources = brake_scopes.count_distinct_holders(loss.holders) + loss.estimated
     if state.features.holders_by_host and sources < settings.holders_min:
         return None
     return loss
@@ -119,8 +119,8 @@ def _gather_evidence(state: State, scope: str) -> _Evidence | None:
         estimated = 0
     holders = state.renewers_with_leases if state.features.renewers else state.holders.counts
     with_leases = sum(holders.get(name, 0) for name in names)
-    spans = departures.spans_of(state, lost)
-    idle_exits = idle_holders.exited_with_everybody(state, lost, (each.from_ms for each in spans))
+    spans = departures.recent_silence_spans(state, lost)
+    idle_exits = idle_holders.find_exited_if_nobody_renews(state, lost, (each.from_ms for each in spans))
     return _Evidence(lost, unheard, estimated, with_leases, spans, idle_exits)
 
 
@@ -138,18 +138,18 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     known_min = without_growth(known_min, scope, evidence.verdicts)
 
     def may_engage_with(newcomers: int) -> bool:
-        return too_many(settings, missing_max, without_replacements(known_min, missing_max, newcomers))
+        return too_many_missing(settings, missing_max, without_replacements(known_min, missing_max, newcomers))
 
     # The number of all arrivals is a cheap upper bound on the newcomers, so it is tried first.
     if not may_engage_with(len(state.arrivals)):
         return False
-    return may_engage_with(departures.newcomers(state, list(evidence.lost)))
+    return may_engage_with(departures.count_newcomers(state, list(evidence.lost)))
 
 
 def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
     """Return the exact missing and known holders among the busy ones: those that have leases, or just lost one."""
     names = list(evidence.lost)
-    unrelated_silent = departures.silent_apart(state, evidence.lost)
+    unrelated_silent = departures.find_unrelated_silent_holders(state, evidence.lost)
     lost = [(name, holder) for name in names for holder in evidence.lost[name]]
     unheard: list[HolderKey] = []
     for name in names:
@@ -160,7 +160,7 @@ def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
     unrelated_with_leases = sum(holder in state.renewed_leases[name] for name, holder in unrelated_silent)
     counted_twice = sum(_count_lost_with_leases(state, name) for name in names)
     known = len(lost) + max(0, evidence.with_leases - unrelated_with_leases - counted_twice)
-    known = without_replacements(known, missing, departures.newcomers(state, names))
+    known = without_replacements(known, missing, departures.count_newcomers(state, names))
     return MassLoss(lost, unheard, evidence.estimated, known)
 
 
@@ -170,7 +170,7 @@ def _add_idle_holders(state: State, scope: str, evidence: _Evidence, busy: MassL
     Idle holders that still renew are evidence against a network cut, so they raise the total. They are left out if
     exits alone are enough for the brake, because they prove nothing about holders that exited.
     """
-    idle = idle_holders.count(state, evidence.lost, (each.from_ms for each in evidence.spans))
+    idle = idle_holders.count_idle_holders(state, evidence.lost, (each.from_ms for each in evidence.spans))
     idle_exits = sorted(set(evidence.idle_exits).difference(idle.silent))
     known = busy.known + len(idle.silent) + len(idle_exits)
     if idle.present and not _is_mass_exit(state, scope, busy):
@@ -186,7 +186,7 @@ def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:
     exited = sum(departures.has_exited(state, key) for key in busy.holders)
     if exited == len(busy.holders):
         exited += busy.estimated
-    return too_many(brake_scopes.settings(state, scope), exited, busy.known)
+    return too_many_missing(brake_scopes.settings(state, scope), exited, busy.known)
 
 
 def _count_holders(holders: ByNamespace) -> int:
@@ -254,7 +254,7 @@ def _unheard(state: State, name: str) -> Collection[str]:
         return overdue
     sessions = [each for each in state.sessions_in(name) if each.id in state.leases_by_session]
     heard = {each.holder for each in sessions if not misses_heartbeats(state, each)}
-    not_exited = {each.holder for each in sessions if not departures.is_closed(state, each)}
+    not_exited = {each.holder for each in sessions if not departures.is_stream_closed(state, each)}
     return (not_exited - heard).union(overdue)
 
 

@@ -125,7 +125,7 @@ _STEPS = (
     (Features.remembered_keeps, _set_default_keep_budget),
     (Features.stores, stores.note_earlier_uses),
     (Features.restored_steps, cleanups.mark_restored),
-    (Features.departures, brakes.assume_losses),
+    (Features.departures, brakes.migrate_loss_records),
     (Features.doubts, _put_restored_resources_in_doubt),
     (Features.silence_waits, _record_promised_deadlines),
 )

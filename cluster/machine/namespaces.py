@@ -271,7 +271,7 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
         )
     if releases_brake:
         brakes.release(state, changed.name, sentences.brake_approved(operation.actor, operation.reason))
-        brakes.end_fleet_wait(state, changed.name)
+        brakes.skip_fleet_release_delay(state, changed.name)
     return Acknowledged(changed.revision)
 
 

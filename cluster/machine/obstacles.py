@@ -82,9 +82,9 @@ def _find_namespace_stops(
         stops.append(Wait.PAUSED)
     if with_wait and state.quarantine and _waits_after_restore(state, namespace.name):
         stops.append(Wait.RESTORED)
-    if with_brakes and brakes.holds(state, namespace, with_scale_ins=with_scale_ins):
+    if with_brakes and brakes.delays_cleanups(state, namespace, with_scale_ins=with_scale_ins):
         stops.append(Wait.BRAKE)
-    if with_brakes and brakes.fleet_holds(state, namespace, with_scale_ins=with_scale_ins):
+    if with_brakes and brakes.fleet_delays_cleanups(state, namespace, with_scale_ins=with_scale_ins):
         stops.append(Wait.FLEET_BRAKE)
     may_brake = with_brakes and not stops and state.features.fair_sweep
     if namespace.name in state.retimings.rows or (may_brake and brakes.may_engage(state, namespace)):
@@ -108,7 +108,7 @@ def stops_of(state: State, resource: Resource) -> list[Wait]:
     return _find_namespace_stops(
         state,
         namespace,
-        with_brakes=brakes.concerns(state, resource),
+        with_brakes=brakes.applies_to_orphan(state, resource),
         with_scale_ins=not scale_ins.is_unrelated(state, resource),
         with_wait=with_wait,
         with_reuse=reused_roots.holds(state, resource),
@@ -327,7 +327,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     """Yield an obstacle, with its description and end time, for each stop that applies to this resource."""
 
     def cap_at_brake_limit(ends_ms: int) -> int:
-        return min(ends_ms, brakes.limit_ms(state, resource) or ends_ms)
+        return min(ends_ms, brakes.delay_limit_ms(state, resource) or ends_ms)
 
     namespace = state.namespaces[resource.namespace]
     stops = stops_of(state, resource)
@@ -347,14 +347,16 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     if Wait.BRAKE in stops and namespace.brake_engaged:
         reason = sentences.read_brake_reason(namespace.brake_reason)
         yield Obstacle(
-            Wait.BRAKE, f"{own_brake} is engaged: {reason}", cap_at_brake_limit(brakes.ends_ms(state, namespace.name))
+            Wait.BRAKE,
+            f"{own_brake} is engaged: {reason}",
+            cap_at_brake_limit(brakes.timeout_at_ms(state, namespace.name)),
         )
     elif Wait.BRAKE in stops:
         yield Obstacle(Wait.BRAKE, f"{own_brake} {released}", cap_at_brake_limit(namespace.cleanups_not_before_ms))
     if Wait.FLEET_BRAKE in stops and state.fleet is not None:
         if state.fleet.engaged:
             how = "is engaged: too many holders stopped renewing"
-            ends_ms = brakes.ends_ms(state, brake_scopes.FLEET)
+            ends_ms = brakes.timeout_at_ms(state, brake_scopes.FLEET)
         else:
             how = released
             ends_ms = state.fleet.cleanups_not_before_ms

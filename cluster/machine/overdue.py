@@ -68,8 +68,8 @@ def renew(state: State, session: Session) -> int:
     if due_in_ms(state, session, state.clock_ms) > 0:
         return max(0, session.deadline_ms - state.clock_ms)
     if _mark_overdue(state, session):
-        brakes.judge(state, session.namespace)
-        brakes.judge_fleet(state, alarmed=True)
+        brakes.evaluate_namespace_brake(state, session.namespace)
+        brakes.evaluate_fleet_brake(state, alarmed=True)
     deadline_ms = min(state.clock_ms + session.ttl_ms, _latest_deadline_ms(state, session))
     state.sessions.prolong({session.id: replace(session, deadline_ms=deadline_ms)})
     return max(0, deadline_ms - state.clock_ms)
@@ -95,7 +95,7 @@ def _mark_overdue(state: State, session: Session) -> bool:
     stream = state.streams.get(session.id)
     if stream and stream.verdict:
         state.streams.put(session.id, replace(stream, verdict=None))
-    brakes.note_silence(state, session)
+    brakes.record_overdue_session(state, session)
     return True
 
 
@@ -111,7 +111,7 @@ def outlives(state: State, session: Session) -> bool:
     if deadline_ms < state.clock_ms:
         return False
     _mark_overdue(state, session)
-    cuts.judge(state, session)
+    cuts.evaluate_session_silence(state, session)
     _set_deadline(state, session, deadline_ms)
     return True
 
@@ -123,7 +123,7 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
     """
     if not (state.features.silence_waits and session.id in state.streams and session.id in state.leases_by_session):
         return 0
-    if departures.is_closed(state, session) or lockouts.is_refused(state, session):
+    if departures.is_stream_closed(state, session) or lockouts.is_refused(state, session):
         return 0
     restore = state.restores.get(state.incarnation)
     if restore and state.heard_ms(session) <= restore.clock_ms:

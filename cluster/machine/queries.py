@@ -468,11 +468,11 @@ class Queries:
     @property
     def fleet_brake_ends_ms(self) -> int:
         """When the fleet's brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
-        return brakes.ends_ms(self._state, brake_scopes.FLEET)
+        return brakes.timeout_at_ms(self._state, brake_scopes.FLEET)
 
     def brake_ends_ms(self, namespace: Namespace) -> int:
         """Return when the namespace's brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
-        return brakes.ends_ms(self._state, namespace.name)
+        return brakes.timeout_at_ms(self._state, namespace.name)
 
     @property
     def fleet_missing_holders(self) -> int:
@@ -508,7 +508,7 @@ class Queries:
 
         The count from an engaged brake takes precedence over the count from `silent_together`.
         """
-        return self.silent_together() | brake_status.count_cut_off(self._state)
+        return self.silent_together() | brake_status.count_disconnected_holders(self._state)
 
     def silences(self) -> list[overdue.Silence]:
         """Return the silent sessions that the cluster is still waiting for, the longest silent first."""
@@ -516,7 +516,7 @@ class Queries:
 
     def silent_idle_holders(self) -> list[IdleLoss]:
         """Return the holders without leases that went silent so recently that they are still reported."""
-        return list(idle_holders.awaited(self._state))
+        return list(idle_holders.awaited_silent_holders(self._state))
 
     def awaited_until_ms(self, loss: IdleLoss) -> int:
         """Return the cluster time until which this silent holder without leases is reported."""
@@ -529,7 +529,7 @@ class Queries:
         still open is not cut off, so it is not counted.
         """
         unreachable = (self._state.overdue[each.session_id] for each in self.silences() if not each.has_stream)
-        return cuts.count(self._state, unreachable)
+        return cuts.count_silent_by_scope(self._state, unreachable)
 
     def locked(self) -> list[Resource]:
         """Return the orphans whose target is still locked long after their last lease ended, the oldest first."""
@@ -718,7 +718,7 @@ class Queries:
         """Return True if recording the close of this stream would change the state, by showing that its holder
         exited.
         """
-        return departures.close_is_news(self._state, session_id, stream_id)
+        return departures.should_record_close(self._state, session_id, stream_id)
 
     def latest_stream_id(self, session_id: str) -> str:
         """Return the id of the stream that the session opened last, or "" if the session has never had a stream."""

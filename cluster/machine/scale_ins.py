@@ -101,7 +101,7 @@ def note_engaging(state: State, scope: str, missing: list[HolderKey]) -> None:
     holders.
     """
     names = {name for name, _ in missing}
-    began_ms = max(departures.losses(state, name).gone_ms for name in names)
+    began_ms = max(departures.get_loss_record(state, name).gone_ms for name in names)
     suspects = _list_suspects(state, scope, missing)
     if earlier := review_of(state, scope):
         names.update(earlier.unconfirmed)
@@ -133,7 +133,7 @@ def review_if_due(state: State, scope: str) -> None:
     if review is None or state.clock_ms < review.checked_ms + REVIEW_MS:
         return
     review = replace(review, checked_ms=state.clock_ms, suspects=suspects_of(state, review), scaled_in=())
-    knows_all_missing = brake_scopes.count_awaited(state, scope) < brake_scopes.AWAITED_MAX
+    knows_all_missing = brake_scopes.count_awaited_holders(state, scope) < brake_scopes.AWAITED_MAX
     if review.suspects is not None and knows_all_missing:
         review = _detect_scale_ins(state, review)
     state.brake_reviews.put(scope, review)
@@ -148,7 +148,7 @@ def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
         review = replace(review, renewed_ms=state.clock_ms)
     if silent := _find_new_mass_silence(state, scope, renewing):
         return replace(review, suspects=_merge_suspects(review.suspects, _list_suspects(state, scope, silent)))
-    if review.suspects or cuts.is_pending(state, scope):
+    if review.suspects or cuts.has_pending_cut(state, scope):
         return review
     return replace(review, scaled_in=tuple(name for name in review.confirmed if renewing[name]))
 
@@ -210,13 +210,13 @@ def suspects_of(state: State, review: BrakeReview) -> Suspects:
     since.
     """
     if review.suspects is None:
-        return _list_suspects(state, review.scope, brake_scopes.awaited(state, review.scope))
+        return _list_suspects(state, review.scope, brake_scopes.awaited_holders(state, review.scope))
     return _list_suspects(state, review.scope, review.suspects)
 
 
 def _list_suspects(state: State, scope: str, holders: Iterable[HolderKey]) -> Suspects:
     """Return those of `holders` that the brake waits for and that have not exited, or None if there are too many."""
-    awaited = (key for key in holders if brake_scopes.awaits(state, scope, key))
+    awaited = (key for key in holders if brake_scopes.is_waiting_for(state, scope, key))
     silent = (key for key in awaited if not departures.has_exited(state, key))
     return _sort_unless_too_many(islice(silent, SUSPECTS_MAX + 1))
 
@@ -244,7 +244,7 @@ def _find_new_mass_silence(state: State, scope: str, renewing: dict[str, dict[st
         silent.update((name, holder) for holder in _sample_newly_silent_holders(state, name))
         others.update((name, holder) for holder in holders)
     others -= silent
-    if brake_scopes.too_many(brake_scopes.settings(state, scope), len(silent), len(silent) + len(others)):
+    if brake_scopes.too_many_missing(brake_scopes.settings(state, scope), len(silent), len(silent) + len(others)):
         return silent
     return set()
 
@@ -281,13 +281,15 @@ def renewing_holders(state: State, name: str) -> dict[str, int]:
     renewed += _sample_leases_without_session(state, name)
     for each in renewed:
         latest_ms[each.holder] = max(latest_ms.get(each.holder, 0), each.deadline_ms - each.ttl_ms)
-    gone_ms = departures.losses(state, name).gone_ms
+    gone_ms = departures.get_loss_record(state, name).gone_ms
     return {holder: renewed_ms for holder, renewed_ms in latest_ms.items() if renewed_ms > gone_ms}
 
 
 def _sample_open_sessions(state: State, name: str) -> Iterator[Session]:
     """Yield those of the namespace's oldest `SAMPLED_MAX` sessions whose stream has not been closed."""
-    return (each for each in islice(state.sessions_in(name), SAMPLED_MAX) if not departures.is_closed(state, each))
+    return (
+        each for each in islice(state.sessions_in(name), SAMPLED_MAX) if not departures.is_stream_closed(state, each)
+    )
 
 
 def _sample_leases_without_session(state: State, name: str) -> Iterator[Lease]:

@@ -70,12 +70,12 @@ def sweep(state: State) -> bool:
             budget -= share - left
             fell_due |= ended_grace
     for namespace in sorted(namespaces_to_check):
-        cuts.judge_idle(state, namespace)
-        brakes.judge(state, namespace)
+        cuts.evaluate_idle_silences(state, namespace)
+        brakes.evaluate_namespace_brake(state, namespace)
     for namespace in list(state.brake_missing):
-        brakes.end_if_over(state, namespace)
+        brakes.release_if_timed_out_or_replaced(state, namespace)
         scale_ins.review_if_due(state, namespace)
-    brakes.judge_fleet(state, alarmed=bool(namespaces_to_check) or fell_due)
+    brakes.evaluate_fleet_brake(state, alarmed=bool(namespaces_to_check) or fell_due)
     if state.stories_ms_max:
         _evict_history_by_age(state)
     if state.features.history_by_weight:
@@ -119,7 +119,7 @@ def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[
         elif overdue.outlives(state, state.sessions[key]):
             namespaces_to_check.add(state.sessions[key].namespace)
         else:
-            if idle_holders.note_expiry(state, state.sessions[key]):
+            if idle_holders.record_session_expiry(state, state.sessions[key]):
                 namespaces_to_check.add(state.sessions[key].namespace)
             leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
             budget = _drain_sessions(state, namespace, budget, namespaces_to_check)
