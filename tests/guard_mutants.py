@@ -22,12 +22,12 @@ def _only_the_leaf(shown, trusted):
 
 
 def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.record_lease_expiry):
-    note_expiry(state, lease, kinds.of(state, lease) if state.features.departures else kind)
+    note_expiry(state, lease, kinds.kind_of(state, lease) if state.features.departures else kind)
 
 
 MUTANTS = {
     "nothing-is-in-doubt": (
-        "cluster.machine.doubts.covers",
+        "cluster.machine.doubts.is_in_doubt",
         lambda *_: False,
         "unit/machine/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
     ),
@@ -37,7 +37,7 @@ MUTANTS = {
         "released/test_random_upgrades.py",
     ),
     "a-released-level-gets-a-new-rule": (
-        "cluster.machine.comebacks.note_absence",
+        "cluster.machine.comebacks.record_lost_lease",
         lambda *_, **__: None,
         "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[4-f422cee9]",
     ),
@@ -72,12 +72,12 @@ MUTANTS = {
         "unit/machine/test_departures.py::test_i1_replaced_pods_that_are_cut_off_lose_nothing",
     ),
     "an-earlier-life-outlasts-a-restore": (
-        "cluster.machine.leases._forget_earlier_lives",
+        "cluster.machine.leases._forget_superseded_resources",
         lambda *_: None,
         "integration/test_guarantees.py::test_i9_return_forgets_all_earlier_owners",
     ),
     "a-restored-step-runs-unasked": (
-        "cluster.machine.cleanups._ask_again",
+        "cluster.machine.cleanups._recheck_first_step_if_restored",
         lambda _state, resource: resource,
         "integration/cleanup/test_restored_cleanups.py",
     ),
@@ -107,7 +107,7 @@ MUTANTS = {
         "unit/machine/test_kinds.py::test_i4_timers_of_renewing_holders_engage_no_brake",
     ),
     "a-ticket-admits-nobody": (
-        "cluster.machine.comebacks.admits",
+        "cluster.machine.comebacks.ticket_admits",
         lambda *_: False,
         "unit/machine/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
     ),

@@ -175,7 +175,7 @@ def acquire_granted_during_cleanup(patch: Patch) -> None:
 @mutant(guard="claims: as the leader saw it", breaks="I1", catcher=in_cluster("rerun", "slow"))
 def claim_ignores_resource_revision(patch: Patch) -> None:
     """A claim is granted even if the resource changed after the leader chose it."""
-    patch.setattr(cleanups, "_may_claim", lambda *_, **__: None)
+    patch.setattr(cleanups, "_check_claim", lambda *_, **__: None)
     # The table of transitions would stop the node first, and the oracle would go untested.
     lenient = {state: {**row, "claim": CLAIMED} for state, row in transitions.TRANSITIONS.items()}
     patch.setattr(transitions, "TRANSITIONS", lenient)
@@ -207,7 +207,7 @@ def brake_releases_before_late_holders(patch: Patch) -> None:
 @mutant(guard="lists: in order", breaks="I1", catcher=in_cluster("lists", "slow", names="out of order"))
 def a_list_runs_out_of_order(patch: Patch) -> None:
     """After the first cleanup of a list, the others run from the last one backwards."""
-    complete = cleanups._complete
+    complete = cleanups._complete_current_cleanup
 
     def reordered(state: State, *given: Any, **options: Any) -> Any:
         rest = complete(state, *given, **options)
@@ -218,7 +218,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
             state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes, rest.trash
         )
 
-    patch.setattr(cleanups, "_complete", reordered)
+    patch.setattr(cleanups, "_complete_current_cleanup", reordered)
 
 
 @mutant(

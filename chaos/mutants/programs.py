@@ -54,7 +54,7 @@ def a_keep_cannot_be_taken_back(patch: Patch) -> None:
 )
 def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
     """An album is erased while a block reads one of its photos."""
-    patch.setattr(keeps, "note_reader", lambda state, key: None)
+    patch.setattr(keeps, "record_reader", lambda state, key: None)
 
 
 @mutant(
@@ -153,7 +153,7 @@ def stores_are_not_compared(patch: Patch) -> None:
 @mutant(guard="keeps: other names", breaks="I14", catcher=in_programs("retract", "slow", names=DELETED_THOUGH_KEPT))
 def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
     """One name erases a file that another name keeps, too."""
-    patch.setattr(keeps, "_may_end_others", lambda *_: None)
+    patch.setattr(keeps, "_check_keeps_of_other_names", lambda *_: None)
 
 
 @mutant(
@@ -167,7 +167,7 @@ def a_keep_leaves_its_embargo(patch: Patch) -> None:
 @mutant(guard="lost answers", breaks="I13", catcher=in_programs("restarts", "scratch", names="called already gone"))
 def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
     """A file whose deletion lost its report goes into the history as "nothing was there"."""
-    patch.setattr(cleanups, "_note_unknown_effect", lambda state, resource, *_, **__: resource)
+    patch.setattr(cleanups, "_record_possible_deletion", lambda state, resource, *_, **__: resource)
 
 
 @mutant(guard="tickets: failed blocks", breaks="I1", catcher=in_programs("temp", "take_over", "slow", names="a ticket"))
@@ -198,7 +198,7 @@ def use_takes_no_lease_for_a_part(patch: Patch) -> None:
 @mutant(guard="tickets: limits", breaks="I12", catcher=in_programs("disk_alarm", "temp", "take_over", names="I12: "))
 def an_alarm_refuses_a_ticket(patch: Patch) -> None:
     """An alarm keeps consumers from their uploads, until the tickets have expired."""
-    patch.setattr(comebacks, "admits", lambda *_: False)
+    patch.setattr(comebacks, "ticket_admits", lambda *_: False)
 
 
 @mutant(guard="tickets: lost answers", breaks="I15", catcher=in_programs("temp", "cancel", names=LEFT))

@@ -19,7 +19,7 @@ from garbagetruck.base.waits import REPEATED, EndedBy, Wait
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import sentences
-from garbagetruck.cluster.machine.expectations import if_released
+from garbagetruck.cluster.machine.expectations import copy_as_if_released
 from garbagetruck.cluster.machine.model import (
     KEPT,
     AnswerKind,
@@ -551,7 +551,7 @@ def _after_last_lease(resource: Resource, told: Story, machine: Queries) -> str:
         return "" if told.kept_ms is None else "; it was kept, so it is not cleaned"
     if other := next((each for each in told.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
         return f"; after the last one it is not cleaned, because {description_of(other)}"
-    grace, short = (_span(machine.grace_ms(each)) for each in (resource, if_released(resource)))
+    grace, short = (_span(machine.grace_ms(each)) for each in (resource, copy_as_if_released(resource)))
     when = f"{grace} after the last one ends" if short == grace else f"{short} after a release ({grace} after expiry)"
     when, ordered = ("as soon as the last one ends", ", by an operator's order") if resource.grace_ended else (when, "")
     spared = f"; kept: {', '.join(told.kept_targets)}" if told.kept_targets else ""

@@ -62,7 +62,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
         return False
     if resource.holds or resource.claim is not None or not state.will_be_cleaned(resource):
         return False
-    if any(kinds.of(state, state.leases[each]) is HEARTBEAT for each in resource.leases):
+    if any(kinds.kind_of(state, state.leases[each]) is HEARTBEAT for each in resource.leases):
         return False
     unused_since_ms = max(state.absent_hosts[host].since_ms, _last_used_ms(state, resource))
     has_waited = clock_ms - unused_since_ms > absent_ms_max

@@ -16,7 +16,7 @@ Invariants (I1, I4, I5):
 - A kept (permanent) target is never claimed (I14). If any step of a resource was skipped because of a keep, the
   resource finally ends as forgotten, and never as cleaned.
 - If a target is found to be gone, the outcome depends on what is known about earlier attempts (I13): see
-  `_note_unknown_effect`.
+  `_record_possible_deletion`.
 - The size of a cleanup is the sum of the bytes that its attempts reported. If a report is missing, it is the size that
   was observed for a claim, or unknown.
 """
@@ -106,7 +106,7 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
     """Grant an executor the exclusive right to attempt a resource's cleanup until a deadline, or return a refusal."""
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
-    if refusal := _may_claim(state, operation, resource, sweep_behind=sweep_behind):
+    if refusal := _check_claim(state, operation, resource, sweep_behind=sweep_behind):
         return refusal
     assert resource is not None, "checked above"
     assert resource.cleanup is not None, "checked above"
@@ -144,7 +144,7 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
     return CleanupClaimed(current_claim.token, current_claim.attempt, current_claim.deadline_ms)
 
 
-def _may_claim(
+def _check_claim(
     state: State, operation: ClaimCleanup, resource: Resource | None, *, sweep_behind: bool
 ) -> Refused | None:
     """Return a refusal if the resource is missing, has changed, or may not be cleaned now. Otherwise return None."""
@@ -191,7 +191,7 @@ def _apply_not_gone_report(
     elif result in _PROGRESS:
         resource = transitions.mark_removed(state, resource, operation.removed_bytes)
     else:
-        resource = _note_unknown_effect(
+        resource = _record_possible_deletion(
             state, resource, current_claim, operation.removed_bytes, unanswered=operation.unanswered
         )
     if result is ReportResult.KEEP:
@@ -339,7 +339,7 @@ def _trash_times(resource: Resource, until_ms: int) -> TrashTimes:
     return times if any(times) else ()
 
 
-def _note_unknown_effect(
+def _record_possible_deletion(
     state: State, resource: Resource, current_claim: Claim, removed_bytes: int | None = None, *, unanswered: bool
 ) -> Resource:
     """Record that an attempt may have deleted the target, in case a later attempt finds the target gone.
@@ -383,7 +383,7 @@ def _auto_retry_dead_letters(state: State, handler: str) -> None:
     """Retry a few dead letters of a handler that has just succeeded. Each retry that succeeds triggers more retries."""
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_PER_SUCCESS_MAX]:
         dead = state.resources.of_generation(generation)
-        _ask_again(state, transitions.revive(state, dead))
+        _recheck_first_step_if_restored(state, transitions.revive(state, dead))
         state.chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
 
 
@@ -486,7 +486,7 @@ def _clamp_delay_ms(again_in_ms: int) -> int:
     return min(max(0, again_in_ms), AGAIN_MS_MAX)
 
 
-def lapse(state: State, resource: Resource) -> None:
+def expire_claim(state: State, resource: Resource) -> None:
     """End a claim whose deadline has passed without a report. Its executor must have stopped the attempt by now."""
     current_claim = resource.claim
     assert current_claim is not None, "only a claim lapses"
@@ -498,11 +498,11 @@ def lapse(state: State, resource: Resource) -> None:
     if pending := state.pending_verdicts.discard(resource.key):
         _apply_verdict(state, resource, pending)
     else:
-        resource = _note_unknown_effect(state, resource, current_claim, unanswered=True)
+        resource = _record_possible_deletion(state, resource, current_claim, unanswered=True)
         _mark_for_auto_retry(state, _retry_or_dead_letter(state, resource, current_claim, error))
 
 
-def void(state: State, resource: Resource) -> None:
+def cancel_claim_after_restore(state: State, resource: Resource) -> None:
     """End a claim that was restored from a backup. The old cluster's executor may still run until the deadline.
 
     The attempt counts as failed, and no new claim is granted before its deadline. If an operator's verdict was pending,
@@ -513,7 +513,7 @@ def void(state: State, resource: Resource) -> None:
     assert current_claim is not None, "only a claim is voided"
     breakers.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
     row_batches.end_claim(state, resource, None)
-    resource = _note_unknown_effect(state, resource, current_claim, unanswered=True)
+    resource = _record_possible_deletion(state, resource, current_claim, unanswered=True)
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
         _retry_or_dead_letter(
@@ -555,14 +555,14 @@ def _record_target_gone(
         previous = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
         state.cleaned.put(resource.namespace, replace(previous, trashed=previous.trashed + 1))
     size_bytes = _total_bytes(resource, last_bytes) if outcome is CleanupOutcome.DELETED else None
-    ending = endings.of_current(
-        resource, state.clock_ms, End.of(outcome), endings.why_of(resource), trash_until_ms, size_bytes
+    ending = endings.build_for_current_cleanup(
+        resource, state.clock_ms, End.of(outcome), endings.cause_of_cleanup(resource), trash_until_ms, size_bytes
     )
     if because and not ending.reason:
         ending = replace(ending, reason=because)
     if outcome is not ALREADY_GONE and state.features.sizes:
         _update_byte_counters(state, ending)
-    remaining = _complete(state, resource, outcome, ending, detail, token=current_claim.token)
+    remaining = _complete_current_cleanup(state, resource, outcome, ending, detail, token=current_claim.token)
     if remaining is None:
         return _NO_CLEANUP_LEFT
     if pending is not None and pending.verdict is OperatorVerdict.ABANDONED:
@@ -620,7 +620,7 @@ def _update_outcome_counters(state: State, resource: Resource, outcome: CleanupO
     state.cleaned.put(resource.namespace, updated)
 
 
-def _complete(
+def _complete_current_cleanup(
     state: State, resource: Resource, outcome: CleanupOutcome, ending: Ending, detail: Sentence, *, token: int = 0
 ) -> Resource | None:
     """Record the resource's current cleanup as done.
@@ -770,7 +770,7 @@ def _make_dead_letter(state: State, resource: Resource, error: Sentence) -> Reso
 # -- Keeps (I14) -------------------------------------------------------------------------------------------------------
 
 
-def keep(state: State, operation: KeepCleanup, resource: Resource) -> CleanupReported | Refused:
+def skip_kept_cleanup(state: State, operation: KeepCleanup, resource: Resource) -> CleanupReported | Refused:
     """End a due cleanup without deleting anything.
 
     This happens if the target was made permanent, if the handler asks to keep the whole resource, or if the cleanup had
@@ -785,8 +785,8 @@ def keep(state: State, operation: KeepCleanup, resource: Resource) -> CleanupRep
         if not keeps.is_kept(state, resource.cleanup.target):
             return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept")
         _update_outcome_counters(state, resource, KEPT)
-    ending = endings.of_current(resource, state.clock_ms, End.KEPT, endings.KEPT)
-    remaining = _complete(state, resource, KEPT, ending, sentences.NOTHING)
+    ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.KEPT, endings.KEPT)
+    remaining = _complete_current_cleanup(state, resource, KEPT, ending, sentences.NOTHING)
     return _NO_CLEANUP_LEFT if remaining is None else CleanupReported(remaining.state, remaining.due_ms)
 
 
@@ -832,10 +832,10 @@ def mark_restored(state: State) -> None:
     for resource in map(state.resources.of_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
             row_batches.end_claim(state, resource, None)  # any batches reported after the backup are unknown
-            _ask_again(state, transitions.mark_restored(state, resource, restored=True))
+            _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
 
 
-def _ask_again(state: State, resource: Resource) -> Resource:
+def _recheck_first_step_if_restored(state: State, resource: Resource) -> Resource:
     """Rewind a restored resource to its first cleanup, so that the handler can still keep or postpone the resource.
 
     This applies only while the resource is due. A dead letter stays at its failed cleanup until it is retried.
@@ -849,7 +849,7 @@ def _ask_again(state: State, resource: Resource) -> Resource:
 # -- Operators' verdicts -----------------------------------------------------------------------------------------------
 
 
-def settle(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
+def apply_operator_decision(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
     """Apply an operator's decision about a cleanup.
 
     Refuse it if the resource has changed since the operator read it.
@@ -926,7 +926,7 @@ def _retry_now(state: State, resource: Resource, actor: str, reason: str) -> Res
         return _refuse_not_dead_letter(resource)
     if resource.restored and sentences.read_made_again(resource.last_error):
         resource = transitions.mark_restored(state, resource, restored=False)
-    changed = _ask_again(state, transitions.retry_now(state, resource))
+    changed = _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
     state.chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
     return ResourceChanged(changed.revision, changed.state)
 
@@ -1034,8 +1034,8 @@ def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) ->
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
     resources.cover_late_attempts(state, resource)
-    ending = endings.of_current(resource, state.clock_ms, End.of(outcome), why)
-    _complete(state, resource, outcome, ending, detail)
+    ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.of(outcome), why)
+    _complete_current_cleanup(state, resource, outcome, ending, detail)
 
 
 # -- Forgetting --------------------------------------------------------------------------------------------------------
@@ -1051,11 +1051,11 @@ def forget(state: State, operation: ForgetResource, resource: Resource) -> Resou
     holder = state.leases[resource.leases[-1]].holder if resource.leases else ""
     resources.note_abandoned(state, resource, Why(Cause.FORGOTTEN, operation.actor, operation.reason), holder=holder)
     for lease in [state.leases[lease_id] for lease_id in resource.leases]:
-        if leases.is_over(state, lease):
-            ended = leases.end_of(state, lease)
-            leases.close(state, lease, ended.reason, ended_ms=ended.ended_ms)
+        if leases.has_session_ended(state, lease):
+            ended = leases.build_ended_lease_from_session(state, lease)
+            leases.remove_lease(state, lease, ended.reason, ended_ms=ended.ended_ms)
         else:
-            leases.close(state, lease, EndReason.RESOURCE_FORGOTTEN)
+            leases.remove_lease(state, lease, EndReason.RESOURCE_FORGOTTEN)
     resources.forget(state, resource, sentences.forgotten(operation.actor, operation.reason), actor=operation.actor)
     return ResourceChanged(resource.revision + 1, resource.state)
 

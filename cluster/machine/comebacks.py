@@ -47,7 +47,7 @@ NO_ROOM = Refused(
 )
 
 
-def note_absence(state: State, lease: Lease, reason: EndReason, ended_ms: int, *, may_return: bool) -> None:
+def record_lost_lease(state: State, lease: Lease, reason: EndReason, ended_ms: int, *, may_return: bool) -> None:
     """Record that a lease ended although its holder did not release it.
 
     Call this after the lease has been detached from its resource.
@@ -61,7 +61,7 @@ def note_absence(state: State, lease: Lease, reason: EndReason, ended_ms: int, *
     state.absences.put(lease.id, Absence(lease.id, *key, lease.holder, lease.session_id, ended_ms, reason, may_return))
 
 
-def is_too_late(state: State, key: ResourceKey, generation: int) -> bool:
+def is_too_late_to_reacquire(state: State, key: ResourceKey, generation: int) -> bool:
     """Return True if this generation of the resource no longer exists, or a cleanup may have deleted some of it."""
     if not generation or not state.features.comebacks:
         return False
@@ -69,9 +69,9 @@ def is_too_late(state: State, key: ResourceKey, generation: int) -> bool:
     return resource is None or resource.generation != generation or not resource.is_intact
 
 
-def expired_lease(state: State, key: ResourceKey, generation: int, holder: str) -> str:
+def find_expired_lease_id(state: State, key: ResourceKey, generation: int, holder: str) -> str:
     """Return the id of an expired lease that entitles the holder to reacquire this resource, or "" if there is none."""
-    if not generation or not state.features.comebacks or is_too_late(state, key, generation):
+    if not generation or not state.features.comebacks or is_too_late_to_reacquire(state, key, generation):
         return ""
     for absence in state.absences.of_resource(key):
         if absence.holder == holder and absence.may_return:
@@ -88,7 +88,7 @@ def _unswept_sessions(state: State, namespace: str, holder: str) -> set[str]:
     return {each.id for each in expired if (each.namespace, each.holder) == (namespace, holder)}
 
 
-def awaits_session(state: State, namespace: str, holder: str) -> bool:
+def may_open_replacement_session(state: State, namespace: str, holder: str) -> bool:
     """Return True if the holder may open another session, beyond the limits, to reacquire its lost leases."""
     allowance = state.absences.from_sessions[namespace, holder] + len(_unswept_sessions(state, namespace, holder))
     return state.features.comebacks and state.returning.counts[namespace, holder] < allowance
@@ -99,7 +99,7 @@ def _is_in_quarantine(state: State, namespace: str) -> bool:
     return state.features.comebacks and quarantine.left_ms(state, namespace) is not None
 
 
-def follows_restore(state: State, operation: AcquireLease) -> bool:
+def replaces_lease_lost_in_restore(state: State, operation: AcquireLease) -> bool:
     """Return True if the acquire replaces a lease that the latest restore lost, and cleanups have not resumed yet."""
     generation = operation.lost_generation
     is_from_before_restore = bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation
@@ -109,24 +109,24 @@ def follows_restore(state: State, operation: AcquireLease) -> bool:
 def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
     """Return True if the operation replaces a lease or session that expired or that a restore lost."""
     if isinstance(operation, OpenSession):
-        is_awaited = operation.resumes and awaits_session(state, operation.namespace, operation.holder)
+        is_awaited = operation.resumes and may_open_replacement_session(state, operation.namespace, operation.holder)
         return is_awaited or (operation.resumes and _is_in_quarantine(state, operation.namespace))
     if not operation.generation and not operation.lost_generation:
         return False
     key = (operation.namespace, operation.resource)
     session = state.sessions.get(operation.session_id)
     holder = operation.holder if session is None else session.holder
-    if key in state.resources and follows_restore(state, operation):
+    if key in state.resources and replaces_lease_lost_in_restore(state, operation):
         return all(state.leases[each].holder != holder for each in state.resources[key].leases)
-    return bool(expired_lease(state, key, operation.generation, holder))
+    return bool(find_expired_lease_id(state, key, operation.generation, holder))
 
 
-def note_session(state: State, session: Session) -> None:
+def record_replacement_session(state: State, session: Session) -> None:
     """Record a session that was opened to reacquire lost leases, so that it counts against its holder's allowance."""
     state.returning.put(session.id, Returning(session.id, session.namespace, session.holder))
 
 
-def note_return(state: State, lease: Lease, expired_id: str) -> None:
+def record_lease_reacquired(state: State, lease: Lease, expired_id: str) -> None:
     """Record that `lease` has replaced the expired lease `expired_id`, which cannot be used for another comeback."""
     state.absences.discard(expired_id)
     state.returning.discard(lease.session_id)
@@ -135,25 +135,25 @@ def note_return(state: State, lease: Lease, expired_id: str) -> None:
 # -- Tickets -----------------------------------------------------------------------------------------------------------
 
 
-def passes_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
+def may_bypass_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
     """Return True if the operation may bypass limits, because it replaces a lost lease or session, or has a ticket."""
-    return is_comeback(state, operation) or is_admitted(state, operation)
+    return is_comeback(state, operation) or is_admitted_by_ticket(state, operation)
 
 
-def is_admitted(state: State, operation: AcquireLease | OpenSession) -> bool:
+def is_admitted_by_ticket(state: State, operation: AcquireLease | OpenSession) -> bool:
     """Return True if the operation names an open ticket that lets it bypass limits."""
     if isinstance(operation, OpenSession):
-        return admits(state, operation.namespace, operation.ticket_id, None)
-    return admits(state, operation.namespace, operation.ticket_id, operation.resource, operation.session_id)
+        return ticket_admits(state, operation.namespace, operation.ticket_id, None)
+    return ticket_admits(state, operation.namespace, operation.ticket_id, operation.resource, operation.session_id)
 
 
-def admits(state: State, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
+def ticket_admits(state: State, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
     """Return True if the ticket currently lets a new lease on `resource` bypass limits.
 
     Pass `resource=None` to check a new session instead of a lease.
     """
     ticket = state.leases.get(ticket_id) if state.features.ticket_admissions else None
-    if ticket is None or ticket.namespace != namespace or kinds.of(state, ticket) is not TICKET:
+    if ticket is None or ticket.namespace != namespace or kinds.kind_of(state, ticket) is not TICKET:
         return False
     admission = _current_admission(state, ticket)
     if not admission.lease_id:
@@ -165,7 +165,7 @@ def admits(state: State, namespace: str, ticket_id: str, resource: str | None, s
     return (namespace, resource) not in state.resources and len(admission.copies) < COPIES_PER_TICKET_MAX
 
 
-def note_admitted(state: State, ticket_id: str, admitted: Lease | Session) -> None:
+def record_ticket_admission(state: State, ticket_id: str, admitted: Lease | Session) -> None:
     """Record that a new lease or session was allowed to bypass limits because of this ticket."""
     admission = _current_admission(state, state.leases[ticket_id])
     if isinstance(admitted, Session):

@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, Doubt, Resour
 from garbagetruck.cluster.machine.state import State
 
 
-def covers(state: State, resource: Resource) -> bool:
+def is_in_doubt(state: State, resource: Resource) -> bool:
     """Return True if the resource is in doubt: a restore may have lost the request that made it permanent."""
     doubt = state.doubts.rows.get(resource.namespace)
     if doubt is None or not state.will_be_cleaned(resource) or resource.erased_in == state.incarnation:
@@ -29,15 +29,15 @@ def covers(state: State, resource: Resource) -> bool:
     return is_from_backup or resource.doubt_token == doubt.token
 
 
-def begin(state: State, namespaces: Iterable[str]) -> None:
+def put_namespaces_in_doubt(state: State, namespaces: Iterable[str]) -> None:
     """Mark all restored resources of these namespaces as in doubt, so that their cleanups wait for an operator."""
     token = state.incarnation << TOKEN_COUNTER_BITS
     for name in namespaces:
         state.doubts.put(name, Doubt(name, token, token, state.incarnation))
-    index(state)
+    build_index(state)
 
 
-def note_registered(state: State, resource: Resource, lost_generation: int) -> Resource:
+def mark_if_recreated(state: State, resource: Resource, lost_generation: int) -> Resource:
     """Mark a resource as in doubt if a holder created it again after a restore lost it. Return the resource.
 
     This applies even if an operator has already resolved the namespace's doubt, because that decision did not cover
@@ -53,14 +53,14 @@ def note_registered(state: State, resource: Resource, lost_generation: int) -> R
     return transitions.mark_doubted(state, resource, doubt.token)
 
 
-def note_erasure(state: State, resource: Resource) -> Resource:
+def resolve_by_erasure(state: State, resource: Resource) -> Resource:
     """Resolve any doubt about a resource, because an operator has ordered its deletion. Return the resource."""
-    if not covers(state, resource):
+    if not is_in_doubt(state, resource):
         return resource
     return update_index(state, transitions.end_doubt(state, resource))
 
 
-def end(state: State, namespace: str) -> None:
+def resolve_for_namespace(state: State, namespace: str) -> None:
     """Resolve the doubt about all resources of a namespace, so that it no longer blocks their cleanups."""
     state.doubts.discard(namespace)
     state.in_doubt.pop(namespace, None)
@@ -69,16 +69,16 @@ def end(state: State, namespace: str) -> None:
 def update_index(state: State, resource: Resource) -> Resource:
     """Add the resource to the index `State.in_doubt`, or remove it, and return the resource.
 
-    Call this after every change that can affect the result of `doubts.covers`.
+    Call this after every change that can affect the result of `doubts.is_in_doubt`.
     """
-    if covers(state, resource):
+    if is_in_doubt(state, resource):
         state.in_doubt.setdefault(resource.namespace, set()).add(resource.generation)
     elif resource.namespace in state.in_doubt:
         state.in_doubt[resource.namespace].discard(resource.generation)
     return resource
 
 
-def index(state: State) -> None:
+def build_index(state: State) -> None:
     """Build the index `State.in_doubt`, which lists the resources that are in doubt in each namespace."""
     for doubt in state.doubts.values():
         for resource_state in ResourceState:

@@ -74,7 +74,7 @@ EXPIRED = Why(Cause.EXPIRED)
 KEPT = Why(Cause.KEPT)
 
 
-def why_of(resource: Resource) -> Why:
+def cause_of_cleanup(resource: Resource) -> Why:
     """Return the reason why an orphan is being cleaned.
 
     The most common reason, that its holders released it, is not stored when it can be derived from `resource.ends`.
@@ -91,7 +91,7 @@ def all_released(ends: LeaseEnds | None) -> bool:
     return ends is not None and not ends.expired and not ends.relied_until_ms
 
 
-def of_current(
+def build_for_current_cleanup(
     resource: Resource, at_ms: int, outcome: End, why: Why, trash_until_ms: int = 0, removed_bytes: int | None = None
 ) -> Ending:
     """Build the history record for the end of the resource's current cleanup."""
@@ -115,14 +115,16 @@ def of_current(
     )
 
 
-def of_rest(resource: Resource, at_ms: int, outcome: End, why: Why, *, holder: str = "") -> list[Ending]:
+def build_for_remaining_cleanups(
+    resource: Resource, at_ms: int, outcome: End, why: Why, *, holder: str = ""
+) -> list[Ending]:
     """Build history records for the resource's current cleanup and all later ones, which end together.
 
     If a lease ends together with the cleanups, pass its `holder`, which is then recorded as the last holder.
     """
     if resource.cleanup is None:
         return []
-    first = of_current(resource, at_ms, outcome, why)
+    first = build_for_current_cleanup(resource, at_ms, outcome, why)
     last_holder = holder or first.last_holder
     return [
         msgspec.structs.replace(first, step=step, handler=each.handler, target=each.target, last_holder=last_holder)

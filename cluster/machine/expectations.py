@@ -31,7 +31,7 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     found = obstacles.of(state, predicted, sweep_behind=False)
     relevant = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]
     if is_live:
-        relevant.append(end_by_leases(state, resource))
+        relevant.append(expected_end_from_leases(state, resource))
     # Ignore an unavailable handler if there are other obstacles, because it may recover before they end.
     relevant = [each for each in relevant if each.kind.ended_by is not EndedBy.HANDLER] or relevant
     if open_ended := next((each for each in relevant if not each.ends_ms), None):
@@ -43,12 +43,12 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     return last
 
 
-def end_by_leases(state: State, resource: Resource) -> Obstacle:
+def expected_end_from_leases(state: State, resource: Resource) -> Obstacle:
     """Return an obstacle that lasts until the resource's last lease expires and the following grace period ends."""
     leases = (state.leases.rows[each] for each in resource.leases)
     ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
     deadline_ms, last = max(ends, key=lambda each: each[0])
-    lease_kind = kinds.of(state, last)
+    lease_kind = kinds.kind_of(state, last)
     if lease_kind is TICKET:
         kind = Wait.TICKET
         event = Wait.TICKET.words
@@ -73,13 +73,13 @@ def _describe_with_grace(state: State, resource: Resource, event: str) -> str:
         return event
     description = f"{event}, then {format_duration(grace_ms)} of grace"
     if resource.is_scratch:
-        released_grace_ms = state.grace_ms(if_released(resource))
+        released_grace_ms = state.grace_ms(copy_as_if_released(resource))
         if released_grace_ms != grace_ms:
             return f"{description}; after a release it is {format_duration(released_grace_ms)}"
     return description
 
 
-def if_released(resource: Resource) -> Resource:
+def copy_as_if_released(resource: Resource) -> Resource:
     """Return a copy of the resource as if all of its current leases had been released.
 
     Use the copy to compute the grace period, which can be shorter for a temporary file that its creator has released.

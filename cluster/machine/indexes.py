@@ -482,7 +482,7 @@ class Queue(NamedTuple):
     """The value of `Resource.erased_in`.
 
     Together with `incarnation` and `doubt_token`, it determines whether the cleanups need an operator's approval after
-    a restore: see `doubts.covers`.
+    a restore: see `doubts.is_in_doubt`.
     """
 
 

@@ -135,7 +135,7 @@ def _fingerprints(block: KeepBlock) -> set[bytes]:
     return found - {NOTHING}
 
 
-def keeps_in(block: KeepBlock) -> list[Keep]:
+def unpack_keeps(block: KeepBlock) -> list[Keep]:
     """Unpack the keeps of a block, oldest first."""
     return list(map(Keep._make, KEEP.iter_unpack(block.keeps)))
 
@@ -253,7 +253,7 @@ class KeepTable(Table[int, KeepBlock]):
             if not _contains(block, new_name):
                 self._index.add(new_name, block.number)
             self._index.remove(name, block.number)
-            keeps = (each._replace(name=new_name) if each.name == name else each for each in keeps_in(block))
+            keeps = (each._replace(name=new_name) if each.name == name else each for each in unpack_keeps(block))
             self.put(block.number, replace(block, keeps=b"".join(KEEP.pack(*each) for each in keeps)))
 
     def evict(self, block: KeepBlock) -> None:

@@ -7,10 +7,10 @@ Invariants:
   keeps of the largest namespace are forgotten. `Keeping.since_ms` is the time since which all are remembered.
 - A keep protects its target from the cleanups of every namespace. A hash collision can only protect too much.
 - While a resource owns a target, no other keep can be made of that target or of anything inside it. So if
-  `keeps.blocks` was false for an orphan when it became due, it stays false.
+  `keeps.blocks_cleanup` was false for an orphan when it became due, it stays false.
 - A holder that only reads a kept name owns no target. To protect that holder, the name's targets cannot be unkept
   under another name while it has its lease (I1).
-- One name cannot accidentally undo a keep that was made under another name: see `may_unkeep`.
+- One name cannot accidentally undo a keep that was made under another name: see `check_unkeep`.
 
 Unkeeping the contents of a large folder, and evicting keeps after the budget is lowered, are spread over several
 sweeps.
@@ -26,7 +26,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.indexes import TimerKind, containers
-from garbagetruck.cluster.machine.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, keeps_in
+from garbagetruck.cluster.machine.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, unpack_keeps
 from garbagetruck.cluster.machine.model import CleanupSpec, Keeping, Marked, Reading, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
@@ -62,7 +62,7 @@ class KeepFacts:
     """
 
 
-def facts(state: State) -> KeepFacts:
+def get_statistics(state: State) -> KeepFacts:
     """Return statistics about the remembered keeps and their memory budget."""
     keeping = state.keeping
     table = state.keeps
@@ -160,7 +160,7 @@ def is_kept(state: State, target: str, *, besides: str = "") -> bool:
     return any(each != besides for each in keepers)
 
 
-def keepers_around(state: State, target: str) -> set[str]:
+def namespaces_keeping(state: State, target: str) -> set[str]:
     """Return the namespaces that have made the target, or one of its parent folders, permanent."""
     fingerprints = (_target_fingerprints(state, each).itself for each in (target, *containers(target)))
     return {name for each in fingerprints for name in _keeping_namespaces(state, each)}
@@ -174,7 +174,7 @@ def contains_kept(state: State, target: str, *, besides: str = "") -> bool:
     return any(each != besides for each in keepers)
 
 
-def is_clear(state: State, cleanups: Iterable[CleanupSpec]) -> bool:
+def is_clear_of_keeps(state: State, cleanups: Iterable[CleanupSpec]) -> bool:
     """Return True if none of the cleanups' targets is kept or contains anything that is kept.
 
     This is a fast pre-check that runs for every acquire and orphan. A result of False requires an exact check.
@@ -194,7 +194,7 @@ def name_kept_ms(state: State, namespace: str, name: str) -> int | None:
     if not state.keeps.rows or not _are_keeps_remembered(state):
         return None
     fingerprint = _name_fingerprint(state, namespace, name)
-    found = (each for block in state.keeps.blocks_containing(fingerprint) for each in keeps_in(block))
+    found = (each for block in state.keeps.blocks_containing(fingerprint) for each in unpack_keeps(block))
     return next((each.kept_s * 1_000 for each in found if each.name == fingerprint), None)
 
 
@@ -219,13 +219,13 @@ def kept_targets(state: State, resource: Resource) -> tuple[str, ...]:
     return tuple(each.target for each in resource.cleanups_left if is_kept(state, each.target, besides=besides))
 
 
-def surrounds_keeps(state: State, resource: Resource) -> bool:
+def targets_contain_keeps(state: State, resource: Resource) -> bool:
     """Return True if a remaining target of the resource contains something permanent that it is not unkeeping."""
     besides = _unkeeping_namespace(state, resource)
     return any(contains_kept(state, each.target, besides=besides) for each in resource.cleanups_left)
 
 
-def concerning(state: State, resource: Resource) -> tuple[bool, bool]:
+def get_kept_flags(state: State, resource: Resource) -> tuple[bool, bool]:
     """Return two flags for the response to an acquire: (is kept, contains something kept).
 
     The first is True if the resource or one of its targets is permanent. The second is True if something inside one of
@@ -236,9 +236,9 @@ def concerning(state: State, resource: Resource) -> tuple[bool, bool]:
         return kept, False
     if resource.cleanup is None:
         return kept or is_name_kept(state, *resource.key), False
-    if is_clear(state, resource.cleanups):
+    if is_clear_of_keeps(state, resource.cleanups):
         return kept, False
-    return kept or bool(kept_targets(state, resource)), surrounds_keeps(state, resource)
+    return kept or bool(kept_targets(state, resource)), targets_contain_keeps(state, resource)
 
 
 def stays_kept(state: State, owner: Resource, target: str) -> bool:
@@ -251,15 +251,15 @@ def _unkeeping_namespace(state: State, resource: Resource) -> str:
     return resource.namespace if resource.key in state.unkeepings.rows else ""
 
 
-def blocks(state: State, orphan: Resource) -> bool:
+def blocks_cleanup(state: State, orphan: Resource) -> bool:
     """Return True if keeps prevent the orphan's cleanups from becoming due.
 
     This is the case while a target contains something permanent, or is still being unkept. If that affects one of
     several cleanups, none of them starts.
     """
-    if not state.keeps.rows or is_clear(state, orphan.cleanups):
+    if not state.keeps.rows or is_clear_of_keeps(state, orphan.cleanups):
         return False
-    return orphan.key in state.unkeepings.rows or surrounds_keeps(state, orphan)
+    return orphan.key in state.unkeepings.rows or targets_contain_keeps(state, orphan)
 
 
 # -- Keeping -----------------------------------------------------------------------------------------------------------
@@ -314,7 +314,7 @@ def _now_s(state: State) -> int:
     return min(state.clock_ms // 1_000, 2**32 - 1)
 
 
-def add_targets(state: State, resource: Resource) -> None:
+def add_targets_to_kept_name(state: State, resource: Resource) -> None:
     """Make a resource's targets permanent if its name was kept after a restore, before the targets were known.
 
     After a restore, a reader may keep a name before its creator returns and registers the cleanups again. That keep
@@ -325,7 +325,10 @@ def add_targets(state: State, resource: Resource) -> None:
         return
     restore = state.restores.get(state.incarnation)
     kept_times_s = (
-        each.kept_s for block in state.keeps.blocks_containing(name) for each in keeps_in(block) if each.name == name
+        each.kept_s
+        for block in state.keeps.blocks_containing(name)
+        for each in unpack_keeps(block)
+        if each.name == name
     )
     has_no_targets = not state.keeps.fingerprints_kept_under_name(name)
     if has_no_targets or (restore and max(kept_times_s, default=-1) >= restore.clock_ms // 1_000):
@@ -355,7 +358,7 @@ def _evict_over_budget(state: State, blocks_max: int) -> None:
         largest_namespace = max(table.weights, key=lambda name: (table.weights[name], name))
         block = table.oldest(largest_namespace)
         table.evict(block)
-        evicted = keeps_in(block)
+        evicted = unpack_keeps(block)
         since_ms = max(state.keeping.since_ms, (evicted[-1].kept_s + 1) * 1_000)
         state.keeping = replace(state.keeping, forgotten=state.keeping.forgotten + len(evicted), since_ms=since_ms)
 
@@ -363,7 +366,7 @@ def _evict_over_budget(state: State, blocks_max: int) -> None:
 # -- Unkeeping ---------------------------------------------------------------------------------------------------------
 
 
-def note_reader(state: State, key: ResourceKey) -> None:
+def record_reader(state: State, key: ResourceKey) -> None:
     """Record that the resource's holders may be reading the targets kept under its name, so nobody else unkeeps
     them.
     """
@@ -374,7 +377,7 @@ def note_reader(state: State, key: ResourceKey) -> None:
         state.readings.put(key, Reading(*key, tuple(sorted(kept_fingerprints))))
 
 
-def may_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[CleanupSpec]) -> Refused | None:
+def check_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[CleanupSpec]) -> Refused | None:
     """Return a refusal if the acquire may not make these targets temporary again, otherwise None.
 
     It is refused if only other namespaces keep a target, if another resource's holders are reading it, or if it is also
@@ -394,7 +397,7 @@ def may_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[Cleanup
             why = f"the target {each.target!r}, or something within it, is in use under the name that it was kept with"
             remedy = "unkeep it when those leases have ended"
             return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
-    return None if operation.unkeep_all else _may_end_others(state, key, cleanups)
+    return None if operation.unkeep_all else _check_keeps_of_other_names(state, key, cleanups)
 
 
 def _has_other_readers(state: State, fingerprint: bytes, own_reading: Reading | None) -> bool:
@@ -403,7 +406,7 @@ def _has_other_readers(state: State, fingerprint: bytes, own_reading: Reading | 
     return state.readings.readers[fingerprint] > own_count
 
 
-def _may_end_others(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
+def _check_keeps_of_other_names(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
     """Return a refusal if unkeeping these targets would remove a keep made under another name, otherwise None.
 
     Keeps inside a folder count only if the folder itself is kept, because the caller may then intend to remove only the
@@ -451,7 +454,7 @@ def _remove_keeps(state: State, resource: Resource, limit: int) -> bool:
     return True
 
 
-def has_work(state: State) -> bool:
+def has_sweep_work(state: State) -> bool:
     """Return True if `sweep` has keeps to evict, or an unfinished unkeep to continue."""
     return bool(state.unkeepings.rows) or _is_over_budget(state)
 

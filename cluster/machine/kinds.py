@@ -23,7 +23,7 @@ from garbagetruck.cluster.machine.state import State
 _PROMISED = Renewal.PROMISED
 
 
-def asked_for(state: State, operation: AcquireLease) -> tuple[LeaseKind, Renewal]:
+def kind_for_new_lease(state: State, operation: AcquireLease) -> tuple[LeaseKind, Renewal]:
     """Return the kind and the renewal status of the lease that this acquire creates."""
     if operation.session_id or operation.renewed:
         return HEARTBEAT, _PROMISED
@@ -35,18 +35,18 @@ def asked_for(state: State, operation: AcquireLease) -> tuple[LeaseKind, Renewal
     return kind, UNRENEWED
 
 
-def of(state: State, lease: Lease) -> LeaseKind:
+def kind_of(state: State, lease: Lease) -> LeaseKind:
     """Return the lease's kind. For a lease from an older feature level, infer the kind."""
     return lease.kind or _infer_kind_and_renewal(state, lease)[0]
 
 
-def of_ended(state: State, ended: EndedLease) -> LeaseKind | None:
+def kind_of_ended_lease(state: State, ended: EndedLease) -> LeaseKind | None:
     """Return the kind of an ended lease, or None if an older feature level did not record whether it was renewed."""
     kind = ended.kind or _infer_legacy_kind(state, ended, is_promised=bool(ended.session_id))
     return None if kind is TIMER and ended.kind is None else kind
 
 
-def if_renewed(holder: str, ttl_ms: int, *, is_promised: bool) -> LeaseKind:
+def infer_kind_if_renewed(holder: str, ttl_ms: int, *, is_promised: bool) -> LeaseKind:
     """Infer the kind of a lease that has no stored kind, assuming that the lease was renewed."""
     return of_older_lease(holder, ttl_ms, is_promised=is_promised, was_renewed=True)
 
@@ -64,7 +64,7 @@ def is_unrenewed(state: State, lease: Lease) -> bool:
     return is_ticket or lease.holder not in state.renewers.get(lease.namespace, ())
 
 
-def note_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
+def update_kind_on_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
     """Update the kind of a lease without a session that is being renewed with `ttl_ms`, and return the lease.
 
     The caller must update the deadline.

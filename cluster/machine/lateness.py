@@ -28,7 +28,7 @@ RETRY_LAG_MS_MAX = 60_000
 """How long a retry may be overdue before its host is assumed to have no worker."""
 
 
-def oldest(state: State, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
+def oldest_due_times(state: State, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
     """Return, for each (namespace, reason for waiting), the time at which the longest-waiting cleanup became due.
 
     `missing` maps each handler that cannot run to the reason why.
@@ -36,7 +36,7 @@ def oldest(state: State, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], 
     return _earliest_by_reason(state, _oldest_of_each_group(state), missing)
 
 
-def oldest_stuck(
+def oldest_stuck_times(
     state: State, missing: Mapping[str, Wait], discarding: Container[str] | None
 ) -> dict[tuple[str, Wait], int]:
     """Return, for each (namespace, reason for waiting), since when the oldest stuck cleanup has been waiting.
@@ -82,7 +82,7 @@ def _stop_ends_by_itself(state: State, resource: Resource, stop: Wait, needs_ope
         case Wait.FLEET_BRAKE:
             return not needs_operator(FLEET)
         case Wait.RESTORED:
-            return not doubts.covers(state, resource)
+            return not doubts.is_in_doubt(state, resource)
         case _:
             return False
 

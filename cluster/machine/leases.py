@@ -103,11 +103,11 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     """Grant a new lease on a resource, creating the resource if necessary, or return a refusal."""
     if refusal := _check_lease_id_and_session(state, operation):
         return refusal
-    was_lost = operation.lost_generation and comebacks.follows_restore(state, operation)
+    was_lost = operation.lost_generation and comebacks.replaces_lease_lost_in_restore(state, operation)
     if was_lost:
-        _forget_earlier_lives(state, operation)
+        _forget_superseded_resources(state, operation)
     is_back = comebacks.is_comeback(state, operation)
-    is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted(state, operation)
+    is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted_by_ticket(state, operation)
     bypasses_limits = is_back or is_admitted
     quota_refusal = None if bypasses_limits else _check_lease_quotas(state, operation)
     if refusal := quota_refusal or resources.may_acquire(state, operation, is_back=bypasses_limits):
@@ -120,7 +120,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         lockouts.note_accepted(state, operation.lease_id, caller)
     namespace = state.namespaces.rows[operation.namespace].name  # reuse the stored string, to save memory
     holder = session.holder if session is not None else state.holders.shared(namespace, operation.holder)
-    kind, renewal = kinds.asked_for(state, operation) if state.features.lease_kinds else _NO_KIND
+    kind, renewal = kinds.kind_for_new_lease(state, operation) if state.features.lease_kinds else _NO_KIND
     lease = Lease(
         id=operation.lease_id,
         namespace=namespace,
@@ -138,14 +138,14 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     resource = resources.attach(state, operation, lease)
     state.add_lease(lease)
     if was_lost:
-        keeps.add_targets(state, resource)
+        keeps.add_targets_to_kept_name(state, resource)
     if operation.cleanup is not None and state.features.stores:
         stores.note_use(state, (operation.cleanup, *operation.later))
     _emit_lease_event(state, _ACQUIRED, lease)
     if is_back:
         _consume_comeback(state, lease, resource)
     elif is_admitted:
-        comebacks.note_admitted(state, operation.ticket_id, lease)
+        comebacks.record_ticket_admission(state, operation.ticket_id, lease)
     if operation.renewed:
         state.note_renewer(lease.namespace, lease.holder)
         if state.features.causes and not kind:
@@ -156,17 +156,17 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
 
 def _consume_comeback(state: State, lease: Lease, resource: Resource) -> None:
     """Consume the expired lease that allowed the new `lease` to bypass limits, so that it cannot be used twice."""
-    expired_id = comebacks.expired_lease(state, resource.key, resource.generation, lease.holder)
+    expired_id = comebacks.find_expired_lease_id(state, resource.key, resource.generation, lease.holder)
     if expired_id in state.leases:
         end_with_session(state, state.leases[expired_id])
-    comebacks.note_return(state, lease, expired_id)
+    comebacks.record_lease_reacquired(state, lease, expired_id)
 
 
 def _build_grant(state: State, lease: LeaseView, resource: Resource | None) -> LeaseGranted:
     """Build the response to an acquire, including whether the resource is permanent or contains something permanent."""
     if resource is None or not state.features.generations:
         return LeaseGranted(lease)
-    kept, contains_kept = keeps.concerning(state, resource)
+    kept, contains_kept = keeps.get_kept_flags(state, resource)
     return LeaseGranted(lease, resource.generation, kept, contains_kept)
 
 
@@ -193,7 +193,7 @@ def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None
     If the requested generation can no longer be leased, this check is skipped. The holder then gets that more specific
     refusal, and stops retrying.
     """
-    if comebacks.is_too_late(state, (operation.namespace, operation.resource), operation.generation):
+    if comebacks.is_too_late_to_reacquire(state, (operation.namespace, operation.resource), operation.generation):
         return None
     if operation.only_comeback:
         return comebacks.NO_ROOM
@@ -202,14 +202,17 @@ def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None
     if state.lease_tokens.counts.get(operation.namespace, 0) >= namespace.limits.leases_max:
         return over_quota(f"namespace {namespace.name!r}", "leases_max", namespace.limits.leases_max, RELEASE_OR_RAISE)
     lease_count = state.leases_by_holder.count((operation.namespace, holder))
-    if lease_count >= namespace.limits.leases_per_holder_max and kinds.asked_for(state, operation)[0] is not TICKET:
+    if (
+        lease_count >= namespace.limits.leases_per_holder_max
+        and kinds.kind_for_new_lease(state, operation)[0] is not TICKET
+    ):
         return over_quota(
             f"holder {holder!r}", "leases_per_holder_max", namespace.limits.leases_per_holder_max, RELEASE_OR_RAISE
         )
     return None
 
 
-def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
+def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
     """Forget restored resources that the holder's lost generation had already replaced before the restore (I9).
 
     The holder's generation owned this name and these targets, so any earlier owners had already been removed. Their
@@ -231,12 +234,12 @@ def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
                     lockouts.hold_for_displaced(state, other)
                 continue
             for lease_id in other.leases:
-                close(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
+                remove_lease(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
             resources.forget(state, other, sentences.outlived(generation))
         state.embargoes.discard(each_key)
 
 
-def repeat_acquire(state: State, operation: AcquireLease, lease_id: str, first_ms: int) -> LeaseGranted:
+def respond_to_retried_acquire(state: State, operation: AcquireLease, lease_id: str, first_ms: int) -> LeaseGranted:
     """Respond to a retried acquire with the lease that the first request created.
 
     The response shows the lease's current state, because the client measures the remaining time from its latest
@@ -302,7 +305,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
             state.timers.schedule(deadline_ms + 1, TimerKind.LEASE, lease_id, namespace)
         remaining.append(ttl_ms)
         if (lease.kind is not HEARTBEAT or ttl_ms > HEARTBEAT_TTL_MS_MAX) and has_kinds:
-            lease = kinds.note_renewal(state, lease, ttl_ms)
+            lease = kinds.update_kind_on_renewal(state, lease, ttl_ms)
         prolonged[lease_id] = replace(lease, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
         # A lease needs a lockout record with the caller's certificate expiry, or no record if there is no certificate.
         # The record of a refused call has the expiry 0, so it never matches.
@@ -352,7 +355,11 @@ def release(state: State, operation: ReleaseLeases) -> LeasesReleased:
 def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
     """Release one lease. Return None on success, or the refusal."""
     lease = state.leases.rows.get(lease_id)
-    if lease is None or lease.namespace != operation.namespace or (lease.session_id and is_over(state, lease)):
+    if (
+        lease is None
+        or lease.namespace != operation.namespace
+        or (lease.session_id and has_session_ended(state, lease))
+    ):
         ended = state.ended_leases.get(lease_id)
         if ended is not None and ended.namespace == operation.namespace and ended.reason in RELEASES:
             # Releasing is idempotent, unless the repeated request adds `keep_resource`.
@@ -389,7 +396,7 @@ def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:
     released = 0
     for lease_id in chosen:
         lease = state.leases.rows[lease_id]
-        if is_over(state, lease):
+        if has_session_ended(state, lease):
             end_with_session(state, lease)  # the lease's session has ended, so this is not a release
         else:
             _end_as_released(state, lease, operation, EndReason.RELEASED)
@@ -413,14 +420,14 @@ def _end_as_released(
     why = endings.RELEASED
     is_unanswered = isinstance(operation, ReleaseLeases) and operation.unanswered
     if operation.on_behalf:
-        is_ticket = state.features.lease_kinds and kinds.of(state, lease) is TICKET
+        is_ticket = state.features.lease_kinds and kinds.kind_of(state, lease) is TICKET
         relied_until_ms = state.clock_ms if is_ticket else _promised_deadline_ms(state, lease)
         detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
         if not is_unanswered:
             why = Why(Cause.REVOKED, operation.actor, operation.reason)
-    end(state, lease, reason, why, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
+    end_lease(state, lease, reason, why, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
     if is_unanswered:
-        comebacks.note_absence(state, lease, reason, state.clock_ms, may_return=True)
+        comebacks.record_lost_lease(state, lease, reason, state.clock_ms, may_return=True)
 
 
 def _promised_deadline_ms(state: State, lease: Lease) -> int:
@@ -441,10 +448,10 @@ def end_with_session(state: State, lease: Lease) -> None:
         why = Why(Cause.EXPIRED, ended_session.actor)
         lockouts.hold_if_locked_out(state, lease)
         witnesses.note_death(state, lease)
-    end(state, lease, reason, why, ended_ms=ended_session.ended_ms, relied_until_ms=ended_session.relied_until_ms)
+    end_lease(state, lease, reason, why, ended_ms=ended_session.ended_ms, relied_until_ms=ended_session.relied_until_ms)
 
 
-def end(
+def end_lease(
     state: State,
     lease: Lease,
     reason: EndReason,
@@ -459,19 +466,21 @@ def end(
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
     # Determine the kind first, because that may read the resource, which can be removed along with its last lease.
-    kind = lease.kind or kinds.of(state, lease)
+    kind = lease.kind or kinds.kind_of(state, lease)
     if kind is HEARTBEAT and reason in EXPIRY:
         witnesses.note_death(state, lease)
-    close(state, lease, reason, ended_ms=ended_ms, detail=detail)
+    remove_lease(state, lease, reason, ended_ms=ended_ms, detail=detail)
     resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), why, keep=keep_resource)
     if reason in EXPIRY or relied_until_ms:
         ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
-        comebacks.note_absence(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
+        comebacks.record_lost_lease(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
     if reason in EXPIRY and not brakes.is_timer(state, lease):
         brakes.record_lease_expiry(state, lease, kind)
 
 
-def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, detail: Sentence = NOTHING) -> None:
+def remove_lease(
+    state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, detail: Sentence = NOTHING
+) -> None:
     """Remove a lease, record its end and emit an event. The caller must update the lease's resource.
 
     The event's `detail` defaults to the text for `reason`.
@@ -519,7 +528,7 @@ def _other_leases_of_ended_sessions(state: State, lease: Lease) -> list[Lease]:
     if not state.features.keep_before_sweep or len(leases) - 1 > UNSWEPT_OTHERS_MAX:
         return []
     others = [state.leases.rows[each] for each in leases if each != lease.id]
-    return [each for each in others if is_over(state, each)]
+    return [each for each in others if has_session_ended(state, each)]
 
 
 def _check_legacy_keep(state: State, lease: Lease) -> Refused | None:
@@ -572,7 +581,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     if find_session(state, operation.session_id, state.clock_ms) is not None:
         return Refused(Reason.SESSION_ID_TAKEN, "the drawn session id exists already; try again", "session_id", 0)
     is_back = comebacks.is_comeback(state, operation)
-    is_admitted = not is_back and comebacks.is_admitted(state, operation)
+    is_admitted = not is_back and comebacks.is_admitted_by_ticket(state, operation)
     bypasses_limits = is_back or is_admitted
     if operation.only_comeback and not bypasses_limits:
         return comebacks.NO_ROOM
@@ -591,9 +600,9 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     )
     state.add_session(session)
     if is_back:
-        comebacks.note_session(state, session)
+        comebacks.record_replacement_session(state, session)
     elif is_admitted:
-        comebacks.note_admitted(state, operation.ticket_id, session)
+        comebacks.record_ticket_admission(state, operation.ticket_id, session)
     lockouts.note_accepted(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
     if brakes.known_renewing_holders(state, session.namespace) is not None:
@@ -602,7 +611,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     return SessionOpened(view_session(state, session, state.clock_ms))
 
 
-def repeat_open(state: State, operation: OpenSession, session_id: str, first_ms: int) -> SessionOpened:
+def respond_to_retried_open(state: State, operation: OpenSession, session_id: str, first_ms: int) -> SessionOpened:
     """Respond to a retried `OpenSession` with the current state of the session that the first request opened."""
     ended = EndedSession(
         session_id, operation.namespace, operation.holder, operation.ttl_ms, first_ms, EndReason.RELEASED
@@ -743,7 +752,7 @@ def lease_deadline_ms(state: State, lease: Lease) -> int | None:
     return session.deadline_ms if session is not None else None
 
 
-def is_over(state: State, lease: Lease) -> bool:
+def has_session_ended(state: State, lease: Lease) -> bool:
     """Return True if the lease's session has ended, so that the lease only remains until the sweep removes it."""
     return lease_deadline_ms(state, lease) is None
 
@@ -752,7 +761,7 @@ def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
     """Return the lease as clients see it, with its remaining time at `clock_ms`."""
     deadline_ms = lease_deadline_ms(state, lease)
     if deadline_ms is None:
-        return view_ended_lease(state, end_of(state, lease))
+        return view_ended_lease(state, build_ended_lease_from_session(state, lease))
     overdue_session = state.overdue.rows.get(lease.session_id) if state.features.silence_waits else None
     return LeaseView(
         id=lease.id,
@@ -769,7 +778,7 @@ def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
         labels=lease.labels,
         created_ms=lease.created_ms,
         renewed_ms=deadline_ms - lease.ttl_ms if overdue_session is None else overdue_session.heard_ms,
-        kind=lease.kind or kinds.of(state, lease),
+        kind=lease.kind or kinds.kind_of(state, lease),
     )
 
 
@@ -787,11 +796,11 @@ def _build_ended_lease(state: State, lease: Lease, reason: EndReason, ended_ms: 
         reason=reason,
         labels=lease.labels,
         created_ms=lease.created_ms if state.features.lease_history else 0,
-        kind=lease.kind or (kinds.of(state, lease) if state.features.lease_kinds else None),
+        kind=lease.kind or (kinds.kind_of(state, lease) if state.features.lease_kinds else None),
     )
 
 
-def end_of(state: State, lease: Lease) -> EndedLease:
+def build_ended_lease_from_session(state: State, lease: Lease) -> EndedLease:
     """Build the `EndedLease` record for a lease whose session has ended, but which the sweep has not removed yet."""
     session = state.draining[lease.session_id]
     reason = EndReason.SESSION_EXPIRED if session.reason is EndReason.EXPIRED else EndReason.SESSION_CLOSED
@@ -813,7 +822,7 @@ def view_ended_lease(state: State, ended: EndedLease) -> LeaseView:
         ended_ms=ended.ended_ms,
         labels=ended.labels,
         created_ms=ended.created_ms,
-        kind=kinds.of_ended(state, ended),
+        kind=kinds.kind_of_ended_lease(state, ended),
     )
 
 

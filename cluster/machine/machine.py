@@ -136,21 +136,21 @@ class Machine(Queries):
         state = self._state
         key = (namespace, name)
         holder = state.sessions[session_id].holder if session_id in state.sessions else holder
-        is_comeback = bool(comebacks.expired_lease(state, key, generation, holder))
-        return is_comeback or comebacks.is_too_late(state, key, generation)
+        is_comeback = bool(comebacks.find_expired_lease_id(state, key, generation, holder))
+        return is_comeback or comebacks.is_too_late_to_reacquire(state, key, generation)
 
     def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
         """Return True if this ticket currently exempts a new lease on `resource` from alarms, quotas and rate limits.
 
         If `resource` is None, check for a new session instead of a new lease.
         """
-        return comebacks.admits(self._state, namespace, ticket_id, resource, session_id)
+        return comebacks.ticket_admits(self._state, namespace, ticket_id, resource, session_id)
 
     def awaits_session(self, namespace: str, holder: str) -> bool:
         """Return True if the holder needs a new session to reacquire the resources that it lost when a session
         expired.
         """
-        return comebacks.awaits_session(self._state, namespace, holder)
+        return comebacks.may_open_replacement_session(self._state, namespace, holder)
 
     def apply(self, payload: bytes) -> Applied:
         """Apply one log entry, and return its result.
@@ -284,8 +284,8 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.ClaimCleanup: _claim_cleanup,
     operations.ReportCleanup: cleanups.report,
     operations.PostponeCleanup: _with_resource(cleanups.postpone),
-    operations.KeepCleanup: _with_resource(cleanups.keep),
-    operations.SettleCleanup: _with_resource(cleanups.settle),
+    operations.KeepCleanup: _with_resource(cleanups.skip_kept_cleanup),
+    operations.SettleCleanup: _with_resource(cleanups.apply_operator_decision),
     operations.NoteAbsentHost: absent_hosts.record_absence,
     operations.DiscardAbsent: _with_resource(absent_hosts.discard),
     operations.PauseCleanups: namespaces.pause_cleanups,

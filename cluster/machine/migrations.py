@@ -103,7 +103,9 @@ def _put_restored_resources_in_doubt(state: State) -> None:
     The restore happened at an earlier feature level. While the wait lasts, no resource from the backup has been
     cleaned.
     """
-    doubts.begin(state, [name for name in state.namespaces if quarantine.left_ms(state, name) is not None])
+    doubts.put_namespaces_in_doubt(
+        state, [name for name in state.namespaces if quarantine.left_ms(state, name) is not None]
+    )
 
 
 def _record_promised_deadlines(state: State) -> None:

@@ -677,7 +677,7 @@ class Resource(Record, frozen=True):
     """
     interrupted: Interrupted | None = None
     why: Why | None = None
-    """Why the resource is being cleaned, or None if `ends` already shows that: see `endings.why_of`.
+    """Why the resource is being cleaned, or None if `ends` already shows that: see `endings.cause_of_cleanup`.
 
     Added in feature level 9.
     """

@@ -143,7 +143,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
     ):
         counts.pop(name, None)
     brakes.forget_namespace(state, name)
-    doubts.end(state, name)
+    doubts.resolve_for_namespace(state, name)
     state.emit(EventType.NAMESPACE_DELETED, name, holder=operation.actor)
     return Acknowledged()
 

@@ -104,7 +104,7 @@ def stops_of(state: State, resource: Resource) -> list[Wait]:
     namespace = state.namespaces.rows[resource.namespace]
     if not _find_namespace_stops(state, namespace):
         return []
-    with_wait = quarantine.holds(state, resource) or doubts.covers(state, resource)
+    with_wait = quarantine.holds(state, resource) or doubts.is_in_doubt(state, resource)
     return _find_namespace_stops(
         state,
         namespace,
@@ -148,7 +148,7 @@ def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> R
     is_braked = Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged)
     if Wait.PAUSED in stops or is_braked:
         return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
-    if doubts.covers(state, resource):
+    if doubts.is_in_doubt(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT_MESSAGE)
     if reused_roots.holds(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, reused_roots.WHY)
@@ -312,7 +312,7 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     Kept targets are an obstacle only if all the remaining targets are kept. Otherwise the cleanup just skips them.
     """
     is_unkeeping = resource.key in state.unkeepings.rows
-    if keeps.surrounds_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
+    if keeps.targets_contain_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
         why = "its target contains something that was kept"
         remedy = f"erase all of it with `{UNKEEP}`, or give it up with `resource forget`"
         yield Obstacle(Wait.CONTAINS_KEPT, f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
@@ -338,7 +338,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
         yield Obstacle(Wait.PAUSED, f"cleanups of the whole cluster are paused: {reason}")
     if namespace.paused:
         yield Obstacle(Wait.PAUSED, f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
-    if doubts.covers(state, resource):
+    if doubts.is_in_doubt(state, resource):
         yield Obstacle(Wait.RESTORED, f"{_IN_DOUBT_MESSAGE}; `status` shows the choices", advice=("status",))
     elif Wait.RESTORED in stops:
         ends_ms = 0 if state.cleanups_paused else quarantine.until_ms(state, namespace.name)
@@ -414,7 +414,7 @@ def _grace_obstacle(state: State, resource: Resource) -> Obstacle:
 
 def _lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
     """Return the obstacle for a live resource, which counts its leases by kind and lasts until the latest deadline."""
-    counts = Counter(kinds.of(state, each) for each in leases)
+    counts = Counter(kinds.kind_of(state, each) for each in leases)
     parts = []
     if heartbeats := counts.pop(HEARTBEAT, 0):
         parts.append(f"{counted(heartbeats, 'lease')}, until renewals stop")

@@ -68,7 +68,7 @@ def end_early(state: State, namespace: str) -> None:
 
     This also ends the doubt about the namespace's restored resources: see `doubts`.
     """
-    doubts.end(state, namespace)
+    doubts.resolve_for_namespace(state, namespace)
     cluster = state.quarantine
     assert cluster is not None, "a namespace waits only after a restore"
     wait_ms = min(cluster.wait_ms, RETURN_MS)
@@ -153,7 +153,7 @@ def ttls_in(state: State) -> Iterator[Ttl]:
     recent = (each for each in state.ended_leases.values() if each.ended_ms + each.ttl_ms >= state.clock_ms)
     leases: Iterable[Lease | EndedLease] = chain(state.leases.values(), recent)
     for each in leases:
-        kind = each.kind or kinds.if_renewed(each.holder, each.ttl_ms, is_promised=bool(each.session_id))
+        kind = each.kind or kinds.infer_kind_if_renewed(each.holder, each.ttl_ms, is_promised=bool(each.session_id))
         yield _ttl_with_namespace(each, kind)
 
 
@@ -161,9 +161,11 @@ def ttls_asked(operations: Iterable[Operation]) -> Iterator[Ttl]:
     """Yield the TTL that each acquire, lease renewal or new session among these operations requests."""
     for each in operations:
         if isinstance(each, AcquireLease):
-            yield _ttl_with_namespace(each, kinds.if_renewed(each.holder, each.ttl_ms, is_promised=each.renewed))
+            yield _ttl_with_namespace(
+                each, kinds.infer_kind_if_renewed(each.holder, each.ttl_ms, is_promised=each.renewed)
+            )
         elif isinstance(each, RenewLeases):
-            yield _ttl_with_namespace(each, kinds.if_renewed("", each.ttl_ms, is_promised=False))
+            yield _ttl_with_namespace(each, kinds.infer_kind_if_renewed("", each.ttl_ms, is_promised=False))
         elif isinstance(each, OpenSession):
             yield CLUSTER, each.ttl_ms
 

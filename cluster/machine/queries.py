@@ -587,13 +587,13 @@ class Queries:
 
         The result may be too early, but is never too late. While the sweep has unfinished work, it is the current time.
         """
-        if self._state.draining.rows or self._state.retimings.rows or keeps.has_work(self._state):
+        if self._state.draining.rows or self._state.retimings.rows or keeps.has_sweep_work(self._state):
             return self._state.clock_ms
         return self._state.timers.earliest_ms()
 
     def sweep_backlog(self) -> bool:
         """Return True if the sweep has work that is due but not done yet, such as expiring leases."""
-        return sweep.behind(self._state) or bool(self._state.retimings.rows) or keeps.has_work(self._state)
+        return sweep.behind(self._state) or bool(self._state.retimings.rows) or keeps.has_sweep_work(self._state)
 
     def digest(self) -> int:
         """Return a 64-bit hash of the whole state. It is equal on all nodes that have the same applied index (I3)."""
@@ -787,11 +787,11 @@ class Queries:
 
     def keepers_around(self, target: str) -> set[str]:
         """Return the namespaces that have kept this target, or a folder that contains it."""
-        return keeps.keepers_around(self._state, target)
+        return keeps.namespaces_keeping(self._state, target)
 
     def keeps(self) -> KeepFacts:
         """Return statistics about the remembered keeps: their number, their memory use, and how far back they go."""
-        return keeps.facts(self._state)
+        return keeps.get_statistics(self._state)
 
     def standings(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
         """Return for each cleanup whether its target is tracked, kept or untracked, considering all namespaces."""
@@ -807,7 +807,7 @@ class Queries:
 
     def is_in_doubt(self, resource: Resource) -> bool:
         """Return True if a restore may have lost a keep of this resource, so that its cleanup waits for an operator."""
-        return doubts.covers(self._state, resource)
+        return doubts.is_in_doubt(self._state, resource)
 
     def in_doubt(self) -> dict[str, int]:
         """Return how many resources are in doubt after a restore, for each namespace whose doubt no operator has
@@ -928,7 +928,7 @@ class Queries:
 
     def end_by_leases(self, resource: Resource) -> Obstacle:
         """Return an obstacle that lasts until a live resource's last lease, and the grace after it, have ended."""
-        return expectations.end_by_leases(self._state, resource)
+        return expectations.expected_end_from_leases(self._state, resource)
 
     def postponed_ms(self, resource: Resource, until_ms: int) -> int:
         """Return when the resource's last hold, brake or similar wait ends, among those that end by `until_ms`, or
@@ -1077,7 +1077,7 @@ class Queries:
 
         `missing` maps each handler that cannot run to the reason.
         """
-        return lateness.oldest(self._state, missing)
+        return lateness.oldest_due_times(self._state, missing)
 
     def stuck_since_ms(
         self, missing: Mapping[str, Wait], discarding: Container[str] | None
@@ -1086,7 +1086,7 @@ class Queries:
 
         A cleanup is stuck if its delay is not intended, and will not end by itself. See `lateness` for the parameters.
         """
-        return lateness.oldest_stuck(self._state, missing, discarding)
+        return lateness.oldest_stuck_times(self._state, missing, discarding)
 
     def oldest_claimable_age_ms(self, clock_ms: int) -> int:
         """Return how long the oldest cleanup that could be claimed now has been due, or 0 if there is none."""

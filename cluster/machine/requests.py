@@ -101,7 +101,7 @@ def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outc
             payload = payload_hash(forms.shortened(operation))
     first = recall(state, key, payload, kind)
     is_full = isinstance(first, Refused) and first.reason is Reason.REQUEST_TABLE_FULL
-    if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.passes_limits(state, operation):
+    if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.may_bypass_limits(state, operation):
         first = None
     if first is not None:
         return first if isinstance(first, Refused) else _repeat_first_outcome(state, operation, first)
@@ -116,9 +116,9 @@ def _repeat_first_outcome(state: State, operation: Repeatable, first: RequestRec
     stored_result = first.subject.partition(":")[2]
     match operation:
         case AcquireLease():
-            return leases.repeat_acquire(state, operation, stored_result, first.recorded_ms)
+            return leases.respond_to_retried_acquire(state, operation, stored_result, first.recorded_ms)
         case OpenSession():
-            return leases.repeat_open(state, operation, stored_result, first.recorded_ms)
+            return leases.respond_to_retried_open(state, operation, stored_result, first.recorded_ms)
         case _:
             return _outcome_decoder.decode(bytes.fromhex(stored_result))
 

@@ -85,7 +85,7 @@ def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refu
     resource = state.resources.get(key)
     if operation.generation and (resource is None or resource.generation != operation.generation):
         return _refuse_missing_resource(state, operation)
-    if operation.unkeep and (refusal := keeps.may_unkeep(state, operation, _requested_cleanups(operation))):
+    if operation.unkeep and (refusal := keeps.check_unkeep(state, operation, _requested_cleanups(operation))):
         return refusal
     if resource is None:
         return _check_new_resource(state, operation, is_back=is_back)
@@ -273,14 +273,14 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
     else:
         attached = _attach_to_existing(state, operation, witnesses.with_writer(state, resource), lease)
     if operation.lost_generation:
-        attached = doubts.note_registered(state, attached, operation.lost_generation)
+        attached = doubts.mark_if_recreated(state, attached, operation.lost_generation)
     if state.doubts.rows:
         doubts.update_index(state, attached)
     if operation.unkeep:
-        attached = doubts.note_erasure(state, attached)
+        attached = doubts.resolve_by_erasure(state, attached)
         keeps.unkeep(state, attached)
     elif operation.cleanup is None:
-        keeps.note_reader(state, attached.key)
+        keeps.record_reader(state, attached.key)
     if state.awaited_holds.rows:
         lockouts.place_awaited(state, attached.key)
         return state.resources[attached.key]
@@ -298,7 +298,7 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
         operation.unkeep or not all(keeps.is_kept(state, each.target) for each in requested)
     ):
         state.kept.pop(key)  # The table of keeps still protects any targets that stay kept.
-        keeps.note_reader(state, key)
+        keeps.record_reader(state, key)
     elif resource.cleanup is not None:
         requested = ()
     reads = state.features.lasting_erasures and (operation.existing or operation.cleanup is None)
@@ -387,7 +387,7 @@ def fall_due(state: State, orphan: Resource) -> None:
 
     If its cleanups would delete something kept, mark it as blocked instead.
     """
-    if keeps.blocks(state, orphan):
+    if keeps.blocks_cleanup(state, orphan):
         state.blocked.put(orphan.key, Marked(*orphan.key))
         state.note_delay(orphan)
         return
@@ -429,7 +429,7 @@ def forget_kept(state: State, resource: Resource, detail: sentences.Sentence, wh
 
     `holder` is the holder whose lease ends together with the resource, if there is one.
     """
-    state.endings += endings.of_rest(resource, state.clock_ms, End.KEPT, why, holder=holder)
+    state.endings += endings.build_for_remaining_cleanups(resource, state.clock_ms, End.KEPT, why, holder=holder)
     outcomes = outcomes_so_far(resource) + (KEPT,) * len(resource.cleanups_left)
     forget(state, resource, detail, outcomes=outcomes if state.features.step_outcomes else ())
 
@@ -440,7 +440,7 @@ def note_abandoned(state: State, resource: Resource, why: Why, *, holder: str = 
     If the resource is permanent, the cleanups are recorded as kept instead.
     """
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
-    for ending in endings.of_rest(resource, state.clock_ms, outcome, why, holder=holder):
+    for ending in endings.build_for_remaining_cleanups(resource, state.clock_ms, outcome, why, holder=holder):
         state.endings.append(row_batches.with_rows(state, resource, ending))
 
 
@@ -623,7 +623,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     elif resource.state is not ORPHANED and not state.features.waiting_erasures:
         advice = "cleanup retry"
         why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `{advice}`"
-    elif keeps.surrounds_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(left):
+    elif keeps.targets_contain_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(left):
         why = f"is kept, or contains something kept; erase it with `{UNKEEP}`"
         advice = UNKEEP
     if why:
@@ -631,7 +631,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
     due_ms = _compute_due_ms(state.clock_ms, 0, resource.ends)
     erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
-    resource = doubts.note_erasure(state, resource)
+    resource = doubts.resolve_by_erasure(state, resource)
     if resource.state is not ORPHANED:
         due_ms = min(due_ms, resource.due_ms)
     changed = transitions.end_grace(state, resource, due_ms, erased)

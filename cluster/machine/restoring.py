@@ -90,10 +90,10 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     quarantine.begin(state, [each.claim for each in claimed if each.claim is not None], left_out)
     _restart_all_ttls(state)
     for resource in claimed:
-        cleanups.void(state, resource)
+        cleanups.cancel_claim_after_restore(state, resource)
     cleanups.mark_restored(state)
     if state.features.doubts:
-        doubts.begin(state, state.namespaces)
+        doubts.put_namespaces_in_doubt(state, state.namespaces)
     _pause_cleanups(state, succession.source)
 
 

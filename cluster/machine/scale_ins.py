@@ -298,5 +298,5 @@ def _sample_leases_without_session(state: State, name: str) -> Iterator[Lease]:
     for holder in nsmallest(SAMPLED_MAX, state.renewed_leases[name]):
         for lease_id in islice(state.leases_by_holder.values((name, holder)), LEASES_SAMPLED_MAX):
             lease = state.leases[lease_id]
-            if not lease.session_id and kinds.of(state, lease) is HEARTBEAT:
+            if not lease.session_id and kinds.kind_of(state, lease) is HEARTBEAT:
                 yield lease

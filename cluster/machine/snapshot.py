@@ -188,7 +188,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
     tables.finish()
     require_digest(state, header)
     state.index_delays()
-    doubts.index(state)
+    doubts.build_index(state)
     return header, state
 
 

@@ -39,7 +39,7 @@ def standings(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
             return Standing.TRACKED
         if has_keeps and any(map(is_kept, containers(target))):
             return Standing.KEPT
-        if not keeps.is_clear(state, (cleanup,)) and (is_kept(target) or keeps.contains_kept(state, target)):
+        if not keeps.is_clear_of_keeps(state, (cleanup,)) and (is_kept(target) or keeps.contains_kept(state, target)):
             return Standing.KEPT
         return Standing.UNTRACKED
 

@@ -414,7 +414,7 @@ class State:
         self.blocked = MarkTable(digest, 87)
         """The orphans whose grace is over, but whose cleanups would delete something kept.
 
-        See `keeps.blocks`.
+        See `keeps.blocks_cleanup`.
         """
         self.readings = ReadingTable(digest, 88)
         self.stores = Table(digest, 89, HandlerStores, lambda each: each.handler)
@@ -506,7 +506,7 @@ class State:
         """The cleanups that are ready to be claimed: they are due, have no hold, and are not waiting for a retry."""
         self.delays = DelayIndex()
         self.in_doubt: dict[str, set[int]] = {}
-        """For each namespace, the generations for which a restore may have lost a keep. See `doubts.covers`."""
+        """For each namespace, the generations for which a restore may have lost a keep. See `doubts.is_in_doubt`."""
         self.awaiting_revival: dict[str, list[int]] = {}
         """For each handler, the sorted generations of the dead letters that are retried when the handler works
         again.

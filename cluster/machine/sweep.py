@@ -60,7 +60,7 @@ def sweep(state: State) -> bool:
     fell_due = False
     if state.retimings.rows:
         resources.retime(state, next(state.retimings.values()))
-    if keeps.has_work(state):
+    if keeps.has_sweep_work(state):
         keeps.sweep(state)
     budget = state.bounds.expirations_per_batch_max
     while (lanes := _list_lanes_with_work(state)) and budget > 0:
@@ -115,7 +115,7 @@ def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[
         elif kind is _LEASE:
             lease = state.leases.rows[key]
             namespaces_to_check.add(lease.namespace)
-            leases.end(state, lease, _EXPIRED, endings.EXPIRED)
+            leases.end_lease(state, lease, _EXPIRED, endings.EXPIRED)
         elif overdue.outlives(state, state.sessions[key]):
             namespaces_to_check.add(state.sessions[key].namespace)
         else:
@@ -132,7 +132,7 @@ def _fire_resource_timer(state: State, kind: TimerKind, key: ResourceKey) -> boo
         resources.fall_due(state, state.resources[key])
         return True
     if kind is TimerKind.CLAIM:
-        cleanups.lapse(state, state.resources[key])
+        cleanups.expire_claim(state, state.resources[key])
     elif kind is TimerKind.HOLD:
         resources.end_holds(state, state.resources[key])
     else:

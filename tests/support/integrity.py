@@ -106,7 +106,7 @@ def check_keeps(state: State) -> None:
         assert sum(map(len, filter(None, index._buckets))) == len(pairs) * index.PAIR.size, "the index has too many"
     for block in state.keeps.values():
         above, needed = dict(keep_table.FOLDER.iter_unpack(block.folders)), set()
-        for folder in {each.folder for each in keep_table.keeps_in(block)}:
+        for folder in {each.folder for each in keep_table.unpack_keeps(block)}:
             while folder != keep_table.NOTHING:
                 needed.add(folder)
                 folder = above[folder]  # noqa: PLW2901
@@ -119,7 +119,9 @@ def check_keeps(state: State) -> None:
 
 
 def check_doubts(state: State) -> None:
-    covered = [each for each in state.resources.values() if doubts.covers(state, each)] if state.doubts.rows else []
+    covered = (
+        [each for each in state.resources.values() if doubts.is_in_doubt(state, each)] if state.doubts.rows else []
+    )
     listed = {(name, each) for name, some in state.in_doubt.items() for each in some}
     assert listed == {(each.namespace, each.generation) for each in covered}
     assert all(not each.claim and each.generation <= state.doubts[each.namespace].generation_max for each in covered)

@@ -38,7 +38,7 @@ def restore(log, **fields):
     """Without the doubt, which would hide the wait."""
     restores.restore(log, **fields)
     for name in log.machine.in_doubt():
-        doubts.end(state_of(log.machine), name)
+        doubts.resolve_for_namespace(state_of(log.machine), name)
 
 
 def ready(log):
