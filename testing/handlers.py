@@ -29,7 +29,7 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_options,
 )
-from garbagetruck.cluster.machine.indexes import containers
+from garbagetruck.cluster.machine.indexes import parent_paths
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
 from garbagetruck.testing.messages import FUNCTION, Call
 from garbagetruck.v1 import worker_pb2
@@ -72,7 +72,7 @@ class Recorder(Handler):
     async def observe(self, parameters: Mapping[str, str]) -> str:
         """Report a target as absent if it or a folder above it was cleaned, so that `use` raises `Gone` for it."""
         target = self.canonical_target(parameters)
-        return NOT_OBSERVED if self._gone.isdisjoint((target, *containers(target))) else ABSENT
+        return NOT_OBSERVED if self._gone.isdisjoint((target, *parent_paths(target))) else ABSENT
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:

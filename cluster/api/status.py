@@ -16,7 +16,7 @@ from garbagetruck.cluster.api.restarts import restart_warnings
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import message_of
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.features import held_at, holding_back
+from garbagetruck.cluster.machine.features import format_members_behind, members_below_level
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, MemberRecord, Removed
 from garbagetruck.cluster.status import REACH, NodeRole, NodeStatus
@@ -269,10 +269,10 @@ def levels(members: Sequence[MemberRecord], level: int) -> list[str]:
     """Warn of members that keep the cluster at `level`, or are below it and cannot follow."""
     below = [member for member in members if 0 < member.feature_level < level]
     found = [f"{each.id} reads feature level {each.feature_level} only, and the cluster uses {level}" for each in below]
-    behind = holding_back(members, level + 1)
+    behind = members_below_level(members, level + 1)
     ahead = [member.id for member in members if member.feature_level > level]
     if ahead and behind:
-        found.append(f"{held_at(behind, level)}; {', '.join(ahead)} can do more")
+        found.append(f"{format_members_behind(behind, level)}; {', '.join(ahead)} can do more")
     return found
 
 

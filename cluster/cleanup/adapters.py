@@ -287,7 +287,7 @@ class NodeLedger(Ledger, ApplyListener):
 
     @override
     def readable(self) -> Features:
-        return features.at(min(self._machine.feature_level, self._machine.level))
+        return features.for_level(min(self._machine.feature_level, self._machine.level))
 
     @override
     def quiet_ms(self, resource: Resource) -> int | None:

@@ -30,7 +30,7 @@ from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptCont
 from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.batches import OnAnswer, clean_all, observe_all
-from garbagetruck.cluster.machine.indexes import containers
+from garbagetruck.cluster.machine.indexes import parent_paths
 
 Batch = list[Attempt]
 Step = Callable[[Batch], Coroutine[None, None, None]]
@@ -200,7 +200,7 @@ class Pipeline:
         """Return the target if it is kept, else the nearest kept target that contains it, else ""."""
         if self._context.ledger.has_lost_keeps():
             return target  # an earlier cluster's keeps are lost, so any folder may have been kept
-        return next(filter(self._context.ledger.is_kept, (target, *containers(target))), "")
+        return next(filter(self._context.ledger.is_kept, (target, *parent_paths(target))), "")
 
     def _remaining_s(self, until_ns: int) -> float:
         return (until_ns - self._context.monotonic_ns()) / NS_PER_S

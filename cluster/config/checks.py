@@ -71,7 +71,7 @@ def check_relations(settings: NodeSettings) -> Iterator[Problem]:
     yield from _check_clock(settings)
     yield from _check_listening(settings)
     yield from check_storage(settings.storage)
-    if settings.node.skip_entries and not features.at(settings.node.feature_level).skipped_entries:
+    if settings.node.skip_entries and not features.for_level(settings.node.feature_level).skipped_entries:
         needed = Features.skipped_entries.level
         yield Problem(
             "node.skip_entries",

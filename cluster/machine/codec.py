@@ -38,8 +38,8 @@ class _WrittenBatch(Entry, Generic[A], frozen=True):
     unix_ms: int = 0
 
 
-_Written: Any = forms.arrays_of(Operation)
-_Forwarded: Any = forms.arrays_of(ForwardedOperation)
+_Written: Any = forms.array_types_for(Operation)
+_Forwarded: Any = forms.array_types_for(ForwardedOperation)
 _encoder = msgspec.msgpack.Encoder()
 _batch_decoder = msgspec.msgpack.Decoder(_WrittenBatch[_Written])
 _operations_decoder = msgspec.msgpack.Decoder(tuple[_Forwarded, ...])
@@ -129,7 +129,7 @@ def _required_format(used_forms: Sequence[forms.Form], operations: Sequence[Oper
     batch_format = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
     for form in used_forms:
         if form.kind in features.LEVEL_BY_VALUE:
-            levels = [features.level_of_values(each) for each in operations if type(each) is form.kind]
+            levels = [features.level_required_by_values(each) for each in operations if type(each) is form.kind]
             batch_format = max(batch_format, *levels)
         batch_format = max(batch_format, form.level)
     return batch_format

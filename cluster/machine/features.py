@@ -351,7 +351,7 @@ class Features:
 
 
 @lru_cache(maxsize=16)
-def at(level: int) -> Features:
+def for_level(level: int) -> Features:
     """Return the feature flags of a feature level. The result is cached."""
     return Features(level)
 
@@ -364,11 +364,11 @@ LEVEL_BY_VALUE = frozenset({AdoptLevel, RegisterMember, ReportCleanup, SettleCle
 
 def level_of(operation: Operation) -> int:
     """Return the feature level that every member must support before this operation can be applied."""
-    level = forms.of(operation).level
-    return max(level, level_of_values(operation)) if type(operation) in LEVEL_BY_VALUE else level
+    level = forms.form_for_operation(operation).level
+    return max(level, level_required_by_values(operation)) if type(operation) in LEVEL_BY_VALUE else level
 
 
-def level_of_values(operation: Operation) -> int:
+def level_required_by_values(operation: Operation) -> int:
     """Return the feature level that an operation's field values require, regardless of its wire format."""
     match operation:
         case ReportCleanup():
@@ -392,7 +392,7 @@ def format_of(operations: Iterable[Operation], unix_ms: int = 0) -> int:
 # -- The level of the cluster ------------------------------------------------------------------------------------------
 
 
-def own_level(member: MemberRecord) -> int:
+def member_level(member: MemberRecord) -> int:
     """Return the feature level that a member has announced, or the oldest level if it has not announced one yet."""
     return max(member.feature_level, LEVEL_OLDEST)
 
@@ -410,16 +410,16 @@ def cluster_level(members: Iterable[MemberRecord], used: int = LEVEL_OLDEST) -> 
 
     `used` is the highest level that the cluster has ever used. Before the cluster is created, this is the oldest level.
     """
-    lowest = min((own_level(each) for each in _voting_members(members)), default=LEVEL_OLDEST)
+    lowest = min((member_level(each) for each in _voting_members(members)), default=LEVEL_OLDEST)
     return max(lowest, used)
 
 
-def holding_back(members: Iterable[MemberRecord], level: int) -> tuple[str, ...]:
+def members_below_level(members: Iterable[MemberRecord], level: int) -> tuple[str, ...]:
     """Return the ids of the voting members whose feature level is below `level`, in the order of `members`."""
-    return tuple(each.id for each in _voting_members(members) if own_level(each) < level)
+    return tuple(each.id for each in _voting_members(members) if member_level(each) < level)
 
 
-def held_at(behind: Iterable[str], level: int) -> str:
+def format_members_behind(behind: Iterable[str], level: int) -> str:
     """Return a phrase for messages, such as "n1, n2 hold the cluster at feature level 3"."""
     names = tuple(behind)
     verb = "holds" if len(names) == 1 else "hold"
@@ -437,7 +437,7 @@ def _required_readers(members: tuple[MemberRecord, ...], operation: Operation) -
     return tuple(each for each in members if each.id != operation.member_id) or members
 
 
-def not_enabled(members: Iterable[MemberRecord], used: int, operation: Operation) -> Refused | None:
+def refuse_if_not_enabled(members: Iterable[MemberRecord], used: int, operation: Operation) -> Refused | None:
     """Return a refusal if the operation needs a higher feature level than the cluster has, otherwise None.
 
     `used` is the highest level that the cluster has ever used.
@@ -449,8 +449,8 @@ def not_enabled(members: Iterable[MemberRecord], used: int, operation: Operation
     level = cluster_level(readers, used)
     if needed <= level:
         return None
-    behind = holding_back(readers, needed)
-    why = held_at(behind, level) if behind else "there is no cluster yet"
+    behind = members_below_level(readers, needed)
+    why = format_members_behind(behind, level) if behind else "there is no cluster yet"
     return Refused(
         Reason.FEATURE_NOT_ENABLED,
         f"{NAMES[needed]} need feature level {needed} on every member, and {why}",

@@ -175,7 +175,7 @@ _READERS = {each.array: each.read for each in FORMS}
 _OF_KIND = {kind: [each for each in FORMS if each.kind is kind] for kind in get_args(Operation)}
 
 
-def of(operation: Operation) -> Form:
+def form_for_operation(operation: Operation) -> Form:
     """Return the wire format that is used to write this operation."""
     return OF_TAG[write(operation)[0]]
 
@@ -194,12 +194,12 @@ def read(arrays: Sequence[Entry]) -> tuple[Any, ...]:
     return tuple([_READERS[type(each)](each) for each in arrays])
 
 
-def arrays_of(operations: object) -> Any:
+def array_types_for(operations: object) -> Any:
     """Given a union of operation classes, return the union of all their array types, for use with a msgspec decoder."""
     return reduce(or_, (form.array for kind in get_args(operations) for form in _OF_KIND[kind]))
 
 
-def shortened(verdict: op.SettleCleanup) -> op.SettleCleanup:
+def shorten_verdict(verdict: op.SettleCleanup) -> op.SettleCleanup:
     """Return the operation with `short=True` if it is a plain retry or discard, which feature level 1 can represent.
 
     Return any other operation unchanged.

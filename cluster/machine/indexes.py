@@ -335,7 +335,7 @@ class HashedNumbers:
 _hash_bytes = xxhash.xxh3_64_intdigest
 
 
-def containers(target: str) -> Iterator[str]:
+def parent_paths(target: str) -> Iterator[str]:
     """Yield the parent paths of a target, nearest first. For `f:/a/b/c` these are `f:/a/b`, `f:/a` and `f:`."""
     end = target.rfind("/")
     while end > 0:
@@ -396,7 +396,7 @@ class TargetIndex:
         """
         target_hash = self._hash_and_cache_parents(target)
         if not self._parents_are_unowned:
-            for container, hashed in zip(containers(target), self._around[1], strict=True):
+            for container, hashed in zip(parent_paths(target), self._around[1], strict=True):
                 owner = self._owners.get(hashed)
                 if owner is not None:
                     return Overlap(container, owner, 0)
@@ -421,7 +421,7 @@ class TargetIndex:
             folder = target.rpartition("/")[0]
             if self._around[0] != folder:
                 self._adjust_counts_below(self._around[1], self._gained)
-                self._around = (folder, [*map(_hash, containers(target))])
+                self._around = (folder, [*map(_hash, parent_paths(target))])
                 self._gained = 0
                 self._parents_are_unowned = False
             self._latest = (target, _hash(target))
@@ -432,7 +432,7 @@ class TargetIndex:
         self._parents_are_unowned = False
         self._owners.fill([_hash_bytes(target.encode()) for target, _ in owned], [owner for _, owner in owned])
         for folder, count in Counter([target.rpartition("/")[0] for target, _ in owned]).items():
-            self._adjust_counts_below(map(_hash, containers(folder + "/")), count)
+            self._adjust_counts_below(map(_hash, parent_paths(folder + "/")), count)
 
     def _adjust_counts_below(self, hashes: Iterable[int], change: int) -> None:
         """Add `change` to the number of owned targets under each of these parent paths."""

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.indexes import TimerKind, containers
+from garbagetruck.cluster.machine.indexes import TimerKind, parent_paths
 from garbagetruck.cluster.machine.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, unpack_keeps
 from garbagetruck.cluster.machine.model import CleanupSpec, Keeping, Marked, Reading, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import AcquireLease
@@ -119,7 +119,7 @@ def _folder_fingerprints(cluster_id: str, folder: str) -> tuple[bytes, ...]:
 
     They are cached, as consecutive keeps often share a folder.
     """
-    return tuple(_digest(cluster_id, each)[FINGERPRINT_BYTES:] for each in containers(f"{folder}/"))
+    return tuple(_digest(cluster_id, each)[FINGERPRINT_BYTES:] for each in parent_paths(f"{folder}/"))
 
 
 def _name_fingerprint(state: State, namespace: str, name: str) -> bytes:
@@ -162,7 +162,7 @@ def is_kept(state: State, target: str, *, besides: str = "") -> bool:
 
 def namespaces_keeping(state: State, target: str) -> set[str]:
     """Return the namespaces that have made the target, or one of its parent folders, permanent."""
-    fingerprints = (_target_fingerprints(state, each).itself for each in (target, *containers(target)))
+    fingerprints = (_target_fingerprints(state, each).itself for each in (target, *parent_paths(target)))
     return {name for each in fingerprints for name in _keeping_namespaces(state, each)}
 
 

@@ -110,14 +110,14 @@ class Machine(Queries):
         if self.level_used >= self.level:
             return None
         level = min(self.feature_level, self.level)
-        return level if level > self.level_used and features.at(level).adoption else None
+        return level if level > self.level_used and features.for_level(level).adoption else None
 
     def loggable(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
         """Return an operator's verdict in a form that every member can read.
 
         Before `Features.all_verdicts`, a plain retry or discard must be written to the log in its short form.
         """
-        return verdict if self.features.all_verdicts else forms.shortened(verdict)
+        return verdict if self.features.all_verdicts else forms.shorten_verdict(verdict)
 
     def lookalike(self, namespace: str, name: str, token: int = 0) -> str:
         """Return the name of another resource that is easily confused with `name`, or "" if there is none.
@@ -228,7 +228,9 @@ class Machine(Queries):
 
 def _apply_if_enabled(state: State, operation: Operation) -> Outcome:
     """Apply an operation if all members can read it, and on success raise the feature level in use to its level."""
-    outcome = features.not_enabled(state.members.values(), state.level_used, operation) or _apply(state, operation)
+    outcome = features.refuse_if_not_enabled(state.members.values(), state.level_used, operation) or _apply(
+        state, operation
+    )
     if not isinstance(outcome, Refused):
         migrations.migrate(state, features.level_of(operation))
     return outcome

@@ -85,7 +85,7 @@ def register_member(state: State, operation: RegisterMember) -> Acknowledged | R
         )
     # A node at feature level 1 accepts duplicate addresses. All nodes must reach the same outcome (I3), so the check
     # applies only once every member has a higher level.
-    readable = features.at(features.cluster_level(state.members.values(), state.level_used))
+    readable = features.for_level(features.cluster_level(state.members.values(), state.level_used))
     address_refusal = _refuse_if_address_taken(state, member) if readable.full_member_records else None
     if address_refusal is not None:
         return address_refusal

@@ -510,7 +510,7 @@ class SettleCleanup(OnResource, frozen=True):
     short: bool = False
     """True for a plain retry or discard in the short form that every feature level can read.
 
-    See `forms.shortened`.
+    See `forms.shorten_verdict`.
     """
 
 

@@ -394,7 +394,7 @@ class Queries:
     @property
     def readable(self) -> Features:
         """The features that all members can read, which are those of `feature_level`."""
-        return features.at(self.feature_level)
+        return features.for_level(self.feature_level)
 
     @property
     def level_used(self) -> int:
@@ -431,7 +431,7 @@ class Queries:
         members = tuple(self._state.members.values())
         used = self._state.level_used
         for operation in operations:
-            if refusal := features.not_enabled(members, used, operation):
+            if refusal := features.refuse_if_not_enabled(members, used, operation):
                 return refusal
         return None
 

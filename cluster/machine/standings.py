@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.machine import keeps
-from garbagetruck.cluster.machine.indexes import containers
+from garbagetruck.cluster.machine.indexes import parent_paths
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 from garbagetruck.cluster.machine.state import State
 
@@ -37,7 +37,7 @@ def standings(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
         target = cleanup.target
         if owned.owner(target) is not None or owned.overlap(target) is not None:
             return Standing.TRACKED
-        if has_keeps and any(map(is_kept, containers(target))):
+        if has_keeps and any(map(is_kept, parent_paths(target))):
             return Standing.KEPT
         if not keeps.is_clear_of_keeps(state, (cleanup,)) and (is_kept(target) or keeps.contains_kept(state, target)):
             return Standing.KEPT
@@ -69,7 +69,7 @@ def ownership(state: State, target: str) -> Ownership:
     """Return which resource owns a target, and whether the target is kept or being deleted."""
     overlap = state.targets.overlap(target)
     owned_target = overlap.container if overlap and overlap.owner is not None else target
-    target_and_parents = (target, *containers(target))
+    target_and_parents = (target, *parent_paths(target))
     generation = state.targets.owner(owned_target)
     if generation is not None:
         owner = state.resources.of_generation(generation)

@@ -337,7 +337,7 @@ class State:
 
     def __init__(self) -> None:
         self.bounds = Bounds()
-        self.features = features.at(features.LEVEL_OLDEST)
+        self.features = features.for_level(features.LEVEL_OLDEST)
         """The features of the highest feature level applied so far.
 
         A node must support that level to read this state.
@@ -465,7 +465,7 @@ class State:
     def use_level(self, level: int) -> None:
         """Raise the state's feature level to `level`. A lower level is ignored."""
         before = self.features
-        self.features = features.at(max(level, self.level_used))
+        self.features = features.for_level(max(level, self.level_used))
         if self.features.fair_sweep and not before.fair_sweep:
             self._split_timers_by_namespace()
 

@@ -25,7 +25,7 @@ from garbagetruck.cluster.errors import OperatingError, TransferFailed
 from garbagetruck.cluster.fatal import CopyServed, Tasks
 from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachable
 from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.features import own_level
+from garbagetruck.cluster.machine.features import member_level
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember, SettleMember
@@ -156,8 +156,10 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         if not member.disk_id or not member.version:
             return "no node has come under this name yet; unless it runs, start it with `garbagetruck serve --join`"
         level = self.machine.feature_level
-        if own_level(member) < level:
-            return f"it has feature level {own_level(member)}, and the cluster {level}: start it with a newer version"
+        if member_level(member) < level:
+            return (
+                f"it has feature level {member_level(member)}, and the cluster {level}: start it with a newer version"
+            )
         if member.id not in self.log.status.connected:
             return f"it is not connected to the leader, {self.node_id}; only its disk {member.disk_id} is admitted"
         await self.log.change_voters(AddVoter(member.id, member.disk_id), term=epoch)
@@ -435,7 +437,7 @@ class Enrolment(ApplyListener):
 
     def _full_records_enabled(self) -> bool:
         """Whether all members, including this one, can read full records."""
-        return features.at(min(self._machine.feature_level, self.record.feature_level)).full_member_records
+        return features.for_level(min(self._machine.feature_level, self.record.feature_level)).full_member_records
 
 
 def _unregistered(settings: NodeSettings, node_id: str) -> MemberRecord:

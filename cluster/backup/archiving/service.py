@@ -338,7 +338,7 @@ class NodeSnapshots(SnapshotSource):
     async def create(self, member: MemberRecord | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         if member is None:
             return await self.create_own(request_id, timeout_s)
-        if not features.at(member.feature_level).peer_snapshots:
+        if not features.for_level(member.feature_level).peer_snapshots:
             raise FeatureNotEnabled(
                 f"{member.id} reads feature level {member.feature_level}, and can be asked by others from level"
                 f" {features.Features.peer_snapshots.level} on: ask that node itself, at {member.api}"

@@ -45,8 +45,10 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
         "later_entries": later_entries,
         "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
         "wait_ms": restored.wait_ms,
-        "may_be_missing": missing if features.at(level).target_keeps else missing + NO_REPEATS.format(level=level),
-        "doubt": IN_DOUBT if features.at(level).doubts else NO_DOUBT,
+        "may_be_missing": missing
+        if features.for_level(level).target_keeps
+        else missing + NO_REPEATS.format(level=level),
+        "doubt": IN_DOUBT if features.for_level(level).doubts else NO_DOUBT,
     }
 
 

@@ -193,7 +193,7 @@ def restore(
         # A file or folder knows of no later restore, but the configuration may.
         number = choose_incarnation(incarnation or max(highest, settings.cluster.incarnation) + 1, highest)
         # Without the level, the next incarnation's first leader with a storage draws the id.
-        known = features.at(settings.node.feature_level).incarnation_ids
+        known = features.for_level(settings.node.feature_level).incarnation_ids
         new = Incarnation(number, random.randbytes(ID_BYTES).hex() if known else "")
         place = "a snapshot file" if found.is_file else f"the disk of {found.identity.node_id}"
         origin = f"{place} at entry {found.last_index}"
@@ -223,7 +223,7 @@ def successor(
     )
     founder = _founder(settings, identity)
     ttls = dict(left_out or {})
-    if not features.at(settings.node.feature_level).namespace_waits:
+    if not features.for_level(settings.node.feature_level).namespace_waits:
         ttls = {quarantine.CLUSTER: quarantine.longest_ms(ttls)}
     for_all_ms = ttls.pop(quarantine.CLUSTER, 0)
     return identity, Succession(new.number, (founder,), origin, new.id, for_all_ms, tuple(sorted(ttls.items())))

@@ -291,7 +291,9 @@ async def end_leases(visit: Visit) -> Plan:
                 break
         return Result(f"{counted(released, 'lease')} ended", [left] if left else [])
 
-    wait = "what was left of its lease, and " if features.at(found.header.feature_level).releases_on_behalf else ""
+    wait = (
+        "what was left of its lease, and " if features.for_level(found.header.feature_level).releases_on_behalf else ""
+    )
     heard = f"{'at most ' if is_sample(holder) else ''}{format_remaining(holder.silent_ms)} ago"
     effects = (
         f"This ends {counted(holder.leases, 'lease')}. It was last heard {heard}.",

@@ -237,7 +237,7 @@ async def test_rate_counts_each_batch(database):
 async def test_batches_wait_for_the_upgrade(database):
     await fill(database, 50)
     async with leased_job(database) as job:
-        job.ledger.features = lambda: features.at(11)
+        job.ledger.features = lambda: features.for_level(11)
         job.release()
         await eventually(lambda: "needs version 0.7 on every member" in job.progress)
         assert job.driver.resource().is_intact

@@ -38,11 +38,11 @@ def test_every_field_of_an_operation_has_a_form(kind):
         (LOG.releasing("a", keep=True), 12, 1),
         (LOG.revoking("a"), 15, 7),
         (RETRY, 46, 5),
-        (forms.shortened(RETRY), 42, 1),
-        (forms.shortened(replace(RETRY, reason="mended")), 46, 5),
-        (forms.shortened(LOG.settling(OperatorVerdict.DISCARD)), 43, 1),
-        (forms.shortened(LOG.settling(OperatorVerdict.DISCARD, generation=3)), 46, 7),
-        (forms.shortened(replace(RETRY, target="file:/b")), 84, 7),
+        (forms.shorten_verdict(RETRY), 42, 1),
+        (forms.shorten_verdict(replace(RETRY, reason="mended")), 46, 5),
+        (forms.shorten_verdict(LOG.settling(OperatorVerdict.DISCARD)), 43, 1),
+        (forms.shorten_verdict(LOG.settling(OperatorVerdict.DISCARD, generation=3)), 46, 7),
+        (forms.shorten_verdict(replace(RETRY, target="file:/b")), 84, 7),
     ],
 )
 def test_operation_uses_oldest_sufficient_form(operation, tag, level):

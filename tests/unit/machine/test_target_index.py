@@ -2,7 +2,7 @@
 
 import random
 
-from garbagetruck.cluster.machine.indexes import Overlap, TargetIndex, containers
+from garbagetruck.cluster.machine.indexes import Overlap, TargetIndex, parent_paths
 
 
 def test_i1_newly_owned_folder_is_found_as_overlap() -> None:
@@ -25,7 +25,7 @@ def test_i1_finds_every_overlap_in_random_history(seed: int) -> None:
             index.free(target)
             del owned[target]
             continue
-        around = [container for container in containers(target) if container in owned]
+        around = [container for container in parent_paths(target) if container in owned]
         within = sum(other.startswith(target + "/") for other in owned)
         overlap = index.overlap(target)
         if around:
