@@ -582,7 +582,7 @@ def _brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
 def _fleet_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
     ends_ms = machine.fleet_brake_ends_ms
-    text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.missing_holders().clause}"
+    text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.missing_holders().reason_suffix}"
     if scaled_in := machine.scaled_in(FLEET):
         text += f"; in {counted(len(scaled_in), 'namespace')}, {SCALED_IN}"
     elif ends_ms:
@@ -596,7 +596,7 @@ def _namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: in
     name = namespace.name
     ends_ms = machine.brake_ends_ms(namespace)
     reason = sentences.read_brake_reason(namespace.brake_reason)
-    text = f"the brake of namespace {name} is engaged: {reason}{machine.missing_holders(name).clause}"
+    text = f"the brake of namespace {name} is engaged: {reason}{machine.missing_holders(name).reason_suffix}"
     if machine.scaled_in(name):
         text += f"; {SCALED_IN}"
     elif ends_ms:

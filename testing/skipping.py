@@ -135,7 +135,7 @@ class SkippingMachine(Machine):
         """Return the next deadline, after discarding the obsolete timers up to `until_ms`, which would each cost a
         step.
         """
-        for lane in self._state.timers.lanes(until_ms):
+        for lane in self._state.timers.due_lanes(until_ms):
             self._state.timers.next_due(lane, until_ms)
         return self.next_deadline_ms()
 

@@ -501,7 +501,7 @@ class Attempt:
                 outcome = self._resource.if_gone_after(self._observation)
             # Log first: if the report is lost, this line is the only record of the deletion.
             trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
-            _log.info("cleanup_done", **self._claim_log_fields(), outcome=End.of(outcome).value, **trash)
+            _log.info("cleanup_done", **self._claim_log_fields(), outcome=End.from_outcome(outcome).value, **trash)
         else:
             # A failure on a single host, or in a store that has changed, does not show that the handler is broken.
             if self._spec.host or not self.is_handler_unchanged():

@@ -28,7 +28,7 @@ class Missing(NamedTuple):
     exited: int = 0
 
     @property
-    def clause(self) -> str:
+    def reason_suffix(self) -> str:
         """The text that is appended to the brake's reason for display. It is never stored in the replicated state."""
         if self.silent:
             others = f", and {self.exited} more exited" if self.exited else ""

@@ -135,7 +135,7 @@ def may_engage(state: State, namespace: Namespace) -> bool:
         return False
     name = namespace.name
     if state.fleet is not None and state.fleet.settings.enabled:
-        unswept_names = {each for each, _ in state.timers.lanes(state.clock_ms)}.union(state.draining.ids)
+        unswept_names = {each for each, _ in state.timers.due_lanes(state.clock_ms)}.union(state.draining.ids)
         return any(_may_lose_holder(state, each) for each in unswept_names)
     losses_max = len(state.expired_holders.get(name, ())) + state.renewers_with_leases.get(name, 0)
     losses_max += len(state.idle_losses)

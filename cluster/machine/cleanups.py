@@ -556,7 +556,12 @@ def _record_target_gone(
         state.cleaned.put(resource.namespace, replace(previous, trashed=previous.trashed + 1))
     size_bytes = _total_bytes(resource, last_bytes) if outcome is CleanupOutcome.DELETED else None
     ending = endings.build_for_current_cleanup(
-        resource, state.clock_ms, End.of(outcome), endings.cause_of_cleanup(resource), trash_until_ms, size_bytes
+        resource,
+        state.clock_ms,
+        End.from_outcome(outcome),
+        endings.cause_of_cleanup(resource),
+        trash_until_ms,
+        size_bytes,
     )
     if because and not ending.reason:
         ending = replace(ending, reason=because)
@@ -1034,7 +1039,7 @@ def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) ->
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
     resources.cover_late_attempts(state, resource)
-    ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.of(outcome), why)
+    ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.from_outcome(outcome), why)
     _complete_current_cleanup(state, resource, outcome, ending, detail)
 
 

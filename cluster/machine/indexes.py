@@ -206,7 +206,7 @@ class SortedSets(Generic[K, S]):
         else:
             del self._sets[key]
 
-    def shared(self, key: K, value: S) -> S:
+    def intern(self, key: K, value: S) -> S:
         """Return the stored object that equals `value`, or `value` itself if there is none.
 
         Callers use this to intern strings, so that equal values share one object.
@@ -662,7 +662,7 @@ class DelayIndex:
 # That happens no later than the real deadline, and before any later entry is taken. So a lane's timers fire in the
 # order (deadline, kind, key) on every node, even if the nodes' queues contain different outdated entries.
 #
-# An entry that is no longer needed also stays until it reaches the front, which can take 30 days. `Timers.tidy`
+# An entry that is no longer needed also stays until it reaches the front, which can take 30 days. `Timers.compact`
 # removes such entries incrementally, to keep their number proportional to the number of live entries.
 
 KIND_BITS = 3
@@ -801,10 +801,10 @@ class Agenda:
         return found
 
 
-TIDY_MIN = 10_000
-"""The number of obsolete timer entries that is always tolerated before `Timers.tidy` starts to remove them."""
-TIDY_STEP = 500
-"""The base number of entries that one call of `Timers.tidy` examines while a compaction is in progress."""
+COMPACTION_MIN = 10_000
+"""The number of obsolete timer entries that is always tolerated before `Timers.compact` starts to remove them."""
+COMPACTION_STEP = 500
+"""The base number of entries that one call of `Timers.compact` examines while a compaction is in progress."""
 
 
 Deadline = Callable[[TimerKind, TimerKey], int | None]
@@ -890,7 +890,7 @@ class Timers:
         """Return the lane (queue) in which the timer for this namespace and key belongs."""
         return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
 
-    def lanes(self, clock_ms: int) -> set[Lane]:
+    def due_lanes(self, clock_ms: int) -> set[Lane]:
         """Return the lanes that may have a timer due at `clock_ms`.
 
         The result can differ between nodes, because it includes outdated entries. Use `next_due` for a deterministic
@@ -937,17 +937,17 @@ class Timers:
         """Return a lower bound on the time at which the next timer is due, or None if there are no timers."""
         return self._first_deadlines()[0][0] if self else None
 
-    def tidy(self, living: int) -> None:
+    def compact(self, living: int) -> None:
         """Run one step of compaction, which removes obsolete entries once they outnumber the `living` timers.
 
         The size of the step grows with the number of entries that were added since the last call.
         """
         if self._new:
             self._flush_new_entries()
-        step = TIDY_STEP + 2 * self._added
+        step = COMPACTION_STEP + 2 * self._added
         self._added = 0
         if not self._is_compacting:
-            if len(self._agenda) <= 2 * living + TIDY_MIN:
+            if len(self._agenda) <= 2 * living + COMPACTION_MIN:
                 return
             self._moved = {kind: set() for kind in TimerKind}
             self._old = self._agenda

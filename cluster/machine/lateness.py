@@ -151,7 +151,7 @@ def _oldest_of_each_group(state: State) -> Iterator[tuple[Resource, Wait, int]]:
         if key[1] is CLAIMED:
             claimed = map(of_generation, islice(state.generations.after(key, 0), CLAIMS_SAMPLED_MAX))
             yield from ((each, Wait.CLAIM, state.first_due_ms(each)) for each in claimed)
-    for lane in state.timers.lanes(state.clock_ms):
+    for lane in state.timers.due_lanes(state.clock_ms):
         _, is_lease_lane = lane
         if is_lease_lane:
             continue

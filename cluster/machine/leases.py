@@ -119,7 +119,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     elif caller is not None:
         lockouts.note_accepted(state, operation.lease_id, caller)
     namespace = state.namespaces.rows[operation.namespace].name  # reuse the stored string, to save memory
-    holder = session.holder if session is not None else state.holders.shared(namespace, operation.holder)
+    holder = session.holder if session is not None else state.holders.intern(namespace, operation.holder)
     kind, renewal = kinds.kind_for_new_lease(state, operation) if state.features.lease_kinds else _NO_KIND
     lease = Lease(
         id=operation.lease_id,
@@ -592,7 +592,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     session = Session(
         operation.session_id,
         state.namespaces.rows[operation.namespace].name,
-        state.holders.shared(operation.namespace, operation.holder),
+        state.holders.intern(operation.namespace, operation.holder),
         state.next_token(),
         operation.ttl_ms,
         state.clock_ms + operation.ttl_ms,

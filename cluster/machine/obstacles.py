@@ -251,7 +251,7 @@ def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterat
     """
     for each in of(state, resource, sweep_behind=sweep_behind):
         scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brake_scopes.FLEET}.get(each.kind)
-        clause = "" if scope is None else brake_status.count_missing(state, scope).clause
+        clause = "" if scope is None else brake_status.count_missing(state, scope).reason_suffix
         yield replace(each, description=each.description + clause)
 
 

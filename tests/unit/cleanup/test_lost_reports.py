@@ -57,7 +57,7 @@ def ending_after(attempts, level=9):
 )
 def test_i13_missing_target_ends_by_what_is_known(attempts, end):
     log, ended = ending_after(attempts)
-    assert ended is End.of(log.machine.resource("default", "r").outcome) is end
+    assert ended is End.from_outcome(log.machine.resource("default", "r").outcome) is end
     tally = log.machine.cleaned("default")
     assert (tally.deleted, tally.already_gone, tally.recent) == (end is End.DELETED, *[end is End.ALREADY_GONE] * 2)
 
@@ -88,4 +88,4 @@ async def test_i13_worker_dies_after_deleting(before, after, outcome):
             worker.answer(task, "ALREADY_GONE")
             await place.until_over()
         assert place.find().outcome is outcome
-        assert [each["outcome"] for each in logs if each["event"] == "cleanup_done"] == [End.of(outcome)]
+        assert [each["outcome"] for each in logs if each["event"] == "cleanup_done"] == [End.from_outcome(outcome)]

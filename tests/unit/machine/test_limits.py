@@ -121,4 +121,4 @@ def test_sorted_sets_agree_with_a_plain_set(kind, seed, monkeypatch):
         (index.remove if value in plain else index.add)("k", value)
         plain ^= {value}
         assert list(index.after("k", start)) == sorted(each for each in plain if each > start)
-        assert (index.counts.get("k", 0), index.shared("k", start)) == (len(plain), start)
+        assert (index.counts.get("k", 0), index.intern("k", start)) == (len(plain), start)

@@ -12,8 +12,8 @@ from tests.unit.machine.walker import Walker
 
 @pytest.fixture(autouse=True)
 def tidy_indexes_constantly(monkeypatch):
-    monkeypatch.setattr(indexes, "TIDY_MIN", 0)
-    monkeypatch.setattr(indexes, "TIDY_STEP", 1)
+    monkeypatch.setattr(indexes, "COMPACTION_MIN", 0)
+    monkeypatch.setattr(indexes, "COMPACTION_STEP", 1)
 
 
 def walk(walker, steps):

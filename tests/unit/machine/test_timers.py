@@ -53,8 +53,8 @@ def test_obsolete_entries_do_not_affect_order(
     tidy: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(indexes, "TIDY_MIN", 0)
-    monkeypatch.setattr(indexes, "TIDY_STEP", 3)
+    monkeypatch.setattr(indexes, "COMPACTION_MIN", 0)
+    monkeypatch.setattr(indexes, "COMPACTION_STEP", 3)
     rng = random.Random(seed)
     truth, clock_ms = Truth(), 0
     for _ in range(5_000):
@@ -71,7 +71,7 @@ def test_obsolete_entries_do_not_affect_order(
             case _:
                 truth.put(kind, key, clock_ms + rng.randrange(1, 200))
         if tidy:
-            truth.timers.tidy(len(truth.deadlines))
+            truth.timers.compact(len(truth.deadlines))
             assert len(truth.timers) <= 250
     expected = truth.expected(clock_ms + 1_000)
     assert len(expected) == len(truth.deadlines)
@@ -82,7 +82,7 @@ def test_obsolete_entries_do_not_affect_order(
     "habit", ["leases given back at once", "TTLs up and down", "orphans adopted", "holds on and off"]
 )
 def test_obsolete_entries_do_not_accumulate(habit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexes, "TIDY_MIN", 50)
+    monkeypatch.setattr(indexes, "COMPACTION_MIN", 50)
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=3_600_000))
     lasting = log.lease("lasting", ttl_ms=86_400_000, cleanup=file("lasting"))
     if habit == "holds on and off":
@@ -106,8 +106,8 @@ def test_obsolete_entries_do_not_accumulate(habit: str, monkeypatch: pytest.Monk
 
 
 def test_tidying_up_is_bounded_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexes, "TIDY_MIN", 10)
-    monkeypatch.setattr(indexes, "TIDY_STEP", 5)
+    monkeypatch.setattr(indexes, "COMPACTION_MIN", 10)
+    monkeypatch.setattr(indexes, "COMPACTION_STEP", 5)
     asked: list[TimerKey] = []
 
     def deadline_of(_: TimerKind, key: TimerKey) -> int | None:
@@ -117,10 +117,10 @@ def test_tidying_up_is_bounded_work(monkeypatch: pytest.MonkeyPatch) -> None:
     heap = Timers(deadline_of)
     for number in range(1_000):
         heap.schedule(number, TimerKind.LEASE, f"k{number}", "n")
-    heap.tidy(0)
+    heap.compact(0)
     asked.clear()
     while len(heap):
-        heap.tidy(0)
+        heap.compact(0)
         assert len(asked) <= 2_000 + 5
         asked.clear()
 
@@ -130,8 +130,8 @@ def test_idle_namespaces_cost_a_claim_nothing(monkeypatch: pytest.MonkeyPatch) -
     timers, looks, first = Timers(lambda *_: None, fair=True), [], indexes.Agenda.first
     for number in range(1_000):
         timers.schedule(1_000 + number, TimerKind.LEASE, "lease", f"idle-{number}")
-    assert timers.lanes(1_000) == {("idle-0", True)}
+    assert timers.due_lanes(1_000) == {("idle-0", True)}
     monkeypatch.setattr(indexes.Agenda, "first", lambda agenda, lane: looks.append(lane) or first(agenda, lane))
     timers.schedule(500, TimerKind.CLAIM, ("busy", "a"), "busy")
-    assert (timers.lanes(999), timers.earliest_ms()) == ({("busy", False)}, 500)
+    assert (timers.due_lanes(999), timers.earliest_ms()) == ({("busy", False)}, 500)
     assert looks == [("busy", False)]
