@@ -508,7 +508,7 @@ class SettleCleanup(OnResource, frozen=True):
     target: str | None = None
     """The new target for a RETRY, if the cleanup's parameters resolve to a different target than they first did."""
     short: bool = False
-    """True for a plain retry or discard in the short form that every feature level can read.
+    """True for a plain retry or discard in the short form of feature level 1.
 
     See `forms.shorten_verdict`.
     """

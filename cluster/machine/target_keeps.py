@@ -69,7 +69,7 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
 def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
     """Keep only a resource name, for a caller that does not know the cleanup of a resource that a restore has lost.
 
-    If the resource's creator later registers the cleanups again, their targets are added to this keep.
+    If the creator later registers the cleanups again, their targets are added to this keep.
     See `keeps.add_targets_to_kept_name`.
     """
     resource = state.resources.get((operation.namespace, operation.name))
