@@ -43,7 +43,7 @@ from garbagetruck.cluster.machine import reused_roots, sentences
 from garbagetruck.cluster.machine.brake_scopes import FLEET
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.membership import digests_of
+from garbagetruck.cluster.machine.membership import digests_by_node
 from garbagetruck.cluster.machine.model import (
     KEEP_REFUSED_HOLD,
     LONG_MS,
@@ -55,7 +55,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.overdue import Silence, by_machine
+from garbagetruck.cluster.machine.overdue import Silence, group_by_host
 from garbagetruck.cluster.machine.queries import NamespaceUsage, Queries
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 
@@ -311,7 +311,7 @@ def difference(noted: DigestNote | None, statuses: Mapping[str, NodeStatus]) -> 
     if noted is None:
         waits = "saw that digests differ, and starts no cleanup until that is settled"
         return {Critical(f"{status.node_id} {waits}"): "" for status in statuses.values() if status.cleanups_held}
-    digests = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_of(noted).items()))
+    digests = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_by_node(noted).items()))
     advice = "cleanup resume --all-namespaces"
     return {
         Critical(f"digests differ at entry {noted.index}: {digests}; cleanups stay paused until `{advice}`"): advice
@@ -472,7 +472,7 @@ def _silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     together = machine.silent_together()
     for name in sorted({*silences, *idle}):
         look = f"garbagetruck session list -n {name}"
-        machines = by_machine(silences[name])
+        machines = group_by_host(silences[name])
         if name in together or FLEET in together:
             simultaneous = together.get(name) or f"in all namespaces {together[FLEET]}"
             yield _summarise_silent_holders(machine, silences[name], idle[name], clock_ms, cut=str(simultaneous))

@@ -70,7 +70,7 @@ def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
 @mutant(guard="the silence wait", breaks="I18", catcher=in_programs("temp", "silence", names=DELETED_IN_USE))
 def silence_counts_as_an_exit(patch: Patch) -> None:
     """The files of a program that is stopped for longer than TTL and grace are deleted."""
-    patch.setattr(overdue, "outlives", lambda state, session: False)
+    patch.setattr(overdue, "extend_for_silence_wait", lambda state, session: False)
 
 
 @mutant(
@@ -134,7 +134,7 @@ def taking_back_ignores_the_generation(patch: Patch) -> None:
 def a_refused_program_counts_as_dead(patch: Patch) -> None:
     """While a program's token is refused, the files of its running blocks are deleted."""
     patch.setattr(lockouts, "hold_if_locked_out", lambda state, lease: None)
-    patch.setattr(lockouts, "_just_expired", lambda state, refusal: ())
+    patch.setattr(lockouts, "_find_expired_leases", lambda state, refusal: ())
 
 
 @mutant(guard="comebacks", breaks="I12", catcher=in_programs("disk_alarm", "scratch", names=DELETED_IN_USE))

@@ -226,7 +226,7 @@ class Call:
         if machine.cluster_id and machine.namespace(name) is not None:
             return
         if (await self.read()).machine.namespace(name) is None:
-            raise errors.of_refusal(namespaces.unknown(name))
+            raise errors.of_refusal(namespaces.not_found_refusal(name))
 
     async def catch_up(self) -> None:
         """Call it before targets are derived for a write. How they are spelled follows from the recorded stores."""

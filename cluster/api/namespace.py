@@ -38,7 +38,7 @@ async def get_namespace(
     view = await call.read(request.consistency)
     namespace = view.machine.namespace(call.namespace)
     if namespace is None:
-        raise errors.of_refusal(namespaces.unknown(call.namespace))
+        raise errors.of_refusal(namespaces.not_found_refusal(call.namespace))
     return namespace_pb2.NamespaceServiceGetResponse(namespace=_message(namespace, view))
 
 

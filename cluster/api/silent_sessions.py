@@ -12,7 +12,7 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.overdue import Spared, spare
+from garbagetruck.cluster.machine.overdue import Spared, close_refusal
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 
 ASK_S_MAX = 2.0
@@ -32,7 +32,7 @@ async def require_disconnected(call: Call, session_id: str) -> int:
     nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
     answers = await asyncio.gather(*(_ask(call, each, session_id, stream_id) for each in nodes))
     if found := _reason_to_spare(dict(zip(nodes, answers, strict=True))):
-        raise errors.of_refusal(spare(session.holder, *found))
+        raise errors.of_refusal(close_refusal(session.holder, *found))
     return heard_ms
 
 

@@ -51,7 +51,7 @@ def cluster_status(
     warnings.extend(disabled)
     warnings.extend(access_warnings(heard.values()))
     warnings.extend(levels(members, view.machine.feature_level))
-    differences = notices.difference(view.machine.open_difference(), heard)
+    differences = notices.difference(view.machine.latest_digest_mismatch(), heard)
     warnings.extend(differences)
     keeps = dict(notices.keep_warnings(view.machine, view.clock_ms)) if where.cluster_id else {}
     advised = {each.warning: advice for each, advice in disabled.items()} | differences | keeps

@@ -66,7 +66,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
         return False
     unused_since_ms = max(state.absent_hosts[host].since_ms, _last_used_ms(state, resource))
     has_waited = clock_ms - unused_since_ms > absent_ms_max
-    return has_waited and not obstacles.stops_of(state, resource)
+    return has_waited and not obstacles.find_stops(state, resource)
 
 
 def common_host(resource: Resource) -> HostKey | None:

@@ -315,7 +315,7 @@ def _find_new_mass_loss(state: State, scope: str) -> MassLoss | None:
         return None
     for namespace in brake_scopes.counted_namespaces(state, scope):
         _forget_old_expiries(state, namespace)
-    return mass_losses.find(state, scope)
+    return mass_losses.find_mass_loss(state, scope)
 
 
 def _should_check_for_mass_loss(state: State, scope: str) -> bool:
@@ -458,7 +458,7 @@ def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
     if not fleet.engaged or state.clock_ms < fleet.checked_ms + FLEET_CHECK_MS:
         return
     missing = len(state.fleet_missing)
-    silent = mass_losses.estimate_silent(state)
+    silent = mass_losses.estimate_silent_holders(state)
     if too_many_missing(fleet.settings, missing + silent, fleet.known_holders):
         state.fleet = replace(fleet, checked_ms=state.clock_ms)
     else:

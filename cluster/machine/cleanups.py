@@ -830,7 +830,7 @@ def mark_restored(state: State) -> None:
 
     This does nothing unless cleanups are still suspended after a restore (the quarantine).
     """
-    if not state.features.restored_steps or quarantine.left_ms(state) is None:
+    if not state.features.restored_steps or quarantine.wait_left_ms(state) is None:
         return
     states = (ResourceState.DUE, ResourceState.DEAD_LETTER)
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
@@ -1016,7 +1016,7 @@ def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Ref
     A restore cancels the claims, but cannot stop the old cluster's executors. So the refusal lasts until the wait after
     the restore (the quarantine) has ended.
     """
-    left_ms = quarantine.left_ms(state)
+    left_ms = quarantine.wait_left_ms(state)
     if left_ms is None or not resource.claims or resource.drawn_in == state.incarnation:
         return None
     return Refused(

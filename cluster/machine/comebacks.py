@@ -96,7 +96,7 @@ def may_open_replacement_session(state: State, namespace: str, holder: str) -> b
 
 def _is_in_quarantine(state: State, namespace: str) -> bool:
     """Return True if the namespace's cleanups are still suspended after a restore, and comebacks are enabled."""
-    return state.features.comebacks and quarantine.left_ms(state, namespace) is not None
+    return state.features.comebacks and quarantine.wait_left_ms(state, namespace) is not None
 
 
 def replaces_lease_lost_in_restore(state: State, operation: AcquireLease) -> bool:

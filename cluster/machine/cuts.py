@@ -153,7 +153,7 @@ def _find_cut(state: State, scope: str, candidates: list[_Silent], silent: list[
     missing = len(busy) + len(idle.silent)
     known_busy = _count_holders_with_leases(state, scope, len(busy), silent)
     known = known_busy + len(idle.silent) + idle.present
-    known = mass_losses.without_growth(known, scope, (_get_verdict(state, each) for each in together))
+    known = mass_losses.exclude_growth(known, scope, (_get_verdict(state, each) for each in together))
     cut = Cut(missing, max(missing, known))
     return cut if brake_scopes.too_many_missing(settings, cut.silent, cut.known) else None
 
@@ -181,7 +181,7 @@ def _count_holders_with_leases(state: State, scope: str, missing: int, silent: l
     with_leases = sum(state.renewers_with_leases.get(each, 0) for each in names)
     silent_at_other_times = len(_holders_with_leases(silent)) - missing
     known = with_leases - silent_at_other_times
-    return mass_losses.without_replacements(known, missing, departures.count_newcomers(state, names))
+    return mass_losses.exclude_replacements(known, missing, departures.count_newcomers(state, names))
 
 
 def _holders_with_leases(silent: Iterable[_Silent]) -> set[HolderKey]:

@@ -28,7 +28,7 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     is_live = resource.state is LIVE
     # Assume that the remaining leases will expire. Clearing `ends` makes the brakes apply, as they do after an expiry.
     predicted = replace(resource, ends=None) if is_live else resource
-    found = obstacles.of(state, predicted, sweep_behind=False)
+    found = obstacles.find_obstacles(state, predicted, sweep_behind=False)
     relevant = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]
     if is_live:
         relevant.append(expected_end_from_leases(state, resource))
@@ -52,7 +52,7 @@ def expected_end_from_leases(state: State, resource: Resource) -> Obstacle:
     if lease_kind is TICKET:
         kind = Wait.TICKET
         event = Wait.TICKET.words
-    elif silence := overdue.silence_of(state, last.session_id):
+    elif silence := overdue.find_silence(state, last.session_id):
         kind = Wait.SILENT
         event = f"the wait for the silent holder {last.holder} ends"
         deadline_ms = silence.until_ms

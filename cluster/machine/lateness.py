@@ -8,7 +8,7 @@ the number of resources, because it reads only the oldest entries of indexes:
 - A cleanup that was delayed individually, for example by a failure or a hold, is in `State.delays`.
 - First attempts with a short claim are only sampled. They either end soon, or move to `State.delays`.
 
-A *stop* is a reason for waiting that affects a whole namespace, such as a pause or a brake: see `obstacles.stops_of`.
+A *stop* is a reason for waiting that affects a whole namespace, such as a pause or a brake: see `obstacles.find_stops`.
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -50,7 +50,7 @@ def oldest_stuck_times(
     needs_operator = cache(partial(brake_status.needs_operator, state))
     stuck = []
     for resource, own_reason, due_ms in _oldest_of_each_group(state):
-        stops = obstacles.stops_of(state, resource) if _awaits_attempt(own_reason) else []
+        stops = obstacles.find_stops(state, resource) if _awaits_attempt(own_reason) else []
         if stops:
             is_stuck = not all(_stop_ends_by_itself(state, resource, each, needs_operator) for each in stops)
         else:
@@ -117,7 +117,7 @@ def _last_stop_ended_ms(state: State, resource: Resource) -> int:
     """Return when a brake, or the wait after a restore, last stopped delaying this resource's cleanup, or 0 if
     never.
     """
-    ends_ms = [quarantine.until_ms(state, resource.namespace)]
+    ends_ms = [quarantine.wait_end_ms(state, resource.namespace)]
     if resource.lost_a_lease:
         namespace = state.namespaces[resource.namespace]
         fleet = state.fleet or FleetBrake()
@@ -181,7 +181,7 @@ def _effective_reason(state: State, resource: Resource, own_reason: Wait, missin
     if not _awaits_attempt(own_reason):
         return own_reason
     assert resource.cleanup is not None, "what is due has a cleanup"
-    if stops := obstacles.stops_of(state, resource):
+    if stops := obstacles.find_stops(state, resource):
         return stops[0]
     handler = resource.cleanup.handler
     if handler_reason := missing.get(handler):

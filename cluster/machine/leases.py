@@ -117,7 +117,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if session is not None:
         session = renew_session(state, session, caller)
     elif caller is not None:
-        lockouts.note_accepted(state, operation.lease_id, caller)
+        lockouts.note_accepted_call(state, operation.lease_id, caller)
     namespace = state.namespaces.rows[operation.namespace].name  # reuse the stored string, to save memory
     holder = session.holder if session is not None else state.holders.intern(namespace, operation.holder)
     kind, renewal = kinds.kind_for_new_lease(state, operation) if state.features.lease_kinds else _NO_KIND
@@ -231,7 +231,7 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
             was_leased_since = other.fencing_token >= generation
             if other.namespace != operation.namespace or was_leased_since or other.holds:
                 if each_key != key:
-                    lockouts.hold_for_displaced(state, other)
+                    lockouts.hold_for_displaced_holder(state, other)
                 continue
             for lease_id in other.leases:
                 remove_lease(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
@@ -262,7 +262,7 @@ def respond_to_retried_acquire(state: State, operation: AcquireLease, lease_id: 
         view = view_ended_lease(state, ended)
     is_active = view.state is _ACTIVE
     if is_active and view.session_id in state.overdue.rows:
-        view = replace(view, remaining_ms=overdue.promise_left_ms(state, view.session_id))
+        view = replace(view, remaining_ms=overdue.promised_remaining_ms(state, view.session_id))
     resource = state.resources[operation.namespace, operation.resource] if is_active else None
     return _build_grant(state, view, resource)
 
@@ -312,7 +312,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
         lockout = lockout_records.get(lease_id)
         recorded_expiry_ms = None if lockout is None else lockout.expires_unix_ms
         if recorded_expiry_ms != certificate_expiry_ms:
-            lockouts.note_accepted(state, lease.id, caller)
+            lockouts.note_accepted_call(state, lease.id, caller)
         if lease.holder != holder:
             holder = lease.holder
             if renewers is not None and holder not in renewers:
@@ -432,7 +432,9 @@ def _end_as_released(
 
 def _promised_deadline_ms(state: State, lease: Lease) -> int:
     """Return the time until which the holder of an active lease was promised that the lease would last."""
-    return overdue.promised_ms(state, state.sessions[lease.session_id]) if lease.session_id else lease.deadline_ms
+    return (
+        overdue.promised_deadline_ms(state, state.sessions[lease.session_id]) if lease.session_id else lease.deadline_ms
+    )
 
 
 def end_with_session(state: State, lease: Lease) -> None:
@@ -487,7 +489,7 @@ def remove_lease(
     """
     state.drop_lease(lease)
     if state.lockouts.rows:
-        lockouts.forget_lease(state, lease)
+        lockouts.remove_lease_marks(state, lease)
     ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
     state.ended_leases.keep(lease.id, _build_ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max)
     kind = _EXPIRED if reason in EXPIRY else _RELEASED
@@ -603,7 +605,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
         comebacks.record_replacement_session(state, session)
     elif is_admitted:
         comebacks.record_ticket_admission(state, operation.ticket_id, session)
-    lockouts.note_accepted(state, lockouts.session_key(session.id), operation.caller)
+    lockouts.note_accepted_call(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
     if brakes.known_renewing_holders(state, session.namespace) is not None:
         state.note_renewer(session.namespace, session.holder)
@@ -618,14 +620,14 @@ def respond_to_retried_open(state: State, operation: OpenSession, session_id: st
     )
     view = find_session(state, session_id, state.clock_ms) or view_ended_session(state, ended)
     if session_id in state.overdue.rows:
-        view = replace(view, remaining_ms=overdue.promise_left_ms(state, session_id))
+        view = replace(view, remaining_ms=overdue.promised_remaining_ms(state, session_id))
     return SessionOpened(view)
 
 
 def renew_session(state: State, session: Session, caller: Caller | None) -> Session:
     """Extend a session's deadline to one full TTL from now, and return the updated session."""
     if state.lockouts.rows or (caller is not None and caller.expires_unix_ms):
-        lockouts.note_accepted(state, lockouts.session_key(session.id), caller)
+        lockouts.note_accepted_call(state, lockouts.session_key(session.id), caller)
     renewers = brakes.known_renewing_holders(state, session.namespace)
     if renewers is not None and session.holder not in renewers:
         state.note_renewer(session.namespace, session.holder)
@@ -659,7 +661,7 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
             refusals.append((position, refuse_ended_session(state, session_id, namespace)))
             remaining.append(-1)
         elif operation.by_stream:
-            remaining.append(overdue.renew(state, session))
+            remaining.append(overdue.renew_by_stream(state, session))
         else:
             remaining.append(renew_session(state, session, caller).ttl_ms)
             if operation.stream_id:
@@ -688,7 +690,7 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
         brakes.record_holder_return(state, session.namespace, session.holder)
     if operation.on_behalf:
         departures.record_exit_by_operator(state, session)
-    relied_until_ms = overdue.promised_ms(state, session) if operation.on_behalf else 0
+    relied_until_ms = overdue.promised_deadline_ms(state, session) if operation.on_behalf else 0
     end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor, was_silent=since_ms is not None)
     return SessionClosed(lease_count)
 

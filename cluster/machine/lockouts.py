@@ -90,7 +90,7 @@ def _cause_key(cause: LockoutCause) -> str:
     return _prefix_key("", cause.value)
 
 
-def note_accepted(state: State, key: str, caller: Caller | None) -> None:
+def note_accepted_call(state: State, key: str, caller: Caller | None) -> None:
     """Record an accepted call: clear any refusal under `key`, and store when the caller's certificate expires."""
     if caller is None or not caller.expires_unix_ms:
         state.lockouts.discard(key)
@@ -127,7 +127,7 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
         _place_hold_for_lease(state, lease, hold_id, why)
     for awaited in _find_holds_to_await(state, refusal):
         state.awaited_holds.keep((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
-        place_awaited(state, (awaited.namespace, awaited.name))
+        place_awaited_hold(state, (awaited.namespace, awaited.name))
     for resource, holder in _find_orphans_needing_hold(state, refusal):
         _place_hold(state, resource, REFUSED_HOLD, why, holder)
     return Acknowledged()
@@ -150,7 +150,7 @@ def _find_holds_to_await(state: State, refusal: NoteRefusal) -> Iterator[Awaited
 
     Only one hold can be awaited for each resource name. The hold for a refused keep takes precedence.
     """
-    if not quarantine.is_recent(state):
+    if not quarantine.is_restore_recent(state):
         return
     hold_id = KEEP_REFUSED_HOLD if refusal.keep else REFUSED_HOLD
     for name in refusal.lost:
@@ -165,7 +165,7 @@ def _find_holds_to_await(state: State, refusal: NoteRefusal) -> Iterator[Awaited
             yield AwaitedHold(*key, hold_id)
 
 
-def place_awaited(state: State, key: ResourceKey) -> None:
+def place_awaited_hold(state: State, key: ResourceKey) -> None:
     """Place the hold that is waiting for this resource name, if the resource exists and has a cleanup."""
     awaited = state.awaited_holds.rows.get(key)
     if awaited is None:
@@ -233,7 +233,7 @@ def _find_leases_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[tu
         too_late = isinstance(lease, EndedLease) and lease.ended_ms < state.clock_ms - LATE_REFUSAL_MS_MAX
         if lease is not None and lease.namespace == refusal.namespace and not too_late:
             yield lease, KEEP_REFUSED_HOLD
-    for ended in _just_expired(state, refusal):
+    for ended in _find_expired_leases(state, refusal):
         yield ended, REFUSED_HOLD
 
 
@@ -261,7 +261,7 @@ def _find_unmarked_keys(
         yield key, None
 
 
-def _just_expired(state: State, refusal: NoteRefusal) -> Iterator[EndedLease]:
+def _find_expired_leases(state: State, refusal: NoteRefusal) -> Iterator[EndedLease]:
     """Yield the expired leases that belong to the refused caller, by lease id, session id or holder name.
 
     A lease must have expired within `LATE_REFUSAL_MS_MAX`. With `Features.wide_lockouts`, that limit does not apply to
@@ -298,7 +298,7 @@ def _find_refusal_since(state: State, key: str, since_ms: int) -> Lockout | None
 # -- Ends of leases and sessions ---------------------------------------------------------------------------------------
 
 
-def forget_lease(state: State, lease: Lease) -> None:
+def remove_lease_marks(state: State, lease: Lease) -> None:
     """Remove the mark of a lease that has just been dropped, and its holder's mark if that was the last lease."""
     state.lockouts.discard(lease.id)
     if (lease.namespace, lease.holder) not in state.leases_by_holder:
@@ -371,7 +371,7 @@ def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
     return not is_certainly_valid
 
 
-def hold_for_displaced(state: State, resource: Resource) -> None:
+def hold_for_displaced_holder(state: State, resource: Resource) -> None:
     """Place a hold on a resource that owns a target which another holder still needs.
 
     A restore has lost that holder's lease or keep, and the holder has returned to find the target taken.
@@ -410,7 +410,7 @@ def _needs_hold(state: State, resource: Resource, hold_id: str) -> bool:
     return all(each.id != hold_id for each in resource.holds)
 
 
-def note_kept(state: State, resource: Resource, holder: str) -> Resource:
+def remove_keep_refused_hold(state: State, resource: Resource, holder: str) -> Resource:
     """Remove the hold that a refused keep placed, because a later keep has succeeded. Return the updated resource."""
     other_holds = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
     if other_holds == resource.holds:

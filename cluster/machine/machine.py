@@ -245,7 +245,7 @@ def _apply(state: State, operation: Any) -> Outcome:
     if refusal := validation.check_operation(operation, state.bounds) or requests.too_old(state, operation):
         return refusal
     if operation.namespace not in state.namespaces.rows and isinstance(operation, NamespaceOperation):
-        return namespaces.unknown(operation.namespace)
+        return namespaces.not_found_refusal(operation.namespace)
     if getattr(operation, "request_id", ""):
         return requests.once(state, operation, effect)
     return effect(state, operation)
@@ -254,7 +254,7 @@ def _apply(state: State, operation: Any) -> Outcome:
 def _claim_cleanup(state: State, operation: operations.ClaimCleanup) -> Outcome:
     """Apply a `ClaimCleanup`, or refuse it if its namespace does not exist."""
     if operation.namespace not in state.namespaces.rows:
-        return namespaces.unknown(operation.namespace)
+        return namespaces.not_found_refusal(operation.namespace)
     return cleanups.claim(state, operation, sweep_behind=sweep.blocks_all(state))
 
 

@@ -86,7 +86,7 @@ class _Evidence(NamedTuple):
         return [each.verdict for each in self.spans if each.verdict]
 
 
-def find(state: State, scope: str) -> MassLoss | None:
+def find_mass_loss(state: State, scope: str) -> MassLoss | None:
     """Return the mass loss for which this scope's brake must engage, or None if too few holders are missing."""
     evidence = _gather_evidence(state, scope)
     if evidence is None or not _may_be_mass_loss(state, scope, evidence):
@@ -94,7 +94,7 @@ def find(state: State, scope: str) -> MassLoss | None:
     loss = _count_busy_holders(state, evidence)
     loss = _add_idle_holders(state, scope, evidence, loss)
     if loss.known > loss.missing:
-        loss = loss._replace(known=max(loss.missing, without_growth(loss.known, scope, evidence.verdicts)))
+        loss = loss._replace(known=max(loss.missing, exclude_growth(loss.known, scope, evidence.verdicts)))
     settings = brake_scopes.settings(state, scope)
     if not too_many_missing(settings, loss.missing, loss.known):
         return None
@@ -113,9 +113,9 @@ def _gather_evidence(state: State, scope: str) -> _Evidence | None:
     unheard: ByNamespace
     if scope == FLEET:
         unheard = {name: state.overdue.holders.get(name, ()) for name in names}
-        estimated = estimate_silent(state)
+        estimated = estimate_silent_holders(state)
     else:
-        unheard = {scope: _unheard(state, scope)}
+        unheard = {scope: _find_unheard_holders(state, scope)}
         estimated = 0
     holders = state.renewers_with_leases if state.features.renewers else state.holders.counts
     with_leases = sum(holders.get(name, 0) for name in names)
@@ -133,12 +133,12 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     lost = _count_holders(evidence.lost)
     idle_missing_max = len(evidence.idle_exits) + sum(1 for _ in idle_holders.silent_losses(state))
     missing_max = lost + _count_holders(evidence.unheard) + evidence.estimated + idle_missing_max
-    counted_twice_max = sum(_lost_with_leases_max(state, name) for name in evidence.lost)
+    counted_twice_max = sum(_bound_lost_with_leases(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
-    known_min = without_growth(known_min, scope, evidence.verdicts)
+    known_min = exclude_growth(known_min, scope, evidence.verdicts)
 
     def may_engage_with(newcomers: int) -> bool:
-        return too_many_missing(settings, missing_max, without_replacements(known_min, missing_max, newcomers))
+        return too_many_missing(settings, missing_max, exclude_replacements(known_min, missing_max, newcomers))
 
     # The number of all arrivals is a cheap upper bound on the newcomers, so it is tried first.
     if not may_engage_with(len(state.arrivals)):
@@ -160,7 +160,7 @@ def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
     unrelated_with_leases = sum(holder in state.renewed_leases[name] for name, holder in unrelated_silent)
     counted_twice = sum(_count_lost_with_leases(state, name) for name in names)
     known = len(lost) + max(0, evidence.with_leases - unrelated_with_leases - counted_twice)
-    known = without_replacements(known, missing, departures.count_newcomers(state, names))
+    known = exclude_replacements(known, missing, departures.count_newcomers(state, names))
     return MassLoss(lost, unheard, evidence.estimated, known)
 
 
@@ -196,12 +196,12 @@ def _count_holders(holders: ByNamespace) -> int:
 # -- The known holders -------------------------------------------------------------------------------------------------
 
 
-def without_replacements(known: int, missing: int, newcomers: int) -> int:
+def exclude_replacements(known: int, missing: int, newcomers: int) -> int:
     """Return the number of known holders minus the likely replacements: at most one newcomer per missing holder."""
     return known - min(missing, newcomers)
 
 
-def without_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
+def exclude_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
     """Return the number of known holders, capped at the number that `verdicts` recorded when the silence began.
 
     Otherwise holders that arrive during the silence wait could keep a brake from engaging (I18).
@@ -222,7 +222,7 @@ def _count_lost_with_leases(state: State, name: str) -> int:
     return count
 
 
-def _lost_with_leases_max(state: State, name: str) -> int:
+def _bound_lost_with_leases(state: State, name: str) -> int:
     """Return a cheap upper bound on `_count_lost_with_leases`, from its cached result.
 
     The count rises only through an expiry or an acquire. Each of those emits an event, so the number of events since
@@ -243,7 +243,7 @@ def misses_heartbeats(state: State, session: Session) -> bool:
     return SILENT_SHARE * left_ms < session.ttl_ms
 
 
-def _unheard(state: State, name: str) -> Collection[str]:
+def _find_unheard_holders(state: State, name: str) -> Collection[str]:
     """Return the namespace's holders that are overdue, or that miss their heartbeats in all their sessions with leases.
 
     For a namespace with many sessions, return only the overdue holders. The fleet's brake estimates the others.
@@ -258,9 +258,9 @@ def _unheard(state: State, name: str) -> Collection[str]:
     return (not_exited - heard).union(overdue)
 
 
-def estimate_silent(state: State) -> int:
+def estimate_silent_holders(state: State) -> int:
     """Estimate from a sample how many holders of the fleet miss their heartbeats, besides those known to be missing."""
-    sample = [state.sessions[each] for each in _sampled_sessions(state)]
+    sample = [state.sessions[each] for each in _sample_session_ids(state)]
     if not sample:
         return 0
     holders: set[HolderKey] = set()
@@ -283,7 +283,7 @@ def _counts_in_estimate(state: State, key: HolderKey) -> bool:
     return not has_lost and holder not in state.overdue.holders.get(name, ())
 
 
-def _sampled_sessions(state: State) -> Iterator[str]:
+def _sample_session_ids(state: State) -> Iterator[str]:
     """Return the ids of a sample of the sessions.
 
     The sample is spread evenly by age, because the sessions of one service are opened together. Its offset is a hash of

@@ -289,7 +289,7 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
         return Refused(Reason.DIGEST_NOT_NOTED, f"no digest is noted for entry {operation.index}, or not any more")
     if digest == noted.digest and not noted.differs:
         return Acknowledged()  # All nodes agree so far, so there is nothing to record.
-    had_mismatch = open_difference(state) is not None
+    had_mismatch = latest_digest_mismatch(state) is not None
     digest_by_node = dict(noted.reports) | {node_id: digest}
     reports = tuple(sorted(digest_by_node.items()))
     state.digest_notes.put(noted.index, replace(noted, reports=reports))
@@ -301,7 +301,7 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
     return Acknowledged()
 
 
-def open_difference(state: State) -> DigestNote | None:
+def latest_digest_mismatch(state: State) -> DigestNote | None:
     """Return the latest digest note for which a node has reported a different digest than the leader.
 
     Return None if there is no such note, or if an operator has resumed cleanups since.
@@ -319,14 +319,14 @@ def clear_digest_mismatches(state: State) -> None:
         state.digest_notes.pop(index)
 
 
-def digests_of(noted: DigestNote) -> dict[str, int]:
+def digests_by_node(noted: DigestNote) -> dict[str, int]:
     """Return the digests in a note by node id: that of the leader, and those that other nodes have reported."""
     return {noted.noted_by: noted.digest} | dict(noted.reports)
 
 
-def majority(noted: DigestNote, voters: frozenset[str]) -> int | None:
+def majority_digest(noted: DigestNote, voters: frozenset[str]) -> int | None:
     """Return the digest that more than half of the voters are known to have, or None if there is no such digest."""
-    counts = Counter(digest for node_id, digest in digests_of(noted).items() if node_id in voters)
+    counts = Counter(digest for node_id, digest in digests_by_node(noted).items() if node_id in voters)
     for digest, number in counts.items():
         if 2 * number > len(voters):
             return digest

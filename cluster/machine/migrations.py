@@ -104,7 +104,7 @@ def _put_restored_resources_in_doubt(state: State) -> None:
     cleaned.
     """
     doubts.put_namespaces_in_doubt(
-        state, [name for name in state.namespaces if quarantine.left_ms(state, name) is not None]
+        state, [name for name in state.namespaces if quarantine.wait_left_ms(state, name) is not None]
     )
 
 

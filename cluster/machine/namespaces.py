@@ -44,7 +44,7 @@ DEFAULT_CLEANUP = CleanupSettings(attempts_max=100)
 """The cleanup settings of new namespaces with `Features.long_retries`. The attempts span five to six hours."""
 
 
-def unknown(name: str) -> Refused:
+def not_found_refusal(name: str) -> Refused:
     """Return the refusal for a namespace that does not exist."""
     return Refused(
         Reason.NAMESPACE_NOT_FOUND,
@@ -63,7 +63,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
                 "the cluster", "namespaces_max", state.bounds.namespaces_max, resources.raise_limit(state)
             )
         if operation.revision:
-            return unknown(operation.namespace)
+            return not_found_refusal(operation.namespace)
         default_cleanup = DEFAULT_CLEANUP if state.features.long_retries else CleanupSettings()
         namespace = Namespace(operation.namespace, revision=0, cleanup=default_cleanup)
     elif operation.revision and operation.revision != namespace.revision:
@@ -93,7 +93,9 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     if new_graces != old_graces and state.features.retiming:
         resources.retime(state, Retiming(changed.name))
     if changed.silence_wait_ms < namespace.silence_wait_ms:
-        overdue.reconsider(state, (each.id for each in state.overdue.values() if each.namespace == changed.name))
+        overdue.cap_deadlines_at_ttl(
+            state, (each.id for each in state.overdue.values() if each.namespace == changed.name)
+        )
     if changed.brake_engaged and not changed.brake.enabled:
         brakes.release(state, changed.name, sentences.brake_disabled(operation.actor))
     return Acknowledged(changed.revision)
@@ -108,7 +110,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
     if name == DEFAULT_NAMESPACE:
         return Refused(Reason.INVALID_ARGUMENT, f"namespace: {name!r} always exists; name another one", "namespace")
     if name not in state.namespaces:
-        return unknown(name)
+        return not_found_refusal(name)
     resource_count = state.resource_totals.get(name, 0)
     open_sessions = state.session_tokens.counts.get(name, 0)
     draining_sessions = sum(each.namespace == name for each in state.draining.values())
@@ -204,7 +206,7 @@ def pause_cleanups(state: State, operation: PauseCleanups) -> Acknowledged | Ref
         return Acknowledged()
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
-        return unknown(operation.namespace)
+        return not_found_refusal(operation.namespace)
     changed = replace(namespace, revision=namespace.revision + 1, paused=True, pause_reason=operation.reason)
     state.namespaces.put(changed.name, changed)
     state.emit(
@@ -252,7 +254,7 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
         return _resume_cluster(state, operation)
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
-        return unknown(operation.namespace)
+        return not_found_refusal(operation.namespace)
     releases_brake = operation.release_brake and namespace.brake_engaged
     if operation.end_wait:
         return _end_restore_wait(state, operation)

@@ -75,7 +75,7 @@ def _find_namespace_stops(
     """Return the reasons why cleanups in this namespace are stopped, such as a pause or a brake.
 
     Some stops apply to only some of the orphans. Each `with_*` flag can be set to False to leave out one such kind of
-    stop, as `stops_of` does for a single resource.
+    stop, as `find_stops` does for a single resource.
     """
     stops = []
     if state.cleanups_paused or namespace.paused:
@@ -96,15 +96,15 @@ def _find_namespace_stops(
 
 def _waits_after_restore(state: State, name: str) -> bool:
     """Return True if the namespace has resources in doubt, or its wait after a restore is not over."""
-    return bool(state.in_doubt.get(name)) or quarantine.left_ms(state, name) is not None
+    return bool(state.in_doubt.get(name)) or quarantine.wait_left_ms(state, name) is not None
 
 
-def stops_of(state: State, resource: Resource) -> list[Wait]:
+def find_stops(state: State, resource: Resource) -> list[Wait]:
     """Return the stops of the resource's namespace, such as a pause or a brake, that apply to this resource."""
     namespace = state.namespaces.rows[resource.namespace]
     if not _find_namespace_stops(state, namespace):
         return []
-    with_wait = quarantine.holds(state, resource) or doubts.is_in_doubt(state, resource)
+    with_wait = quarantine.blocks_cleanup(state, resource) or doubts.is_in_doubt(state, resource)
     return _find_namespace_stops(
         state,
         namespace,
@@ -129,7 +129,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     target = resource.cleanup.target
     if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
-    if stops := stops_of(state, resource):
+    if stops := find_stops(state, resource):
         return _refusal_for_stops(state, resource, stops)
     if sweep_behind:
         # The brakes have not counted all expiries yet, so this orphan may still turn out to be part of a mass loss.
@@ -152,7 +152,7 @@ def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> R
         return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT_MESSAGE)
     if reused_roots.holds(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, reused_roots.WHY)
-    if Wait.RESTORED in stops and (left_ms := quarantine.left_ms(state, namespace.name)) is not None:
+    if Wait.RESTORED in stops and (left_ms := quarantine.wait_left_ms(state, namespace.name)) is not None:
         why = (
             f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
         )
@@ -168,7 +168,7 @@ def _describe_sweep_stop(state: State, namespace: Namespace) -> str:
     return _RETIMING_MESSAGE if namespace.name in state.retimings else _UNSWEPT_MESSAGE
 
 
-def may_continue(state: State, key: ResourceKey, token: int) -> bool:
+def may_commit_row_batch(state: State, key: ResourceKey, token: int) -> bool:
     """Return True if the claim with this token may commit another batch of rows.
 
     The claim must still be current, and no hold, stop or operator's verdict may have arrived since it was made.
@@ -176,13 +176,13 @@ def may_continue(state: State, key: ResourceKey, token: int) -> bool:
     resource = state.resources.get(key)
     if resource is None or resource.claim is None or resource.claim.token != token:
         return False
-    return not (resource.holds or key in state.pending_verdicts or stops_of(state, resource))
+    return not (resource.holds or key in state.pending_verdicts or find_stops(state, resource))
 
 
 # -- The leader's choice -----------------------------------------------------------------------------------------------
 
 
-def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
+def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue]:
     """Return the namespace's queues of ready cleanups whose first cleanup is not blocked by a pause, brake or other
     stop.
 
@@ -194,10 +194,10 @@ def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
         return list(queues)
     if _find_namespace_stops(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
         return []  # This stop applies to every resource, so there is no need to decode and check any.
-    return [each for each in queues if next(unstopped(state, name, each, host), None) is not None]
+    return [each for each in queues if next(iter_until_stopped(state, name, each, host), None) is not None]
 
 
-def unstopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
+def iter_until_stopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
     """Iterate over a queue of ready cleanups, and end at the first cleanup that a stop blocks.
 
     The cleanups behind that one fell due even later, so the stop blocks them too.
@@ -205,7 +205,7 @@ def unstopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator
     waiting = (state.resources[name, each] for each in state.ready.queues(name, host)[queue])
     if not _find_namespace_stops(state, state.namespaces[name]):
         return waiting
-    return takewhile(lambda each: not stops_of(state, each), waiting)
+    return takewhile(lambda each: not find_stops(state, each), waiting)
 
 
 # -- Previews and `explain` --------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class Obstacle:
         return 0 if self.kind.ended_by is EndedBy.BACKEND else self.until_ms
 
 
-def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
+def find_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
     """Yield every obstacle that keeps the resource from being cleaned now, starting with those from its own state."""
     yield from _find_own_obstacles(state, resource, sweep_behind=sweep_behind)
     yield from _find_external_obstacles(state, resource)
@@ -244,20 +244,20 @@ def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obst
         yield Obstacle(Wait.STRAGGLER, why, resource.claim.deadline_ms)
 
 
-def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
+def explain_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
     """Yield the resource's obstacles, and add to each engaged brake's description how many holders it waits for.
 
-    Counting those holders is too slow to do for every row of a list, so lists use `of` instead.
+    Counting those holders is too slow to do for every row of a list, so lists use `find_obstacles` instead.
     """
-    for each in of(state, resource, sweep_behind=sweep_behind):
+    for each in find_obstacles(state, resource, sweep_behind=sweep_behind):
         scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brake_scopes.FLEET}.get(each.kind)
         clause = "" if scope is None else brake_status.count_missing(state, scope).reason_suffix
         yield replace(each, description=each.description + clause)
 
 
-def held_back(state: State, resource: Resource, until_ms: int) -> Obstacle | None:
+def first_lasting_obstacle(state: State, resource: Resource, until_ms: int) -> Obstacle | None:
     """Return the first obstacle that would still block the resource's cleanup after `until_ms`, or None."""
-    found = of(state, resource, sweep_behind=False)  # This is for previews, which ignore the sweep.
+    found = find_obstacles(state, resource, sweep_behind=False)  # This is for previews, which ignore the sweep.
     for obstacle in found:
         ends_in_time = 0 < obstacle.ends_ms <= until_ms
         if obstacle.kind not in PASSING and not ends_in_time:
@@ -265,7 +265,7 @@ def held_back(state: State, resource: Resource, until_ms: int) -> Obstacle | Non
     return None
 
 
-def postponed_ms(state: State, resource: Resource, until_ms: int) -> int:
+def postponed_until_ms(state: State, resource: Resource, until_ms: int) -> int:
     """Return when the last of the resource's holds and stops ends, counting only those that end by `until_ms`.
 
     Return 0 if there is none.
@@ -330,7 +330,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
         return min(ends_ms, brakes.delay_limit_ms(state, resource) or ends_ms)
 
     namespace = state.namespaces[resource.namespace]
-    stops = stops_of(state, resource)
+    stops = find_stops(state, resource)
     own_brake = f"the brake of namespace {namespace.name!r}"
     released = "was released, and holders may still come back"
     if state.cleanups_paused:
@@ -341,7 +341,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     if doubts.is_in_doubt(state, resource):
         yield Obstacle(Wait.RESTORED, f"{_IN_DOUBT_MESSAGE}; `status` shows the choices", advice=("status",))
     elif Wait.RESTORED in stops:
-        ends_ms = 0 if state.cleanups_paused else quarantine.until_ms(state, namespace.name)
+        ends_ms = 0 if state.cleanups_paused else quarantine.wait_end_ms(state, namespace.name)
         why = "the cluster was restored, and waits for holders whose leases the backup may lack"
         yield Obstacle(Wait.RESTORED, why, ends_ms)
     if Wait.BRAKE in stops and namespace.brake_engaged:
@@ -377,8 +377,8 @@ def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool)
     match resource.state:
         case ResourceState.LIVE:
             yield _lease_obstacle(state, [state.leases[each] for each in resource.leases])
-            for silence in overdue.silences(state, resource):
-                yield Obstacle(Wait.SILENT, silence.told(state.clock_ms), silence.until_ms, (silence.advice,))
+            for silence in overdue.list_silences(state, resource):
+                yield Obstacle(Wait.SILENT, silence.describe(state.clock_ms), silence.until_ms, (silence.advice,))
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
             yield _grace_obstacle(state, resource)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:

@@ -38,7 +38,7 @@ POSTPONED_MS_MAX = 3_600_000
 # -- Renewals by a stream ----------------------------------------------------------------------------------------------
 
 
-def due_in_ms(state: State, session: Session, clock_ms: int) -> int:
+def stream_renewal_due_in_ms(state: State, session: Session, clock_ms: int) -> int:
     """Return the time until the session's open stream should renew the session. Zero or less means now.
 
     A client renews three times per TTL, so a heartbeat is overdue once only half of the TTL is left. If the stream must
@@ -60,12 +60,12 @@ def _is_idle(state: State, session: Session) -> bool:
     return state.features.idle_holders and session.id not in state.leases_by_session
 
 
-def renew(state: State, session: Session) -> int:
+def renew_by_stream(state: State, session: Session) -> int:
     """Renew a session on behalf of its open stream, and return the time until its deadline.
 
     The session is left as it is if no renewal is due, because a heartbeat may have arrived in the meantime.
     """
-    if due_in_ms(state, session, state.clock_ms) > 0:
+    if stream_renewal_due_in_ms(state, session, state.clock_ms) > 0:
         return max(0, session.deadline_ms - state.clock_ms)
     if _mark_overdue(state, session):
         brakes.evaluate_namespace_brake(state, session.namespace)
@@ -102,7 +102,7 @@ def _mark_overdue(state: State, session: Session) -> bool:
 # -- The silence wait --------------------------------------------------------------------------------------------------
 
 
-def outlives(state: State, session: Session) -> bool:
+def extend_for_silence_wait(state: State, session: Session) -> bool:
     """Extend a session whose deadline has passed to the end of its silence wait, and return True.
 
     Return False if the session has no silence wait or the wait is over. The caller must then expire the session.
@@ -132,7 +132,7 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
     return state.heard_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
 
 
-def reconsider(state: State, session_ids: Iterable[str]) -> None:
+def cap_deadlines_at_ttl(state: State, session_ids: Iterable[str]) -> None:
     """Cap the deadlines of these overdue sessions at one TTL from now. The sweep then recomputes each silence wait."""
     for session_id in session_ids:
         session = state.sessions.rows[session_id]
@@ -145,19 +145,19 @@ def _set_deadline(state: State, session: Session, deadline_ms: int) -> None:
     state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
 
-def promised_ms(state: State, session: Session) -> int:
+def promised_deadline_ms(state: State, session: Session) -> int:
     """Return the deadline on which the session's holder may rely. An overdue session may actually last longer."""
     if state.features.silence_waits and (overdue := state.overdue.rows.get(session.id)):
         return max(state.clock_ms, overdue.heard_ms + session.ttl_ms, overdue.promised_ms)
     return session.deadline_ms
 
 
-def promise_left_ms(state: State, session_id: str) -> int:
+def promised_remaining_ms(state: State, session_id: str) -> int:
     """Return the session's remaining time to report in the response to a repeated request.
 
     The result is never negative, although the deadline may have passed before the sweep reaches the session.
     """
-    return max(0, promised_ms(state, state.sessions[session_id]) - state.clock_ms)
+    return max(0, promised_deadline_ms(state, state.sessions[session_id]) - state.clock_ms)
 
 
 # -- Ending the wait ---------------------------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ class Spared(StrEnum):
     NODE_RESTARTED = "node_restarted"
 
 
-def spare(holder: str, because: Spared, predicate: str) -> Refused:
+def close_refusal(holder: str, because: Spared, predicate: str) -> Refused:
     """Return the refusal to close a session as silent. `predicate` completes the message "its holder NAME ..."."""
     metadata = (("because", because.value), ("holder", holder))
     return Refused(Reason.SESSION_NOT_SILENT, f"its holder {holder} {predicate}", "session_id", metadata=metadata)
@@ -188,9 +188,11 @@ def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refus
     heard_ms = state.heard_ms(session)
     is_within_ttl = state.clock_ms <= heard_ms + session.ttl_ms
     if is_within_ttl or heard_ms != since_ms:
-        return spare(session.holder, Spared.HEARD, f"was heard {format_remaining(state.clock_ms - heard_ms)} ago")
+        return close_refusal(
+            session.holder, Spared.HEARD, f"was heard {format_remaining(state.clock_ms - heard_ms)} ago"
+        )
     if lockouts.is_refused(state, session):
-        return spare(session.holder, Spared.REFUSED, "was not allowed to renew, so it may still be running")
+        return close_refusal(session.holder, Spared.REFUSED, "was not allowed to renew, so it may still be running")
     return None
 
 
@@ -215,13 +217,13 @@ class Silence(NamedTuple):
         """The command with which an operator can end the wait."""
         return f"{CLOSE_IF_SILENT} -n {self.namespace} {self.session_id}"
 
-    def told(self, clock_ms: int) -> str:
+    def describe(self, clock_ms: int) -> str:
         """Return a message that says how long the holder has been silent, and how an operator can end the wait."""
         silent = f"{self.holder} has been silent for {format_remaining(clock_ms - self.heard_ms)}"
         return f"{silent}, and may be stopped or cut off; `{self.advice}` ends the wait; {CLOSE_IF_SILENT_RISK}"
 
 
-def silence_of(state: State, session_id: str) -> Silence | None:
+def find_silence(state: State, session_id: str) -> Silence | None:
     """Return the session's `Silence` if its TTL has passed and the cluster is waiting for it, and otherwise None."""
     if session_id not in state.overdue.rows:
         return None
@@ -239,7 +241,7 @@ def silence_of(state: State, session_id: str) -> Silence | None:
     return Silence(heard_ms, session.namespace, session.holder, session_id, ends_ms, has_stream)
 
 
-def silences(state: State, resource: Resource | None = None) -> list[Silence]:
+def list_silences(state: State, resource: Resource | None = None) -> list[Silence]:
     """Return the silent sessions that have a lease on `resource`, the longest silent first.
 
     Without a resource, return all silent sessions, which reads every overdue session.
@@ -247,14 +249,14 @@ def silences(state: State, resource: Resource | None = None) -> list[Silence]:
     session_ids: Iterable[str] = state.overdue
     if resource is not None:
         session_ids = {state.leases[each].session_id for each in resource.leases}
-    found = (silence_of(state, each) for each in session_ids)
+    found = (find_silence(state, each) for each in session_ids)
     return sorted(filter(None, found))
 
 
-def by_machine(silences: Iterable[Silence]) -> list[list[Silence]]:
+def group_by_host(silences: Iterable[Silence]) -> list[list[Silence]]:
     """Group the sessions that went silent at about the same time, and whose holder names end in the same `@host`.
 
-    `silences` must be sorted by time. The groups are only for display.
+    `list_silences` must be sorted by time. The groups are only for display.
     """
     groups: list[list[Silence]] = []
     latest_group: dict[str, list[Silence]] = {}

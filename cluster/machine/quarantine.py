@@ -32,7 +32,7 @@ Ttl = tuple[str, int]
 """(namespace, TTL in ms): a TTL for which that namespace has to wait after a restore."""
 
 
-def begin(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
+def begin_waits(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
     """Set the waits that follow a restore: one for the cluster, and one for each namespace that has to wait longer.
 
     `claims` are the claims that were open in the backup. `left_out` has the TTLs from the log entries that were not
@@ -43,8 +43,8 @@ def begin(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> Non
     unfinished = (
         (name, wait.wait_ms) for name, wait in earlier_waits if wait and _remaining_ms(state, wait) is not None
     )
-    waits = longest(chain(ttls_in(state), left_out, claimed, unfinished))
-    cluster_wait_ms = waits.get(CLUSTER, 0) if state.features.namespace_waits else longest_ms(waits)
+    waits = longest_by_namespace(chain(ttls_in_state(state), left_out, claimed, unfinished))
+    cluster_wait_ms = waits.get(CLUSTER, 0) if state.features.namespace_waits else longest_wait_ms(waits)
     state.quarantine = Quarantine(cluster_wait_ms)
     for name in list(state.namespace_waits):
         state.namespace_waits.pop(name)
@@ -82,7 +82,7 @@ def end_early(state: State, namespace: str) -> None:
 # -- Queries -----------------------------------------------------------------------------------------------------------
 
 
-def left_ms(state: State, namespace: str = CLUSTER) -> int | None:
+def wait_left_ms(state: State, namespace: str = CLUSTER) -> int | None:
     """Return the remaining time of the namespace's wait after a restore, or None if it is not waiting.
 
     Until an operator resumes cleanups, the whole wait remains.
@@ -90,9 +90,9 @@ def left_ms(state: State, namespace: str = CLUSTER) -> int | None:
     return None if state.quarantine is None else _remaining_ms(state, _find_wait(state, namespace))
 
 
-def holds(state: State, resource: Resource) -> bool:
+def blocks_cleanup(state: State, resource: Resource) -> bool:
     """Return True if this resource's cleanup has to wait because its namespace is still waiting after a restore."""
-    return resource.drawn_in != state.incarnation and left_ms(state, resource.namespace) is not None
+    return resource.drawn_in != state.incarnation and wait_left_ms(state, resource.namespace) is not None
 
 
 def may_end_early(state: State, namespace: str) -> bool:
@@ -106,7 +106,7 @@ def may_end_early(state: State, namespace: str) -> bool:
     return wait.wait_ms > min(cluster.wait_ms, RETURN_MS)
 
 
-def until_ms(state: State, namespace: str) -> int:
+def wait_end_ms(state: State, namespace: str) -> int:
     """Return the cluster time at which the namespace's wait ends, or has ended.
 
     Return 0 if the cluster was never restored, or if no operator has resumed cleanups since the restore.
@@ -117,7 +117,7 @@ def until_ms(state: State, namespace: str) -> int:
     return wait.until_ms
 
 
-def is_recent(state: State) -> bool:
+def is_restore_recent(state: State) -> bool:
     """Return True if the latest restore is so recent that clients may still refer to leases or keeps that it has
     lost.
     """
@@ -142,7 +142,7 @@ def _remaining_ms(state: State, wait: Quarantine | NamespaceWait | None) -> int 
 # -- The TTLs that a lost lease may have had ---------------------------------------------------------------------------
 
 
-def ttls_in(state: State) -> Iterator[Ttl]:
+def ttls_in_state(state: State) -> Iterator[Ttl]:
     """Yield the TTL of every lease and session in the state.
 
     An ended lease or session is included for one more TTL, because its holder may not have noticed the end yet.
@@ -157,7 +157,7 @@ def ttls_in(state: State) -> Iterator[Ttl]:
         yield _ttl_with_namespace(each, kind)
 
 
-def ttls_asked(operations: Iterable[Operation]) -> Iterator[Ttl]:
+def ttls_in_operations(operations: Iterable[Operation]) -> Iterator[Ttl]:
     """Yield the TTL that each acquire, lease renewal or new session among these operations requests."""
     for each in operations:
         if isinstance(each, AcquireLease):
@@ -170,7 +170,7 @@ def ttls_asked(operations: Iterable[Operation]) -> Iterator[Ttl]:
             yield CLUSTER, each.ttl_ms
 
 
-def longest(ttls: Iterable[Ttl]) -> dict[str, int]:
+def longest_by_namespace(ttls: Iterable[Ttl]) -> dict[str, int]:
     """Return the longest TTL for each namespace."""
     found: dict[str, int] = {}
     for name, ttl_ms in ttls:
@@ -179,7 +179,7 @@ def longest(ttls: Iterable[Ttl]) -> dict[str, int]:
     return found
 
 
-def longest_ms(waits: dict[str, int]) -> int:
+def longest_wait_ms(waits: dict[str, int]) -> int:
     """Return the longest of the namespaces' waits, or 0 if there are none."""
     return max(waits.values(), default=0)
 

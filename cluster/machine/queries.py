@@ -279,12 +279,12 @@ def _claimable_namespaces(state: State) -> Iterator[str]:
     """Iterate over the namespaces that have a ready cleanup which no pause, brake or other stop blocks."""
     if sweep.blocks_all(state):
         return iter(())
-    return (name for name in state.ready.namespaces() if obstacles.open_queues(state, name))
+    return (name for name in state.ready.namespaces() if obstacles.find_claimable_queues(state, name))
 
 
 def _merge_by_due_time(state: State, name: str, queues: list[Queue], host: str = "") -> Iterator[Resource]:
     """Merge the claimable cleanups from these queues of a namespace into one iterator, the earliest due first."""
-    waiting = (obstacles.unstopped(state, name, each, host) for each in queues)
+    waiting = (obstacles.iter_until_stopped(state, name, each, host) for each in queues)
     return iter(heapq.merge(*waiting, key=lambda each: each.due_ms))
 
 
@@ -439,9 +439,9 @@ class Queries:
         """Return the latest state digests that leaders have published for comparison, oldest first."""
         return tuple(self._state.digest_notes.values())
 
-    def open_difference(self) -> DigestNote | None:
+    def latest_digest_mismatch(self) -> DigestNote | None:
         """Return the latest digest note on which nodes disagree, or None. Resuming cleanups clears the mismatch."""
-        return membership.open_difference(self._state)
+        return membership.latest_digest_mismatch(self._state)
 
     @property
     def cleanups_paused(self) -> bool:
@@ -512,7 +512,7 @@ class Queries:
 
     def silences(self) -> list[overdue.Silence]:
         """Return the silent sessions that the cluster is still waiting for, the longest silent first."""
-        return overdue.silences(self._state)
+        return overdue.list_silences(self._state)
 
     def silent_idle_holders(self) -> list[IdleLoss]:
         """Return the holders without leases that went silent so recently that they are still reported."""
@@ -572,15 +572,15 @@ class Queries:
     @property
     def quarantine_left_ms(self) -> int | None:
         """The remaining time of the cluster-wide wait after a restore, or None if the cluster is not waiting."""
-        return quarantine.left_ms(self._state)
+        return quarantine.wait_left_ms(self._state)
 
     def wait_left_ms(self, namespace: str) -> int | None:
         """Return the remaining time of a namespace's wait after a restore, or None if the namespace is not waiting."""
-        return quarantine.left_ms(self._state, namespace)
+        return quarantine.wait_left_ms(self._state, namespace)
 
     @property
     def was_restored_recently(self) -> bool:
-        return quarantine.is_recent(self._state)
+        return quarantine.is_restore_recent(self._state)
 
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time at which the expiry sweep should next run, or None if nothing is scheduled.
@@ -668,7 +668,7 @@ class Queries:
             misses_heartbeats = any(
                 each.kind is LeaseKind.HEARTBEAT and silent_ms > 2 * each.remaining_ms for each in sample
             )
-            silences = [overdue.silence_of(state, each.session_id) for each in sample]
+            silences = [overdue.find_silence(state, each.session_id) for each in sample]
             remaining_ms = min(
                 silence.until_ms - clock_ms if silence else lease.remaining_ms
                 for lease, silence in zip(sample, silences, strict=True)
@@ -712,7 +712,7 @@ class Queries:
     def stream_due_in_ms(self, session_id: str, clock_ms: int) -> int | None:
         """Return the time until the session's open stream should renew it, or None if the session is not open."""
         session = self._state.sessions.get(session_id)
-        return None if session is None else overdue.due_in_ms(self._state, session, clock_ms)
+        return None if session is None else overdue.stream_renewal_due_in_ms(self._state, session, clock_ms)
 
     def stream_close_is_news(self, session_id: str, stream_id: str) -> bool:
         """Return True if recording the close of this stream would change the state, by showing that its holder
@@ -874,7 +874,7 @@ class Queries:
 
     def may_continue(self, key: ResourceKey, token: int) -> bool:
         """Return True if the claim with this token may commit another batch of rows."""
-        return obstacles.may_continue(self._state, key, token)
+        return obstacles.may_commit_row_batch(self._state, key, token)
 
     def story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
         """Return what `explain` shows about the latest generation of a resource name, or None if nothing is known.
@@ -900,7 +900,7 @@ class Queries:
         if isinstance(record, Resource):
             lease_ids = record.leases[-LEASES_MAX:]
             active_leases = tuple(view_lease(state, state.leases[each], clock_ms) for each in lease_ids)
-            found_obstacles = tuple(obstacles.explained(state, record, sweep_behind=sweep.blocks_all(state)))
+            found_obstacles = tuple(obstacles.explain_obstacles(state, record, sweep_behind=sweep.blocks_all(state)))
             kept_targets = keeps.kept_targets(state, record)
         return Story(
             record=record,
@@ -917,7 +917,7 @@ class Queries:
 
     def held_back(self, resource: Resource, until_ms: int) -> Obstacle | None:
         """Return the first obstacle that would still block the resource's cleanup after `until_ms`, or None."""
-        return obstacles.held_back(self._state, resource, until_ms)
+        return obstacles.first_lasting_obstacle(self._state, resource, until_ms)
 
     def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
         """Return the obstacle that decides when the resource will be cleaned, if nobody touches the resource again.
@@ -934,7 +934,7 @@ class Queries:
         """Return when the resource's last hold, brake or similar wait ends, among those that end by `until_ms`, or
         0.
         """
-        return obstacles.postponed_ms(self._state, resource, until_ms)
+        return obstacles.postponed_until_ms(self._state, resource, until_ms)
 
     def resources(
         self, wanted: ResourceFilter, after: int, limit: int, matches: Callable[[Resource], bool] = lambda _: True
@@ -1056,7 +1056,7 @@ class Queries:
         state = self._state
 
         def claimable_in_namespace(name: str) -> Iterator[Resource]:
-            queues = obstacles.open_queues(state, name)
+            queues = obstacles.find_claimable_queues(state, name)
             handlers = dict.fromkeys(each.handler for each in queues if breakers.breaker_allows(state, each.handler))
             return in_turn(
                 _merge_by_due_time(state, name, [each for each in queues if each.handler == handler])
@@ -1124,7 +1124,7 @@ class Queries:
         if not breakers.breaker_allows(state, handler) or sweep.blocks_all(state):
             return {}
         found = {
-            name: [each for each in obstacles.open_queues(state, name, host) if each.handler == handler]
+            name: [each for each in obstacles.find_claimable_queues(state, name, host) if each.handler == handler]
             for name in state.ready.namespaces(host)
         }
         if handler in state.breakers:

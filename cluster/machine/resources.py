@@ -282,7 +282,7 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
     elif operation.cleanup is None:
         keeps.record_reader(state, attached.key)
     if state.awaited_holds.rows:
-        lockouts.place_awaited(state, attached.key)
+        lockouts.place_awaited_hold(state, attached.key)
         return state.resources[attached.key]
     return attached
 
@@ -320,7 +320,7 @@ def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) 
     key = (lease.namespace, lease.resource)
     resource = state.resources[key]
     if keep and resource.holds and state.features.lockouts:
-        resource = lockouts.note_kept(state, resource, lease.holder)
+        resource = lockouts.remove_keep_refused_hold(state, resource, lease.holder)
     if end.expired:
         resource = scale_ins.with_loss(state, resource, lease)
     is_last = resource.leases == (lease.id,)
@@ -611,8 +611,8 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
         values = {"leases": str(len(resource.leases))}
-        for silence in overdue.silences(state, resource)[:1]:
-            why = f"{why}; {silence.told(state.clock_ms)}"
+        for silence in overdue.list_silences(state, resource)[:1]:
+            why = f"{why}; {silence.describe(state.clock_ms)}"
             values["advice"] = silence.advice
         return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=tuple(values.items()))
     why = ""

@@ -87,7 +87,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     if state.features.lease_kinds:
         kinds.migrate_all(state)
     left_out = ((quarantine.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
-    quarantine.begin(state, [each.claim for each in claimed if each.claim is not None], left_out)
+    quarantine.begin_waits(state, [each.claim for each in claimed if each.claim is not None], left_out)
     _restart_all_ttls(state)
     for resource in claimed:
         cleanups.cancel_claim_after_restore(state, resource)
@@ -109,7 +109,7 @@ def _restart_all_ttls(state: State) -> None:
     The existing timers fire early, and are then rescheduled for the new deadlines. Only overdue sessions need new
     timers.
     """
-    overdue.reconsider(state, state.overdue)
+    overdue.cap_deadlines_at_ttl(state, state.overdue)
     _restart_ttls(state.sessions, list(state.sessions), state.clock_ms)
     _restart_ttls(state.leases, [each.id for each in state.leases.values() if not each.session_id], state.clock_ms)
 

@@ -751,7 +751,9 @@ class Inspection:
         totals.
         """
         self._sum = (self._sum + state.digest.value) & DIGEST_MASK
-        self.longest_ttls = quarantine.longest(chain(self.longest_ttls.items(), quarantine.ttls_in(state)))
+        self.longest_ttls = quarantine.longest_by_namespace(
+            chain(self.longest_ttls.items(), quarantine.ttls_in_state(state))
+        )
         self.holds = Holdings(*map(add, self.holds, Queries(state).holdings()))
 
 

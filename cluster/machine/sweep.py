@@ -116,7 +116,7 @@ def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[
             lease = state.leases.rows[key]
             namespaces_to_check.add(lease.namespace)
             leases.end_lease(state, lease, _EXPIRED, endings.EXPIRED)
-        elif overdue.outlives(state, state.sessions[key]):
+        elif overdue.extend_for_silence_wait(state, state.sessions[key]):
             namespaces_to_check.add(state.sessions[key].namespace)
         else:
             if idle_holders.record_session_expiry(state, state.sessions[key]):

@@ -41,11 +41,11 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
     can_keep_owner = not found.is_part and not found.is_going
     if owner is not None and owner.generation == operation.generation and can_keep_owner:
         return TargetKept(_keep_owner(state, operation, owner))
-    if operation.is_repeat and quarantine.is_recent(state):
+    if operation.is_repeat and quarantine.is_restore_recent(state):
         for each in resources.overlapping(state, target):
             is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
             if not found.contains_owned or is_from_before_restore:
-                lockouts.hold_for_displaced(state, each)
+                lockouts.hold_for_displaced_holder(state, each)
     if owner is not None and found.is_going:
         return resources.being_cleaned(state, owner)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))

@@ -143,7 +143,7 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     yield _gauge(
         "digests_differ",
         "Whether nodes reported different states and no operator has resumed cleanups since.",
-        machine.open_difference() is not None,
+        machine.latest_digest_mismatch() is not None,
     )
     yield _gauge("brakes_engaged", "Namespaces whose brake is engaged.", len(summary.braked))
     fleet = machine.fleet_brake

@@ -200,10 +200,10 @@ class DigestWatch(ApplyListener):
 
     def _is_wrong(self, noted: DigestNote, own: int) -> bool:
         """End the node when most others have another digest."""
-        right = membership.majority(noted, self._machine.voters())
+        right = membership.majority_digest(noted, self._machine.voters())
         if right is None or right == own:
             return False
-        agreeing = tuple(sorted(each for each, digest in membership.digests_of(noted).items() if digest == right))
+        agreeing = tuple(sorted(each for each, digest in membership.digests_by_node(noted).items() if digest == right))
         self._on_fatal(StateDiverged(node_id=self._node_id, index=noted.index, own=own, right=right, agreeing=agreeing))
         return True
 
@@ -219,7 +219,7 @@ class DigestWatch(ApplyListener):
         return report if self._monotonic_ns() - heard_ns >= HEARD_MS * NS_PER_MS else None
 
     def _should_report(self, noted: DigestNote, own: int) -> bool:
-        reported = membership.digests_of(noted).get(self._node_id)
+        reported = membership.digests_by_node(noted).get(self._node_id)
         return reported != own and (own != noted.digest or noted.differs)
 
     # -- notes and reports ---------------------------------------------------------------------------------------------
@@ -239,5 +239,5 @@ class DigestWatch(ApplyListener):
         return NoteDigest(index, self._ring[index])
 
     def _majority_is_known(self) -> bool:
-        noted = self._machine.open_difference()
-        return noted is not None and membership.majority(noted, self._machine.voters()) is not None
+        noted = self._machine.latest_digest_mismatch()
+        return noted is not None and membership.majority_digest(noted, self._machine.voters()) is not None

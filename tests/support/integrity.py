@@ -162,7 +162,7 @@ def check_lease_indexes(state: State) -> None:
     assert len(state.leases_by_session) == len(sessions)
     _check_sets(state.holders, holders, "")
     for name, lost in state.expired_holders.items():
-        assert sum(each in state.renewed_leases[name] for each in lost) <= mass_losses._lost_with_leases_max(
+        assert sum(each in state.renewed_leases[name] for each in lost) <= mass_losses._bound_lost_with_leases(
             state, name
         )
     marked = {*state.leases, *map("\n".join, holders), *(f"\n{each}" for each in (*state.sessions, *state.draining))}

@@ -224,7 +224,7 @@ def successor(
     founder = _founder(settings, identity)
     ttls = dict(left_out or {})
     if not features.for_level(settings.node.feature_level).namespace_waits:
-        ttls = {quarantine.CLUSTER: quarantine.longest_ms(ttls)}
+        ttls = {quarantine.CLUSTER: quarantine.longest_wait_ms(ttls)}
     for_all_ms = ttls.pop(quarantine.CLUSTER, 0)
     return identity, Succession(new.number, (founder,), origin, new.id, for_all_ms, tuple(sorted(ttls.items())))
 

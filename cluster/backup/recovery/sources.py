@@ -388,7 +388,7 @@ def _founds_cluster(payload: bytes) -> bool:
 
 
 async def longest_ttls_behind(storage: Storage, plan: Plan, source: StoredSource) -> dict[str, int]:
-    """The `quarantine.longest` known TTLs among the leases that the restore leaves out.
+    """The `quarantine.longest_by_namespace` known TTLs among the leases that the restore leaves out.
 
     Such a lease may still be held, and its holder need not renew until most of the TTL has passed. That includes the
     leases of later incarnations, which are left out entirely. The archive shows the requested TTLs. Where it was
@@ -406,9 +406,9 @@ async def longest_ttls_behind(storage: Storage, plan: Plan, source: StoredSource
     for incarnation, first_index, last_index in left_out:
         async for payload in _readable(storage, incarnation, first_index, last_index):
             with suppress(Unreadable, FormatTooNew):  # Raft's own entries are no batches
-                asked = quarantine.ttls_asked(decode_batch(payload).operations)
-                ttls.update(quarantine.longest(each for each in asked if each[1] <= most_ms).items())
-    return quarantine.longest(ttls)
+                asked = quarantine.ttls_in_operations(decode_batch(payload).operations)
+                ttls.update(quarantine.longest_by_namespace(each for each in asked if each[1] <= most_ms).items())
+    return quarantine.longest_by_namespace(ttls)
 
 
 async def _longest_held(storage: Storage, incarnation: int, behind_index: int) -> set[quarantine.Ttl]:

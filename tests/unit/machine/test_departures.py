@@ -304,7 +304,7 @@ def test_upgrade_frees_nothing_that_the_fleet_holds():
 
 
 def test_operator_also_ends_the_wait_after_the_fleets_brake(monkeypatch):
-    monkeypatch.setattr(mass_losses, "_unheard", lambda *_: ())  # as in a large namespace
+    monkeypatch.setattr(mass_losses, "_find_unheard_holders", lambda *_: ())  # as in a large namespace
     pods = Pods(0, grace_ms=0)
     for number, later_ms in enumerate([0, 500, 500, 2_000, 2_000]):
         pods.start(number, ttl_ms=TTL_MS + later_ms, has_stream=False)

@@ -54,7 +54,7 @@ def test_matching_digests_pause_nothing(log: MachineDriver) -> None:
     report(log, 32, "n2", RIGHT)
     assert log.machine.digest() == digest, "there is nothing to remember"
     assert not log.machine.cleanups_paused
-    assert log.machine.open_difference() is None
+    assert log.machine.latest_digest_mismatch() is None
 
 
 def test_i3_first_mismatch_pauses_cleanups_at_once(log: MachineDriver) -> None:
@@ -67,7 +67,7 @@ def test_i3_first_mismatch_pauses_cleanups_at_once(log: MachineDriver) -> None:
     assert log.machine.cleanups_pause_reason == told
     assert [each.detail for each in events(log, EventType.DIGESTS_DIFFER)] == [told]
     assert [each.detail for each in events(log, EventType.CLEANUPS_PAUSED)] == [told]
-    assert log.machine.open_difference() == DigestNote(32, RIGHT, "n1", (("n3", WRONG),))
+    assert log.machine.latest_digest_mismatch() == DigestNote(32, RIGHT, "n1", (("n3", WRONG),))
 
 
 def test_mismatch_after_resume_pauses_again(log: MachineDriver) -> None:
@@ -75,7 +75,7 @@ def test_mismatch_after_resume_pauses_again(log: MachineDriver) -> None:
     note(log, 32)
     report(log, 32, "n3", WRONG)
     resume(log)
-    assert log.machine.open_difference() is None
+    assert log.machine.latest_digest_mismatch() is None
     refused(log.one(ReportDigest(32, "n2", WRONG)), Reason.DIGEST_NOT_NOTED)
     accepted(log.one(claiming), CleanupClaimed)
     note(log, 64)
@@ -104,7 +104,7 @@ def test_mismatch_keeps_earlier_pause_reason(log: MachineDriver) -> None:
 )
 def test_voter_majority_decides_correct_digest(reports: dict[str, int], majority: int | None) -> None:
     noted = DigestNote(32, RIGHT, "n1", tuple(reports.items()))
-    assert membership.majority(noted, frozenset({"n1", "n2", "n3"})) == majority
+    assert membership.majority_digest(noted, frozenset({"n1", "n2", "n3"})) == majority
 
 
 def test_voters_include_leaving_but_not_learners(log: MachineDriver) -> None:
@@ -115,7 +115,7 @@ def test_voters_include_leaving_but_not_learners(log: MachineDriver) -> None:
 
 
 def test_two_differing_voters_have_no_majority() -> None:
-    assert membership.majority(DigestNote(32, RIGHT, "n1", (("n2", WRONG),)), frozenset({"n1", "n2"})) is None
+    assert membership.majority_digest(DigestNote(32, RIGHT, "n1", (("n2", WRONG),)), frozenset({"n1", "n2"})) is None
 
 
 def test_digest_notes_are_bounded(log: MachineDriver) -> None:
@@ -143,6 +143,6 @@ def test_i3_notes_are_in_digest_and_snapshot(log: MachineDriver) -> None:
     integrity.check(log.machine)
     back = integrity.restored(log.machine)
     assert back.digest() == log.machine.digest()
-    assert back.open_difference() == log.machine.open_difference()
+    assert back.latest_digest_mismatch() == log.machine.latest_digest_mismatch()
     state_of(back).digest_notes.pop(32)
     assert back.digest() != log.machine.digest()

@@ -132,7 +132,7 @@ def test_i3_session_sample_is_same_after_snapshot(
     state, restored = (integrity.state_of(each) for each in (many.log.machine, integrity.restored(many.log.machine)))
     for clock_ms in range(50_000, 50_100):
         state.clock_ms = restored.clock_ms = clock_ms
-        assert list(mass_losses._sampled_sessions(restored)) == list(mass_losses._sampled_sessions(state))
+        assert list(mass_losses._sample_session_ids(restored)) == list(mass_losses._sample_session_ids(state))
 
 
 # -- when it lets go ----------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import LaterEntry, Succession
-from garbagetruck.cluster.machine.quarantine import longest, ttls_in
+from garbagetruck.cluster.machine.quarantine import longest_by_namespace, ttls_in_state
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.snapshot import Inspection
@@ -182,7 +182,10 @@ def test_inspection_matches_loaded_state(histories, seed: int) -> None:
         for part in capture_in_parts(state, rng.choice((1, 3, 1_000))):
             found.add(part)
         found.finish()
-        assert (found.holds, found.longest_ttls) == (Queries(state).holdings(), longest(ttls_in(state)))
+        assert (found.holds, found.longest_ttls) == (
+            Queries(state).holdings(),
+            longest_by_namespace(ttls_in_state(state)),
+        )
 
 
 def test_inspection_detects_damage(log: MachineDriver) -> None:
