@@ -235,7 +235,7 @@ def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
         where = f" at {example.cleanup.target}" if isinstance(example, Tombstone) and not example.steps else ""
         named = f", for example {cleaned.example}{where}" if with_names else ""
         text = (
-            f"{cleaned.recent.bit_count()} of the last {cleaned.looked_at} cleanups of namespace {name} found nothing"
+            f"{cleaned.recent.bit_count()} of the last {cleaned.sample_size} cleanups of namespace {name} found nothing"
             f"{named}; if they name the wrong place, the real data is never deleted"
         )
         yield Notice("finds_nothing", text, f"{LIST} -n {name} --state done --outcome already_gone", namespace=name)

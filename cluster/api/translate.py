@@ -34,7 +34,7 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     ResourceState,
     Tombstone,
-    overall,
+    overall_outcome,
 )
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.outcomes import LeaseView
@@ -270,7 +270,7 @@ def resource_message(
             cleaned_ms=resource.cleaned_ms,
             attempts=resource.attempts,
             cleaned_wall_ms=machine.time_of_day(resource.cleaned_ms),
-            cleanup_outcome=OUTCOMES[overall(resource.outcomes or (resource.outcome,))],
+            cleanup_outcome=OUTCOMES[overall_outcome(resource.outcomes or (resource.outcome,))],
             outcome_detail=_endings_of(resource),
             steps=steps_of(resource),
             step_outcomes=[OUTCOMES[each] for each in resource.outcomes],

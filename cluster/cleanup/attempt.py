@@ -78,7 +78,14 @@ from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdenti
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked, TimedWait
 from garbagetruck.cluster.machine.cleanups import GONE_OUTCOMES
 from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.model import ALREADY_GONE, Bounds, ReportResult, Resource, ResourceState, is_seen
+from garbagetruck.cluster.machine.model import (
+    ALREADY_GONE,
+    Bounds,
+    ReportResult,
+    Resource,
+    ResourceState,
+    was_target_found,
+)
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 from garbagetruck.cluster.machine.sentences import MADE_AGAIN, TARGET_MOVED
@@ -276,7 +283,7 @@ class Attempt:
         elif isinstance(found, CleanupResult):
             because = f"its target is kept, and its handler cannot say whether to keep the rest: {found.error}"
             self._postpone(NotYet(because))
-        elif is_seen(found) and self._has_steps_left_to_delete():
+        elif was_target_found(found) and self._has_steps_left_to_delete():
             self._postpone(NotYet(STILL_UNDECIDED))
         else:
             self.operation = build_keep_operation(self._resource)
@@ -284,10 +291,10 @@ class Attempt:
     def _may_be_recreated(self, found: str | CleanupResult) -> bool:
         """Return True if the cleanup began before a restore, and the target that exists now may be a newer one."""
         resource = self._resource
-        if not (resource.restored and isinstance(found, str) and is_seen(found)):
+        if not (resource.restored and isinstance(found, str) and was_target_found(found)):
             return False
         first = resource.first_identity
-        return resource.interrupted is not None or (is_seen(first) and found != first)
+        return resource.interrupted is not None or (was_target_found(first) and found != first)
 
     def _is_check_only_step(self) -> bool:
         """Return True if a restore repeats this step only to check its target, so that the step is skipped
@@ -498,7 +505,7 @@ class Attempt:
         """Log a finished cleanup, and set `operation` to the report in a form that every member can read."""
         if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
             if outcome is ALREADY_GONE and isinstance(self._observation, str):
-                outcome = self._resource.if_gone_after(self._observation)
+                outcome = self._resource.outcome_if_gone_after(self._observation)
             # Log first: if the report is lost, this line is the only record of the deletion.
             trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
             _log.info("cleanup_done", **self._claim_log_fields(), outcome=End.from_outcome(outcome).value, **trash)

@@ -67,8 +67,8 @@ from garbagetruck.cluster.machine.model import (
     Tombstone,
     TrashTimes,
     Why,
-    is_seen,
-    overall,
+    overall_outcome,
+    was_target_found,
 )
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
@@ -354,7 +354,7 @@ def _record_possible_deletion(
     # attempt may have deleted more of it.
     if current_claim.identity or removed_bytes or resource.if_gone is not ALREADY_GONE:
         resource = transitions.mark_removed(state, resource, removed_bytes)
-    if unanswered and is_seen(current_claim.identity):
+    if unanswered and was_target_found(current_claim.identity):
         return transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
     if current_claim.identity and resource.if_gone is ALREADY_GONE:
         return transitions.mark_touched(state, resource, CleanupOutcome.UNREPORTED)
@@ -603,7 +603,9 @@ def _update_outcome_counters(state: State, resource: Resource, outcome: CleanupO
     """
     if state.features.step_outcomes and resource.steps is not None and outcome is not KEPT:
         before = resources.outcomes_so_far(resource)
-        found_nothing = not resource.steps.later and overall((*before, outcome)) is CleanupOutcome.ALREADY_GONE
+        found_nothing = (
+            not resource.steps.later_cleanups and overall_outcome((*before, outcome)) is CleanupOutcome.ALREADY_GONE
+        )
         was_counted = CleanupOutcome.DELETED in before
         if was_counted or not (outcome is CleanupOutcome.DELETED or found_nothing):
             return
@@ -646,7 +648,7 @@ def _complete_current_cleanup(
         return transitions.resume_step(state, resource)
     trash = _trash_times(resource, trash_until_ms) if resource.trash or trash_until_ms else ()
     steps = resource.steps
-    later = () if steps is None else steps.later
+    later = () if steps is None else steps.later_cleanups
     outcomes: Outcomes = ()
     if state.features.step_outcomes and (steps is not None or outcome is KEPT):
         outcomes = (*resources.outcomes_so_far(resource), outcome)
@@ -659,7 +661,7 @@ def _complete_current_cleanup(
     if outcome is not KEPT:
         kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
         all_outcomes = outcomes if is_cleaned else ()
-        event_outcome = overall(all_outcomes) if all_outcomes else outcome
+        event_outcome = overall_outcome(all_outcomes) if all_outcomes else outcome
         until_ms = max(trash) if is_cleaned and trash else trash_until_ms
         done_event = state.chronicle(
             kind,

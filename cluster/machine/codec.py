@@ -89,9 +89,9 @@ def _operation_to_array(operation: Any) -> forms.Values:
     """
     written = forms.write(operation)
     if type(operation) is RegisterMember:
-        return (*written[:-1], operation.member.written())
+        return (*written[:-1], operation.member.fields_to_write())
     if type(operation) is CreateCluster:
-        return (*written[:-1], [each.written() for each in operation.members])
+        return (*written[:-1], [each.fields_to_write() for each in operation.members])
     return written
 
 

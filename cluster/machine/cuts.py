@@ -86,7 +86,7 @@ def _evaluate_silences_near(state: State, name: str, heard_ms: int) -> None:
 def _record_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) -> None:
     """Store whether this silent holder is part of a network failure in `scope`. A positive verdict is never changed."""
     verdict = _get_verdict(state, silent)
-    if verdict.known(scope):
+    if verdict.known_holders(scope):
         return
     known = NO_CUT if cut is None else cut.known
     verdict = replace(verdict, in_fleet=known) if scope == FLEET else replace(verdict, in_namespace=known)
@@ -119,7 +119,7 @@ def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str
     silent_counts = {}
     silences = [*map(_silence_of_session, sessions), *_idle_silences(state)]
     for scope, silent in _group_by_scope(state, silences).items():
-        candidates = [each for each in silent if _get_verdict(state, each).known(scope) != NO_CUT]
+        candidates = [each for each in silent if _get_verdict(state, each).known_holders(scope) != NO_CUT]
         if cut := _find_cut(state, scope, candidates, silent):
             silent_counts[scope] = cut.silent
     return silent_counts

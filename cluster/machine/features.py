@@ -375,7 +375,7 @@ def level_required_by_values(operation: Operation) -> int:
             return Features.remembered_keeps.level if operation.result is ReportResult.KEEP else LEVEL_OLDEST
         case AdoptLevel():
             return operation.level
-        case RegisterMember(member) if len(member.written()) > MemberRecord.FIELDS_ALWAYS:
+        case RegisterMember(member) if len(member.fields_to_write()) > MemberRecord.FIELDS_ALWAYS:
             return Features.full_member_records.level
         case SettleCleanup(verdict=OperatorVerdict.DISCARD | OperatorVerdict.NOW, short=False):
             return Features.all_verdicts.level

@@ -207,7 +207,7 @@ def exclude_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> in
     Otherwise holders that arrive during the silence wait could keep a brake from engaging (I18).
     """
     for verdict in verdicts:
-        if known_then := verdict.known(scope):
+        if known_then := verdict.known_holders(scope):
             known = min(known, known_then)
     return known
 

@@ -287,7 +287,7 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
     noted = state.digest_notes.get(operation.index)
     if noted is None or not 0 <= digest <= DIGEST_MASK:
         return Refused(Reason.DIGEST_NOT_NOTED, f"no digest is noted for entry {operation.index}, or not any more")
-    if digest == noted.digest and not noted.differs:
+    if digest == noted.digest and not noted.has_mismatch:
         return Acknowledged()  # All nodes agree so far, so there is nothing to record.
     had_mismatch = latest_digest_mismatch(state) is not None
     digest_by_node = dict(noted.reports) | {node_id: digest}
@@ -307,7 +307,7 @@ def latest_digest_mismatch(state: State) -> DigestNote | None:
     Return None if there is no such note, or if an operator has resumed cleanups since.
     """
     newest_first = reversed(tuple(state.digest_notes.values()))
-    return next((each for each in newest_first if each.differs), None)
+    return next((each for each in newest_first if each.has_mismatch), None)
 
 
 def clear_digest_mismatches(state: State) -> None:
@@ -315,7 +315,7 @@ def clear_digest_mismatches(state: State) -> None:
 
     A node whose state still differs is detected again when the leader notes its next digest.
     """
-    for index in [each.index for each in state.digest_notes.values() if each.differs]:
+    for index in [each.index for each in state.digest_notes.values() if each.has_mismatch]:
         state.digest_notes.pop(index)
 
 

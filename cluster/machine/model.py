@@ -58,7 +58,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     Sizes decide what is evicted, so this stays at the number of fields that the record had when that rule began.
     """
 
-    def written(self) -> Sequence[object]:
+    def fields_to_write(self) -> Sequence[object]:
         """Return the field values to write to the log, the digest and snapshots.
 
         Trailing fields that were added later are omitted while they have their default values. An older node that lacks
@@ -188,7 +188,7 @@ TRASH_UNTIL_MS_MAX = 253_402_214_400_000
 """The latest Unix time in ms until which a target can be recorded as in a trash: the last day of the year 9999."""
 
 
-def overall(outcomes: Outcomes) -> CleanupOutcome:
+def overall_outcome(outcomes: Outcomes) -> CleanupOutcome:
     """Combine the outcomes of a resource's cleanups into one. The result is `ALREADY_GONE` only if all of them are."""
     return min(outcomes, key=_PRECEDENCE.index)
 
@@ -252,7 +252,7 @@ class Steps(Record, frozen=True):
     """The value of `Resource.claims` when the current cleanup began."""
 
     @property
-    def later(self) -> tuple[CleanupSpec, ...]:
+    def later_cleanups(self) -> tuple[CleanupSpec, ...]:
         """The cleanups after the current one."""
         return self.cleanups[self.done + 1 :]
 
@@ -362,7 +362,7 @@ class CutVerdict(Record, frozen=True):
     in_fleet: int | None = None
     """The fleet's total number of holders, if enough went silent together. 0 and None are as in `in_namespace`."""
 
-    def known(self, scope: str) -> int | None:
+    def known_holders(self, scope: str) -> int | None:
         """Return `in_namespace` if `scope` is the name of a namespace, or `in_fleet` if `scope` is empty."""
         return self.in_namespace if scope else self.in_fleet
 
@@ -572,7 +572,7 @@ NOT_OBSERVED = "not-observed"
 """The value of `Claim.identity` for a handler that does not inspect its targets before it deletes them."""
 
 
-def is_seen(identity: str) -> bool:
+def was_target_found(identity: str) -> bool:
     """Return True if this `Claim.identity` means that the handler inspected the target and found that it exists."""
     return identity not in ("", NOT_OBSERVED)
 
@@ -743,7 +743,7 @@ class Resource(Record, frozen=True):
     """
 
     @override
-    def written(self) -> Sequence[object]:
+    def fields_to_write(self) -> Sequence[object]:
         fields = astuple(self)
         # Fast path: the last field that differs from its default is nearly always `why`, `ends` or an original field.
         if self.why:
@@ -754,7 +754,7 @@ class Resource(Record, frozen=True):
             end = self.FIELDS_ALWAYS
         if fields[end:] == self.__struct_defaults__[end - len(fields) :]:
             return fields[:end]
-        return Record.written(self)
+        return Record.fields_to_write(self)
 
     @property
     def attempts(self) -> int:
@@ -786,13 +786,13 @@ class Resource(Record, frozen=True):
         """
         return self.claims == self.untouched_claims and not self.step and self.interrupted is None
 
-    def if_gone_after(self, identity: str) -> CleanupOutcome:
+    def outcome_if_gone_after(self, identity: str) -> CleanupOutcome:
         """Return the new value of `if_gone` after the handler has observed the target with this identity.
 
         If the target is unchanged, no earlier attempt has deleted it. That attempt's request may still arrive, though,
         so the outcome becomes `UNREPORTED`.
         """
-        is_unchanged = identity == self.first_identity and is_seen(identity)
+        is_unchanged = identity == self.first_identity and was_target_found(identity)
         if is_unchanged and self.if_gone is not ALREADY_GONE:
             return CleanupOutcome.UNREPORTED
         return self.if_gone
@@ -1017,14 +1017,14 @@ class Cleaned(Record, frozen=True):
     """How many of the `already_gone` targets a program had renamed or removed itself. `recent` leaves these out."""
 
     @property
-    def looked_at(self) -> int:
+    def sample_size(self) -> int:
         """How many cleanups the bit mask `recent` covers."""
         return min(self.deleted + self.already_gone - self.moved_away, RECENT_MAX)
 
     @property
     def mostly_finds_nothing(self) -> bool:
         """True if more than half of the recent cleanups found their target already gone."""
-        return self.looked_at >= RECENT_MIN and 2 * self.recent.bit_count() > self.looked_at
+        return self.sample_size >= RECENT_MIN and 2 * self.recent.bit_count() > self.sample_size
 
 
 class Removed(Record, frozen=True):
@@ -1279,8 +1279,8 @@ class Chronicle(Record, frozen=True):
     """The events, oldest first."""
 
     @override
-    def written(self) -> Sequence[object]:
-        return [self.namespace, self.name, [each.written() for each in self.events]]
+    def fields_to_write(self) -> Sequence[object]:
+        return [self.namespace, self.name, [each.fields_to_write() for each in self.events]]
 
 
 class TimeNote(Record, frozen=True):
@@ -1399,7 +1399,7 @@ class DigestNote(Record, frozen=True):
     """The reported (node id, digest) pairs, sorted by node id. Empty as long as no node's digest differs."""
 
     @property
-    def differs(self) -> bool:
+    def has_mismatch(self) -> bool:
         """True if any node has reported a digest that differs from the leader's."""
         return any(digest != self.digest for _, digest in self.reports)
 

@@ -152,7 +152,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
 
 def set_limits(state: State, operation: SetLimits) -> Acknowledged:
     """Change the cluster-wide limits that the operation sets, and leave the others as they are."""
-    if given := operation.given:
+    if given := operation.given_limits:
         detail = sentences.settings(given)
         if history_mib := given.pop("history_mib_max", 0):
             sweep.bound_history(state, history_mib)

@@ -666,7 +666,7 @@ class SetLimits(OnCluster, frozen=True):
     keeps_mib_max: int | None = None
 
     @property
-    def given(self) -> dict[str, int]:
+    def given_limits(self) -> dict[str, int]:
         """The limits that this operation sets, by field name."""
         limit_names = self.__struct_fields__[len(OnCluster.__struct_fields__) :]
         limits = {name: getattr(self, name) for name in limit_names}

@@ -146,7 +146,7 @@ def opening(former: Header, index: int, term: int, succession: Succession) -> by
 
     `former` is the header of the backup's snapshot. The restored state includes the log entries up to `index`.
     """
-    written = succession.written()
+    written = succession.fields_to_write()
     header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=written)
     return snapshot.frame(ChunkKind.HEADER, [header])
 

@@ -297,7 +297,7 @@ class Capture:
                 ChunkKind.RENEWERS,
                 _split_holders_into_rows({name: each for name, each in state.renewers.items() if each}),
             ),
-            Part(ChunkKind.EVENTS, [each.written() for each in state.events]),
+            Part(ChunkKind.EVENTS, [each.fields_to_write() for each in state.events]),
             Part(ChunkKind.FLEET_MISSING, list(state.fleet_missing)),
         )
         self._queued_parts = deque(copied)
@@ -343,7 +343,7 @@ class Capture:
         rows_max = min(rows_max, table.ROWS_PER_PART_MAX or rows_max)
         rows = view.read(rows_max)
         if not table.VIEW_IS_WRITTEN:
-            rows = [each.written() for each in rows]
+            rows = [each.fields_to_write() for each in rows]
         if len(rows) < rows_max:
             self._views.popleft()
         if table is self._resources and sum(map(len, rows)) > RESOURCES_BYTES_MAX:

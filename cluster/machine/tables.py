@@ -345,7 +345,7 @@ class BaseTable(ABC):
     ROWS_PER_PART_MAX: ClassVar[int | None] = None
     """The maximum number of rows in one snapshot chunk, for tables with large rows. None means the default limit."""
     VIEW_IS_WRITTEN: ClassVar[bool] = False
-    """True if the table's view returns rows that are already serialised, so that a snapshot skips `Record.written`."""
+    """True if the table's view returns rows that are already serialised, so that a snapshot skips `fields_to_write`."""
 
     def __init__(self, digest: DigestSum, number: int, row_type: object, *, salt: int | None = None) -> None:
         """Create a table. `number` identifies the table's chunks in snapshots, and must never be reused.
@@ -460,7 +460,7 @@ class PlainTable(BaseTable, Generic[K, R]):
 
     def _sum_record_hashes(self, records: Sequence[R]) -> int:
         """Return the sum of the records' hashes, which is their contribution to the digest."""
-        rows = [each.written() for each in records] if records and records[0].FIELDS_ALWAYS else records
+        rows = [each.fields_to_write() for each in records] if records and records[0].FIELDS_ALWAYS else records
         return _sum_of_hashes(map(_encode, rows), self._salt)
 
 
@@ -698,7 +698,7 @@ def weigh(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
 
     FORMAT: the estimates decide which rows are evicted, so all nodes must compute the same values.
     """
-    written = [each.written() for each in records]
+    written = [each.fields_to_write() for each in records]
     rows = list(map(_encode, written))
     kind: type = type(records[0]) if records else Record
     if kind is Chronicle:
@@ -812,7 +812,7 @@ class DeadlineTable(Table[K, D]):
 
     @override
     def _sum_record_hashes(self, records: Sequence[D]) -> int:
-        rest = [replace(each, ttl_ms=0, deadline_ms=0).written() for each in records]
+        rest = [replace(each, ttl_ms=0, deadline_ms=0).fields_to_write() for each in records]
         return _sum_of_hashes(map(_encode, chain(map(_token_and_times, records), rest)), self._salt)
 
 
@@ -1116,7 +1116,7 @@ class ResourceTable(BaseTable):
         if self._changed:
             changed = self._changed
             self._changed = {}
-            rows = [_encode(each.written()) for each in changed.values()]
+            rows = [_encode(each.fields_to_write()) for each in changed.values()]
             old_rows = list(map(self._rows.replace, changed, map(_name, changed.values()), rows))
             self._account_for_rows(changed, old_rows, rows)
 
@@ -1146,7 +1146,7 @@ class ResourceTable(BaseTable):
         if self._new:
             new = self._new
             self._new = {}
-            rows = [_encode(each.written()) for each in new.values()]
+            rows = [_encode(each.fields_to_write()) for each in new.values()]
             self._rows.extend(list(new), map(_name, new.values()), rows)
             self._account_for_rows((), [], rows)
             for each in new.values():

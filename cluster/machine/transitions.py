@@ -387,7 +387,7 @@ def claim(state: State, resource: Resource, new_claim: Claim, size_bytes: int | 
         first_identity=first,
         removed_bytes=removed,
         seen_bytes=seen,
-        if_gone=resource.if_gone_after(new_claim.identity),
+        if_gone=resource.outcome_if_gone_after(new_claim.identity),
         # Once the executor has compared the target with the restored record, the comparison is not repeated,
         # because this cleanup's own attempts may change the target.
         restored=resource.restored and (not new_claim.identity or resource.interrupted is not None),
@@ -462,7 +462,7 @@ def retry_now(state: State, resource: Resource) -> Resource:
 def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource:
     """Replace the resource's current cleanup with one that has a different target. The revision is unchanged."""
     if (steps := resource.steps) is not None:
-        steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], cleanup, *steps.later))
+        steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], cleanup, *steps.later_cleanups))
     changed = replace(resource, cleanup=cleanup, steps=steps, first_identity="", if_gone=ALREADY_GONE, seen_bytes=None)
     return _apply_transition(state, "retarget", resource, changed, revisions=0)
 

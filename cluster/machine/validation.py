@@ -240,7 +240,7 @@ def _check_mutation_arguments(operation: Mutation) -> None:
         case BoundStories():
             _check_range("age_ms", operation.age_ms, STORIES_MS_MIN, STORIES_MS_MAX)
         case SetLimits():
-            for name, value in operation.given.items():
+            for name, value in operation.given_limits.items():
                 _check_range(name, value, *LIMITS_MIN_MAX[name])
         case _:
             pass

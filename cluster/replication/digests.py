@@ -220,7 +220,7 @@ class DigestWatch(ApplyListener):
 
     def _should_report(self, noted: DigestNote, own: int) -> bool:
         reported = membership.digests_by_node(noted).get(self._node_id)
-        return reported != own and (own != noted.digest or noted.differs)
+        return reported != own and (own != noted.digest or noted.has_mismatch)
 
     # -- notes and reports ---------------------------------------------------------------------------------------------
 

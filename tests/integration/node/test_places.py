@@ -79,7 +79,7 @@ async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(
                 await consume(taken)
         await eventually(lambda: (each := node.core.machine.cleaned("default")).already_gone + each.deleted == 7)
         tally = node.core.machine.cleaned("default")
-        assert (tally.moved_away, tally.looked_at) == (6, 1), "only the source of the copy was left to delete"
+        assert (tally.moved_away, tally.sample_size) == (6, 1), "only the source of the copy was left to delete"
 
         (copy := tmp_path / "copy").mkdir()
         monkeypatch.setattr(places, "path_of", lambda each: copy / each.path)  # as a mount at the root's path does

@@ -374,7 +374,7 @@ def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineD
     assert [find_nothing(name, moved_away=False) for name in "xyz"] == [False, False, True]
     assert find_nothing("renamed", moved_away=True)
     found = log.machine.cleaned("default")
-    assert (found.already_gone, found.looked_at, found.example) == (9, 3, "z")
+    assert (found.already_gone, found.sample_size, found.example) == (9, 3, "z")
 
 
 @pytest.mark.parametrize(("level", "looked_at"), [(11, 1), (12, 0)])
@@ -385,7 +385,7 @@ def test_upload_that_its_library_removed_raises_no_alarm(level, looked_at):
     for _ in range(2):
         log.one(log.reporting(log.claim("upload").token, ReportResult.ALREADY_GONE, "upload"))
     found = log.machine.cleaned("default")
-    assert (found.already_gone, found.looked_at) == (1, looked_at)
+    assert (found.already_gone, found.sample_size) == (1, looked_at)
 
 
 @pytest.mark.parametrize("is_leased_again", [False, True])
@@ -396,7 +396,7 @@ def test_a_move_counts_until_the_next_acquire(log: MachineDriver, *, is_leased_a
         log.release(log.lease("m").id)
     log.release(other)
     log.one(log.reporting(log.claim("m").token, ReportResult.ALREADY_GONE, "m"))
-    assert log.machine.cleaned("default").looked_at == is_leased_again
+    assert log.machine.cleaned("default").sample_size == is_leased_again
 
 
 # -- dead letters -------------------------------------------------------------------------------------------------

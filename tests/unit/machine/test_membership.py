@@ -209,12 +209,12 @@ def test_learner_does_not_hold_back_level_2_cluster() -> None:
 def test_i3_member_record_keeps_level_1_encoding() -> None:
     """A node of feature level 1 reads them, and counts them into the same digest."""
     old = ["n1", "127.0.0.1:7101", "127.0.0.1:7201", "127.0.0.1:7301", "1.0.0", "disk-1", 1]
-    assert list(MEMBER.written()) == old
+    assert list(MEMBER.fields_to_write()) == old
     batch = Batch(1, 1, 0, "n1", 1, (EnterEpoch("n1"), CreateCluster("c", 1, (MEMBER,)), RegisterMember(MEMBER)))
     assert msgspec.msgpack.decode(codec.encode_batch(batch))[5] == [[1, "n1"], [2, "c", 1, [old]], [3, old]]
     assert codec.decode_batch(codec.encode_batch(batch)) == batch
-    assert list(replace(MEMBER, peer="127.0.0.1:7401").written()) == [*old, "127.0.0.1:7401"]
-    assert list(replace(MEMBER, role=LEARNER).written()) == [*old, "", "learner"]
+    assert list(replace(MEMBER, peer="127.0.0.1:7401").fields_to_write()) == [*old, "127.0.0.1:7401"]
+    assert list(replace(MEMBER, role=LEARNER).fields_to_write()) == [*old, "", "learner"]
 
 
 def test_removed_member_is_on_record_until_settled(log: MachineDriver) -> None:

@@ -72,7 +72,7 @@ def test_bulk_fill_matches_single_puts(seed: int) -> None:
         filled.fill(
             [("default", each.name) for each in part],
             [each.generation for each in part],
-            [msgspec.msgpack.encode(each.written()) for each in part],
+            [msgspec.msgpack.encode(each.fields_to_write()) for each in part],
         )
     filled.settle()
     present = [("default", each.name) for each in rows]
@@ -167,4 +167,4 @@ def test_decoded_resources_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("later", [{}, {"first_identity": "a"}, {"removed_bytes": 0}, {"held_until_ms": 1}])
 def test_shortcut_writes_the_same_fields(why, ends, later) -> None:
     resource = replace(RESOURCE, why=why, ends=ends, **later)
-    assert resource.written() == Record.written(resource)
+    assert resource.fields_to_write() == Record.fields_to_write(resource)

@@ -67,7 +67,7 @@ class BackedUp(Replicas):
         assert built.digest() == self.leader.digest(), "I3: the backup gives another state"
         integrity.check(built)
         self.late.append(built)
-        self.steps.append(("restore", msgspec.json.encode(succession.written()), built.digest()))
+        self.steps.append(("restore", msgspec.json.encode(succession.fields_to_write()), built.digest()))
 
 
 class UpgradeWalker(Walker):
