@@ -228,7 +228,7 @@ def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
     With `with_names`, the notice names one resource as an example.
     """
     for name in (each.name for each in machine.namespaces()):
-        cleaned = machine.cleaned(name)
+        cleaned = machine.cleanup_counts(name)
         if not cleaned.mostly_finds_nothing:
             continue
         example = machine.resource(name, cleaned.example)
@@ -246,7 +246,7 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
 
     A budget that was explicitly set to 0 is the operator's choice, and causes no warning.
     """
-    facts = machine.keeps()
+    facts = machine.keep_statistics()
     if not facts.budget_is_set and machine.level_to_adopt is None:
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
         if machine.features.remembered_keeps:
@@ -401,7 +401,7 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if for_all_ms:  # the shared wait is 0 if there were only timers, as each namespace waits separately for those
         text = f"the cluster was restored, so cleanups{exception} wait for holders that the backup does not know"
         yield make_notice(for_all_ms, text, f"{LIST} -A")
-    in_doubt = machine.in_doubt()
+    in_doubt = machine.count_in_doubt()
     for name, left_ms in waits_ms.items():
         if left_ms > (for_all_ms or 0):
             text = f"cleanups in namespace {name}{exception} wait for tickets and timers that the restore may have lost"
@@ -414,7 +414,7 @@ def _in_doubt_notices(machine: Queries, may_name: Callable[[str], bool]) -> Iter
 
     A reader who can see all namespaces first gets one notice with commands that cover them all.
     """
-    counts = {name: number for name, number in machine.in_doubt().items() if number}
+    counts = {name: number for name, number in machine.count_in_doubt().items() if number}
     if len(counts) > 1 and may_name(""):
         text = f"{len(counts)} namespaces have {counted(sum(counts.values()), 'thing')} in doubt"
         is_wait_over = all(machine.wait_left_ms(each.name) is None for each in machine.namespaces())
@@ -467,9 +467,9 @@ def _silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     Only a suspected network failure needs an operator. It is reported here, because the brake for it engages only when
     the silent holders' leases expire.
     """
-    silences = _group_by_namespace(machine.silences())
+    silences = _group_by_namespace(machine.silent_sessions())
     idle = _group_by_namespace(machine.silent_idle_holders())
-    together = machine.silent_together()
+    together = machine.count_silent_together()
     for name in sorted({*silences, *idle}):
         look = f"garbagetruck session list -n {name}"
         machines = group_by_host(silences[name])
@@ -536,7 +536,9 @@ def _silent_machine_notice(sessions: list[Silence], clock_ms: int, look: str) ->
 
 def _locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:
     """Yield a notice for each namespace with orphans whose files are still locked long after their last lease ended."""
-    for name, group in groupby(sorted(machine.locked(), key=attrgetter("namespace")), attrgetter("namespace")):
+    for name, group in groupby(
+        sorted(machine.long_locked_orphans(), key=attrgetter("namespace")), attrgetter("namespace")
+    ):
         oldest, *others = group
         is_named = may_name(name)
         subject = oldest.name if is_named else "a thing"
@@ -555,7 +557,7 @@ def _locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[
 
 def _brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     """Yield a notice for each brake that is engaged, or that was released but still delays cleanups."""
-    cut_off = machine.cut_off_holders()
+    cut_off = machine.count_cut_off_holders()
 
     def brake_severity(scope: str) -> Severity:
         if not machine.brake_needs_operator(scope):
@@ -582,8 +584,8 @@ def _brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
 def _fleet_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
     ends_ms = machine.fleet_brake_ends_ms
-    text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.missing_holders().reason_suffix}"
-    if scaled_in := machine.scaled_in(FLEET):
+    text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.count_missing_holders().reason_suffix}"
+    if scaled_in := machine.scaled_in_namespaces(FLEET):
         text += f"; in {counted(len(scaled_in), 'namespace')}, {SCALED_IN}"
     elif ends_ms:
         text += "; cleanups after expired leases are paused, for up to each namespace's limit"
@@ -596,8 +598,8 @@ def _namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: in
     name = namespace.name
     ends_ms = machine.brake_ends_ms(namespace)
     reason = sentences.read_brake_reason(namespace.brake_reason)
-    text = f"the brake of namespace {name} is engaged: {reason}{machine.missing_holders(name).reason_suffix}"
-    if machine.scaled_in(name):
+    text = f"the brake of namespace {name} is engaged: {reason}{machine.count_missing_holders(name).reason_suffix}"
+    if machine.scaled_in_namespaces(name):
         text += f"; {SCALED_IN}"
     elif ends_ms:
         text += f"; cleanups after expired leases are paused for up to {format_remaining(namespace.brake_wait_ms_max)}"

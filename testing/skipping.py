@@ -102,8 +102,8 @@ class SkippingMachine(Machine):
         return applied
 
     @override
-    def waiting(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
-        return {} if self.until_ms is None else super().waiting(handler, host)
+    def claimable_by_namespace(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
+        return {} if self.until_ms is None else super().claimable_by_namespace(handler, host)
 
     @override
     def stream_due_in_ms(self, session_id: str, clock_ms: int) -> None:
@@ -113,7 +113,7 @@ class SkippingMachine(Machine):
         """
 
     @override
-    def quiet_ms(self, resource: Resource) -> None:
+    def required_unchanged_ms(self, resource: Resource) -> None:
         """Return None, so that no cleanup checks whether its file is locked or was written recently.
 
         A holder whose crash is simulated keeps running, and file timestamps follow real time.
@@ -200,11 +200,11 @@ class Skip:
         while True:
             queue.tick()
             await queue.probe()
-            if machine.sweep_backlog():
+            if machine.has_sweep_backlog():
                 continue
             await self._wait_for_workers()
             await self._node.executor.run_until_idle()
-            if not machine.sweep_backlog():
+            if not machine.has_sweep_backlog():
                 return
 
     async def _wait_for_workers(self) -> None:

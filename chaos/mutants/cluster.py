@@ -114,7 +114,7 @@ def leader_serves_before_catching_up(patch: Patch) -> None:
 def deposed_leader_batch_is_applied(patch: Patch) -> None:
     """A deposed leader's last batches are applied after its successor's entries."""
     let_proposals_stray(patch)
-    patch.setattr(Machine, "_may_enter", lambda self, batch: True)
+    patch.setattr(Machine, "_has_valid_epoch", lambda self, batch: True)
 
 
 @mutant(

@@ -96,7 +96,7 @@ def passes_limits(call: Call, request: Any) -> bool:
     return all(
         (
             each.generation
-            and machine.takes_back(namespace, each.resource, each.generation, each.holder, each.session_id)
+            and machine.is_comeback_attempt(namespace, each.resource, each.generation, each.holder, each.session_id)
         )
         or is_admitted(each.ticket, each.resource, each.session_id)
         for each in (request.items if isinstance(request, lease_pb2.BatchAcquireRequest) else [request])
@@ -106,7 +106,9 @@ def passes_limits(call: Call, request: Any) -> bool:
 def resumes(call: Call, request: session_pb2.OpenSessionRequest) -> bool:
     """Whether the session replaces one that expired, as far as this node knows."""
     may_resume = request.resumes or not request.HasField("resumes")
-    return may_resume and call.node.machine.awaits_session(request.namespace or DEFAULT_NAMESPACE, request.holder)
+    return may_resume and call.node.machine.needs_session_for_comeback(
+        request.namespace or DEFAULT_NAMESPACE, request.holder
+    )
 
 
 def _signs_by_name(call: Call, request: Any) -> Iterator[NoteRefusal]:
@@ -158,7 +160,7 @@ def _acquiring(call: Call, items: Sequence[Any]) -> NoteRefusal:
 def is_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> bool:
     key = (call.namespace, request.resource)
     token = request.earlier_token
-    return token > 0 and call.node.machine.backup_lacked(token, request.earlier_lease_id, key)
+    return token > 0 and call.node.machine.was_keep_lost_in_restore(token, request.earlier_lease_id, key)
 
 
 def signs_of_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> Iterator[NoteRefusal]:
@@ -238,10 +240,10 @@ async def foreign(call: Call, ids: Sequence[str]) -> list[int]:
     """The positions of the leases or sessions of other holders. An id that does not exist is left to the machine."""
     if not call.rights.checked:
         return []
-    holders = call.node.machine.owners(call.namespace, ids)
+    holders = call.node.machine.holders_by_id(call.namespace, ids)
     names = set(holders)
     if None in names:  # it may not have reached this node yet
-        holders = (await call.read()).machine.owners(call.namespace, ids)
+        holders = (await call.read()).machine.holders_by_id(call.namespace, ids)
         names = set(holders)
     others = {name for name in names if name is not None and not call.rights.owns(name)}
     call.rights.for_others = bool(others)
@@ -282,7 +284,7 @@ def unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
     """
     if not call.rights.enforced:
         return {}
-    holders = call.node.machine.owners(call.namespace, ids)
+    holders = call.node.machine.holders_by_id(call.namespace, ids)
     unknown = (at for at, holder in enumerate(holders) if holder is None and len(ids[at]) == ID_LENGTH)
     return {at: lease_not_found(ids[at], call.namespace) for at in unknown}
 

@@ -115,14 +115,14 @@ async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.Re
         OperatorVerdict.RETRY,
         "",
     )
-    outcome = await call.submit(call.node.machine.loggable(verdict), ResourceChanged)
+    outcome = await call.submit(call.node.machine.to_compatible_verdict(verdict), ResourceChanged)
     return cleanup_pb2.RetryResponse(revision=outcome.revision)
 
 
 async def discard(call: Call, request: cleanup_pb2.DiscardRequest) -> cleanup_pb2.DiscardResponse:
     common = (call.entered_ms, call.namespace, request.request_id, call.actor(request.actor), request.resource)
     verdict = SettleCleanup(*common, OperatorVerdict.DISCARD, request.reason)
-    await call.submit(call.node.machine.loggable(verdict), ResourceChanged)
+    await call.submit(call.node.machine.to_compatible_verdict(verdict), ResourceChanged)
     return cleanup_pb2.DiscardResponse()
 
 
@@ -356,7 +356,7 @@ def _coming(view: ReadView, missing: MissingHandlers, resource: Resource, until_
         message.due_ms = view.machine.end_by_leases(resource).until_ms
         message.due_wall_ms = view.machine.time_of_day(message.due_ms)
         message.due_in_ms = max(0, message.due_ms - view.clock_ms)
-    postponed_ms = view.machine.postponed_ms(resource, until_ms)
+    postponed_ms = view.machine.postponed_until_ms(resource, until_ms)
     message.due_in_ms = max(message.due_in_ms, postponed_ms - view.clock_ms)
     return message
 
@@ -370,7 +370,7 @@ def _obstacle(view: ReadView, missing: MissingHandlers, resource: Resource) -> O
 
 
 def _held_back(view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int) -> Obstacle | None:
-    return view.machine.held_back(resource, until_ms) or missing.obstacle(resource)
+    return view.machine.first_lasting_obstacle(resource, until_ms) or missing.obstacle(resource)
 
 
 def namespace_or_all(

@@ -79,7 +79,7 @@ async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) ->
     """Of CleanupService. It is here because it asks all members."""
     call.check_items("handlers", len(request.handlers))
     machine = (await call.read()).machine
-    if refusal := machine.not_enabled((RecordStores(0, "", "", ()),)):
+    if refusal := machine.check_feature_level((RecordStores(0, "", "", ()),)):
         raise errors.of_refusal(refusal)
     members = machine.members()
     heard = await _ask_all(call, members)

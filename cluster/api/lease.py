@@ -374,7 +374,9 @@ async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lea
     await call.require_namespace()
     view = await call.read_in_turn(request.consistency)
     seen = partial(call.rights.sees, call.namespace, "")
-    find = partial(view.machine.holders_of, call.namespace, clock_ms=view.clock_ms, holder=request.holder, matches=seen)
+    find = partial(
+        view.machine.list_holders, call.namespace, clock_ms=view.clock_ms, holder=request.holder, matches=seen
+    )
     holders, after = find(after, size)
     if not seen(""):  # as in `pages.read`, others' holders end no page, and so no token has their names
         while after and len(holders) <= size:
@@ -505,9 +507,9 @@ def _ticket_id(call: Call, ticket: str) -> str:
 def _for_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
     """During an upgrade, drop the options that make no difference yet, and refuse those that do."""
     machine = call.node.machine
-    if not machine.readable.remembered_keeps:
+    if not machine.readable_features.remembered_keeps:
         asked = replace(asked, unkeep=False)  # no keep is remembered
-    refusal = machine.not_enabled((asked,))
+    refusal = machine.check_feature_level((asked,))
     if refusal is None:
         return call.with_certificate(asked)
     if asked.existing or asked.later or asked.generation:
@@ -523,7 +525,7 @@ def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: O
     if isinstance(outcome, Refused):
         missing = outcome.reason is Reason.RESOURCE_NOT_FOUND
         told = dict(outcome.metadata)
-        if missing and (other := machine.lookalike(namespace, operation.resource)) and sees(namespace, other):
+        if missing and (other := machine.find_similar_name(namespace, operation.resource)) and sees(namespace, other):
             message = f"{outcome.message}; did you mean {other!a} in place of {operation.resource!a}?"
             outcome = replace(outcome, message=message, metadata=(*outcome.metadata, ("similar_resource", other)))
         elif "target" in told and not sees(told.get("owner_namespace", ""), told.get("owner", "")):
@@ -533,7 +535,9 @@ def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: O
     assert isinstance(outcome, LeaseGranted), outcome
     lease = translate.lease_message(outcome.lease)
     lease.generation, lease.kept, lease.contains_kept = outcome.generation, outcome.kept, outcome.contains_kept
-    if (other := machine.lookalike(namespace, operation.resource, lease.fencing_token)) and sees(namespace, other):
+    if (other := machine.find_similar_name(namespace, operation.resource, lease.fencing_token)) and sees(
+        namespace, other
+    ):
         lease.similar_resource = other
     if request.HasField("grace_ms") and (settings := machine.namespace(namespace)):
         lease.grace_warning = _grace_warning(request, settings)
@@ -618,7 +622,7 @@ async def close_silent_session(
     actor = call.actor(request.actor)
     operation = CloseSession(0, call.namespace, request.session_id, on_behalf=True, actor=actor, if_silent_since_ms=0)
     call.check(operation)
-    if refusal := call.node.machine.not_enabled([operation]):
+    if refusal := call.node.machine.check_feature_level([operation]):
         raise errors.of_refusal(refusal)
     heard_ms = await silent_sessions.require_disconnected(call, request.session_id)
     operation = replace(operation, entered_ms=call.entered_ms, if_silent_since_ms=heard_ms)

@@ -244,14 +244,14 @@ def may_be_leased(call: Call, place: temporary_pb2.Place) -> bool:
         return True
     names = f"{folder}{place.path.removeprefix(place.mount_point)}".split("/")
     for handler in call.node.cleanups.per_host_handlers():  # the nodes do not know where the workers' roots are
-        owners = call.node.machine.owners_within(worker_prefix(handler).removesuffix("/"))
+        owners = call.node.machine.overlapping_resources(worker_prefix(handler).removesuffix("/"))
         paths = (dict(each.parameters).get("path", "") for owner in owners for each in owner.cleanups if each.host)
         if any(posixpath.normpath(f"/{each}") + "/" in "/".join((*names, "")) for each in paths):
             return True
     for handler, root in _roots(call):
         for count in range(1, len(names)) if root.real else ():
             cleanup = Match(handler, root, "/".join(names[count:])).completed(call)
-            is_known = call.node.machine.standings([cleanup]) != [Standing.UNTRACKED]
+            is_known = call.node.machine.classify_targets([cleanup]) != [Standing.UNTRACKED]
             if is_known or (count > 1 and root.real.endswith("/".join(names[:count]))):
                 return True
     return False

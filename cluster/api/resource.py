@@ -63,7 +63,7 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
         return view.machine.resources(wanted, after, limit, is_seen)
 
     def message_of(resource: Resource) -> resource_pb2.Resource:
-        leases = view.machine.some_leases(resource, request.search, view.clock_ms) if request.with_leases else ()
+        leases = view.machine.sample_leases(resource, request.search, view.clock_ms) if request.with_leases else ()
         return translate.resource_message(
             resource, view, [translate.lease_message(each) for each in leases], _missing_for(resource, missing)
         )

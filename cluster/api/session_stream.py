@@ -41,7 +41,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     require("session_id", request.session_id)
     if not 0 <= request.heartbeat_ms <= DAY_MS:
         raise errors.invalid("heartbeat_ms", f"is {request.heartbeat_ms}; it must be 0 (not known) to {DAY_MS}")
-    if refusal := call.node.machine.not_enabled([_by_stream(call, request)]):
+    if refusal := call.node.machine.check_feature_level([_by_stream(call, request)]):
         raise errors.of_refusal(refusal)
     began_s = asyncio.get_running_loop().time()
     stream_id = call.node.draw_id()

@@ -113,7 +113,7 @@ class SignsOfLife:
 
     def _of_others(self, sign: NoteRefusal, owns: Owns) -> NoteRefusal:
         def foreign(ids: tuple[str, ...]) -> tuple[str, ...]:
-            holders = zip(ids, self._machine.owners(sign.namespace, ids), strict=True)
+            holders = zip(ids, self._machine.holders_by_id(sign.namespace, ids), strict=True)
             return tuple(each for each, holder in holders if holder is not None and not owns(holder))
 
         return replace(sign, lease_ids=foreign(sign.lease_ids), session_ids=foreign(sign.session_ids))
@@ -128,10 +128,12 @@ class SignsOfLife:
         if namespace is None:
             return False
         if self._is_readable(sign):
-            return machine.refusal_is_news(sign)
+            return machine.refusal_changes_state(sign)
         if sign.resources or sign.prefixes or sign.cause:
-            return machine.refusal_is_news(sign) and not (machine.cleanups_paused if sign.cause else namespace.paused)
-        known = any(machine.owners(sign.namespace, sign.lease_ids + sign.session_ids))
+            return machine.refusal_changes_state(sign) and not (
+                machine.cleanups_paused if sign.cause else namespace.paused
+            )
+        known = any(machine.holders_by_id(sign.namespace, sign.lease_ids + sign.session_ids))
         if sign.holder and not known:
             page = machine.leases(LeaseFilter(sign.namespace, holder=sign.holder), 0, 1, machine.clock_ms)
             known = bool(page.items or page.next_after)

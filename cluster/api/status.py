@@ -70,7 +70,9 @@ def cluster_status(
     add_counts(status, view.machine, view.clock_ms)
     add_notices(status.cleanup, view, heard.get(where.leader_id), report, call.rights.sight)
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
-    add_removed(status.cleanup, (each for each in view.machine.removed() if call.rights.sees(each.namespace)))
+    add_removed(
+        status.cleanup, (each for each in view.machine.removed_bytes_by_handler() if call.rights.sees(each.namespace))
+    )
     warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     restarts = list(restart_warnings(heard, call.node.access.wall_ms()))
     warnings.extend(restarts)
@@ -347,7 +349,7 @@ def add_removed(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> N
 def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: int) -> None:
     """Add the machine's counts and bounds to a status."""
     summary = machine.summary()
-    keeps = machine.keeps()
+    keeps = machine.keep_statistics()
     cleanup = message_of(
         cluster_pb2.CleanupStatus,
         summary,

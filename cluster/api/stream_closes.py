@@ -125,7 +125,7 @@ class StreamCloses:
     async def _submit(self, stream: Watched, closed_s: float) -> None:
         view = await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=TIMEOUT_S)
         stream.look(view)
-        if stream.heard_ms is None or not view.machine.stream_close_is_news(stream.session_id, stream.stream_id):
+        if stream.heard_ms is None or not view.machine.stream_close_changes_state(stream.session_id, stream.stream_id):
             return
         if closed_s - stream.heard_s < stream.on_time_s:
             entered_ms = self._gateway.entered_ms()

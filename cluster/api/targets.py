@@ -37,7 +37,7 @@ async def inspect_targets(
             standings = iter([resource_pb2.STANDING_UNSPECIFIED] * len(valid))
         else:
             _need_targets(call.rights, valid)
-            standings = map(STANDINGS.__getitem__, machine.standings(valid))
+            standings = map(STANDINGS.__getitem__, machine.classify_targets(valid))
         targets = ["" if isinstance(each, str) else call.node.cleanups.own_spelling(each) for each in found]
         problems = [each if isinstance(each, str) else "" for each in found]
         response.targets.extend(targets)
@@ -46,7 +46,7 @@ async def inspect_targets(
         size_bytes += len("".join(targets + problems).encode())
         if size_bytes > pages.RESPONSE_BYTES_MAX:
             break
-    keeps = machine.keeps()  # last, because the memory may have lost keeps meanwhile
+    keeps = machine.keep_statistics()  # last, because the memory may have lost keeps meanwhile
     response.keeps_remembered, response.keeps_since_ms = keeps.remembered, keeps.complete_since_ms
     response.keeps_since_wall_ms = keeps.complete_since_ms and machine.time_of_day(keeps.complete_since_ms)
     return response

@@ -163,7 +163,7 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
         is_part=found.is_part,
         ticket_was_used=ticket is not None and ticket.state is LeaseState.RELEASED,
         is_kept=found.is_kept or not machine.will_be_cleaned(owner),
-        is_alone=not found.is_kept and machine.is_only_claim(owner, request.lease_id),
+        is_alone=not found.is_kept and machine.is_only_protection(owner, request.lease_id),
     )
 
 
@@ -347,7 +347,7 @@ def _is_kept_by_other_tenants(call: Call, thing: _Thing) -> bool:
     sight = call.rights.sight
     if sight.may_scan(thing.cleanup.target):
         return False
-    keepers = call.node.machine.keepers_around(thing.cleanup.target)
+    keepers = call.node.machine.namespaces_keeping(thing.cleanup.target)
     return bool(keepers) and not any(map(sight.enters, keepers))
 
 
@@ -489,7 +489,7 @@ def explained(call: Call, refusal: Outcome, location: str) -> Outcome:
 def _after_restore(call: Call) -> str:
     """A thing whose keep was lost looks temporary, which its application cannot know."""
     hint = "; if it was kept before, a restore has lost that, and `garbagetruck status` shows how to keep it again"
-    return hint if call.node.machine.in_doubt().get(call.namespace) else ""
+    return hint if call.node.machine.count_in_doubt().get(call.namespace) else ""
 
 
 # -- Tickets -----------------------------------------------------------------------------------------------------------

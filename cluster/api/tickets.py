@@ -84,7 +84,7 @@ def generation_for(call: Call, asked: lease_pb2.AcquireRequest | lease_pb2.Acqui
     resource = machine.resource(namespace, asked.resource)
     if lease is not None and isinstance(resource, Resource) and is_for(lease, resource):
         return asked.generation or resource.generation
-    if not machine.takes_back(namespace, asked.resource, asked.generation, asked.holder, asked.session_id):
+    if not machine.is_comeback_attempt(namespace, asked.resource, asked.generation, asked.holder, asked.session_id):
         why = "the cluster does not know the ticket" if lease is None else "the ticket's thing is gone"
         call.rights.refuse(why, "GONE", field="ticket")
     return asked.generation

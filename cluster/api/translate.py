@@ -127,7 +127,7 @@ def event_message(event: Event, machine: Queries) -> event_pb2.Event:
         detail=sentences.read_detail(event),
         at_wall_ms=machine.time_of_event(event),
         cleanup_outcome=OUTCOMES[event.outcome],
-        target=machine.target_of(event) if event.outcome else "",
+        target=machine.cleanup_target_of_event(event) if event.outcome else "",
         step_outcomes=[OUTCOMES[each] for each in event.outcomes] or None,
         trash_until_wall_ms=event.trash_until_ms,
     )
@@ -184,7 +184,7 @@ def outcomes_of(resource: Resource | Tombstone, machine: Queries) -> set[event_p
 
 
 def _latest_outcome_of(resource: Resource, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
-    answer = machine.answer(resource)
+    answer = machine.handler_answer(resource)
     if answer is not None:
         return ANSWERS[answer.kind][0]
     return event_pb2.CLEANUP_OUTCOME_FAILED if resource.last_error else event_pb2.CLEANUP_OUTCOME_UNSPECIFIED
@@ -223,14 +223,14 @@ def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
 
 def progress_of(resource: Resource, machine: Queries, clock_ms: int | None = None) -> str:
     """How far its cleanup has come, as a sentence; empty at first. With `clock_ms`, it names the next attempt."""
-    parts = (_deleted_part(resource, machine), _last_answer(resource, machine.answer(resource), clock_ms))
+    parts = (_deleted_part(resource, machine), _last_answer(resource, machine.handler_answer(resource), clock_ms))
     return "; ".join(filter(None, parts))
 
 
 def _deleted_part(resource: Resource, machine: Queries) -> str:
     progress = machine.batch_progress(resource)
     if progress is None:
-        answer = machine.answer(resource)
+        answer = machine.handler_answer(resource)
         is_interrupted = answer is not None and answer.begun and answer.kind is AnswerKind.NOT_YET
         return "possibly partly deleted" if is_interrupted else ""
     if not progress.batches:
@@ -293,7 +293,7 @@ def resource_message(
         message.holds.extend(_hold_messages(resource, machine))
     if kept_by := machine.kept_by(resource):
         message.kept_by = kept_by
-    if resource.claims or resource.last_error or machine.answer(resource):
+    if resource.claims or resource.last_error or machine.handler_answer(resource):
         message.cleanup_outcome = outcome_of(resource, machine)
         message.outcome_detail = progress_of(resource, machine)
     if resource.trash:
@@ -317,7 +317,7 @@ def cleanup_message(
     if obstacle is not None:
         message.blocked_by, message.blocked_because = obstacle.kind, description_of(obstacle)
         message.blocked_advice.extend(obstacle.advice)
-    if answer := machine.answer(resource):
+    if answer := machine.handler_answer(resource):
         message.locked = answer.is_locked
     if resource.claims or resource.last_error or answer:
         message.outcome = outcome_of(resource, machine)

@@ -275,7 +275,7 @@ class NodeLedger(Ledger, ApplyListener):
 
     @override
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
-        return {} if self._held() else self._machine.waiting(handler, host)
+        return {} if self._held() else self._machine.claimable_by_namespace(handler, host)
 
     @override
     def has_breaker(self, handler: str) -> bool:
@@ -291,7 +291,7 @@ class NodeLedger(Ledger, ApplyListener):
 
     @override
     def quiet_ms(self, resource: Resource) -> int | None:
-        return self._machine.quiet_ms(resource)
+        return self._machine.required_unchanged_ms(resource)
 
     @override
     def orphaned_for_ms(self, resource: Resource) -> int:
@@ -311,7 +311,7 @@ class NodeLedger(Ledger, ApplyListener):
 
     @override
     def may_continue(self, key: ResourceKey, token: int) -> bool:
-        return self._machine.may_continue(key, token)
+        return self._machine.may_commit_row_batch(key, token)
 
     @override
     def is_kept(self, target: str) -> bool:

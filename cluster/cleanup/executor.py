@@ -47,7 +47,7 @@ from garbagetruck.cluster.handlers.file.floor import is_below_floor
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
 from garbagetruck.cluster.machine.model import Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import OpenBreaker
-from garbagetruck.cluster.machine.queries import in_turn
+from garbagetruck.cluster.machine.queries import round_robin
 
 BUSY_POLL_S = 0.002
 QUICK_S = 1.0
@@ -355,7 +355,7 @@ class CleanupExecutor:
         handlers = (
             each for each in self._registry.names if self._slots.has_slot(each) and self._may_start_attempt(each)
         )
-        for resource in in_turn(map(iter_startable, self._turns.handlers(handlers))):
+        for resource in round_robin(map(iter_startable, self._turns.handlers(handlers))):
             assert resource.cleanup is not None, "a due resource has a cleanup"
             handler = resource.cleanup.handler
             registered = self._registry.find(handler)

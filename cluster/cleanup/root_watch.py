@@ -348,7 +348,7 @@ class RootWatch:
         if known := self._get_known_conflict(root.key):
             # Taking a root over from another incarnation is safe only while the restore still holds back everything
             # that the other incarnation may have leased or kept.
-            is_harmless = self.machine.doubts_everything and not self.machine.cleanups_paused
+            is_harmless = self.machine.are_all_namespaces_in_doubt and not self.machine.cleanups_paused
             if not (known.kind is Conflict.CONTESTED and quiet_s >= RIVAL_STOPPED_AFTER_S and is_harmless):
                 return known
         kind = self._kind_of_conflict(found, before)

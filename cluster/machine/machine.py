@@ -112,14 +112,14 @@ class Machine(Queries):
         level = min(self.feature_level, self.level)
         return level if level > self.level_used and features.for_level(level).adoption else None
 
-    def loggable(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
+    def to_compatible_verdict(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
         """Return an operator's verdict in a form that every member can read.
 
         Before `Features.all_verdicts`, a plain retry or discard must be written to the log in its short form.
         """
         return verdict if self.features.all_verdicts else forms.shorten_verdict(verdict)
 
-    def lookalike(self, namespace: str, name: str, token: int = 0) -> str:
+    def find_similar_name(self, namespace: str, name: str, token: int = 0) -> str:
         """Return the name of another resource that is easily confused with `name`, or "" if there is none.
 
         If the resource `name` exists, the result is "" unless `token` is that of the lease which created the resource.
@@ -128,7 +128,7 @@ class Machine(Queries):
         own = self._state.resources.get((namespace, name)) if other else None
         return other if own is None or own.generation == token else ""
 
-    def takes_back(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
+    def is_comeback_attempt(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
         """Return True if an acquire tries to get this generation of a resource back after its lease expired.
 
         Such an acquire is either a valid comeback, or too late because the generation is gone or its cleanup has begun.
@@ -146,7 +146,7 @@ class Machine(Queries):
         """
         return comebacks.ticket_admits(self._state, namespace, ticket_id, resource, session_id)
 
-    def awaits_session(self, namespace: str, holder: str) -> bool:
+    def needs_session_for_comeback(self, namespace: str, holder: str) -> bool:
         """Return True if the holder needs a new session to reacquire the resources that it lost when a session
         expired.
         """
@@ -162,7 +162,7 @@ class Machine(Queries):
         except codec.Unreadable as error:
             return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, str(error)))
         state = self._state
-        if not self._may_enter(batch):
+        if not self._has_valid_epoch(batch):
             stale = Refused(Reason.STALE_EPOCH, f"batch of epoch {batch.epoch}, the log is in epoch {state.epoch}")
             return Applied(batch.proposer, batch.sequence, batch.epoch, (), stale)
         # The epoch is set before the sweep, which records whether an expired claim belongs to an earlier leader.
@@ -184,14 +184,14 @@ class Machine(Queries):
         )
 
     @override
-    def not_enabled(self, operations: Sequence[Operation]) -> Refused | None:
+    def check_feature_level(self, operations: Sequence[Operation]) -> Refused | None:
         """Return a refusal if the cluster, or this node, cannot read one of these operations yet. Otherwise return
         None.
         """
         if self._state.level_used == features.LEVEL_NEWEST:
             return None
         needed = features.format_of(operations)
-        refusal = None if needed <= self._state.level_used else super().not_enabled(operations)
+        refusal = None if needed <= self._state.level_used else super().check_feature_level(operations)
         if refusal is not None or needed <= self.level:
             return refusal
         # The cluster's check ignores a member that is being removed. Here that member is this node, which must not
@@ -215,7 +215,7 @@ class Machine(Queries):
         state.emit(EventType.ENTRY_SKIPPED, detail=detail)
         return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, detail))
 
-    def _may_enter(self, batch: Batch) -> bool:
+    def _has_valid_epoch(self, batch: Batch) -> bool:
         """Return True if the batch belongs to the current epoch, or starts a later epoch with `EnterEpoch`."""
         if batch.epoch == self._state.epoch:
             return True

@@ -252,12 +252,12 @@ def build_page(candidates: Iterable[tuple[int, K]], view: Callable[[K], T | None
     return Page(tuple(items), 0)
 
 
-def fold(text: str) -> str:
+def normalise_for_search(text: str) -> str:
     """Return `text` normalised for searching, so that case and Unicode form make no difference."""
     return text.lower() if text.isascii() else unicodedata.normalize("NFKC", text).casefold()
 
 
-def in_turn(lists: Iterable[Iterator[K]]) -> Iterator[K]:
+def round_robin(lists: Iterable[Iterator[K]]) -> Iterator[K]:
     """Yield one item from each iterator in turn, until all of them are exhausted."""
     active = list(lists)
     while active:
@@ -392,7 +392,7 @@ class Queries:
         return self._state.features
 
     @property
-    def readable(self) -> Features:
+    def readable_features(self) -> Features:
         """The features that all members can read, which are those of `feature_level`."""
         return features.for_level(self.feature_level)
 
@@ -421,7 +421,7 @@ class Queries:
         """Return the ids of the members whose digests count towards a majority: all members except learners."""
         return frozenset(each.id for each in self._state.members.values() if each.role is not MemberRole.LEARNER)
 
-    def not_enabled(self, operations: Sequence[Operation]) -> Refused | None:
+    def check_feature_level(self, operations: Sequence[Operation]) -> Refused | None:
         """Return a refusal if one of these operations needs a feature level that the cluster lacks, and otherwise None.
 
         Call this before the operations enter the log, because a member with a lower level would stop at their entry.
@@ -479,7 +479,7 @@ class Queries:
         """How many missing holders the fleet's brake is waiting for."""
         return len(self._state.fleet_missing)
 
-    def missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
+    def count_missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
         """Count the silent and the exited holders that a namespace's brake is waiting for, or by default the fleet's.
 
         This reads every missing holder.
@@ -498,19 +498,19 @@ class Queries:
         review = scale_ins.review_of(self._state, scope)
         return 0 if review is None else review.began_ms
 
-    def scaled_in(self, scope: str) -> tuple[str, ...]:
+    def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
         """Return the namespaces in which this brake holds back only the missing holders' resources: see `scale_ins`."""
         review = self._state.brake_reviews.get(scope)
         return () if review is None else review.scaled_in
 
-    def cut_off_holders(self) -> dict[str, int]:
+    def count_cut_off_holders(self) -> dict[str, int]:
         """Return how many holders seem to be cut off from the cluster, by namespace, and under "" for the whole fleet.
 
-        The count from an engaged brake takes precedence over the count from `silent_together`.
+        The count from an engaged brake takes precedence over the count from `count_silent_together`.
         """
-        return self.silent_together() | brake_status.count_disconnected_holders(self._state)
+        return self.count_silent_together() | brake_status.count_disconnected_holders(self._state)
 
-    def silences(self) -> list[overdue.Silence]:
+    def silent_sessions(self) -> list[overdue.Silence]:
         """Return the silent sessions that the cluster is still waiting for, the longest silent first."""
         return overdue.list_silences(self._state)
 
@@ -522,20 +522,20 @@ class Queries:
         """Return the cluster time until which this silent holder without leases is reported."""
         return idle_holders.awaited_until_ms(self._state, loss)
 
-    def silent_together(self) -> dict[str, int]:
+    def count_silent_together(self) -> dict[str, int]:
         """Return how many holders went silent together, for each namespace where that suggests a network cut.
 
         The key "" has the count for the whole fleet, which may include the same holders again. A holder whose stream is
         still open is not cut off, so it is not counted.
         """
-        unreachable = (self._state.overdue[each.session_id] for each in self.silences() if not each.has_stream)
+        unreachable = (self._state.overdue[each.session_id] for each in self.silent_sessions() if not each.has_stream)
         return cuts.count_silent_by_scope(self._state, unreachable)
 
-    def locked(self) -> list[Resource]:
+    def long_locked_orphans(self) -> list[Resource]:
         """Return the orphans whose target is still locked long after their last lease ended, the oldest first."""
         return witnesses.locked(self._state)
 
-    def quiet_ms(self, resource: Resource) -> int | None:
+    def required_unchanged_ms(self, resource: Resource) -> int | None:
         """Return how long a due resource's target must have been unmodified before it may be deleted: see `witnesses`.
 
         0 means that only the target's lock is checked, and None that nothing is checked.
@@ -550,7 +550,7 @@ class Queries:
         return witnesses.orphaned_for_ms(self._state, resource)
 
     @property
-    def holders(self) -> int:
+    def holder_count(self) -> int:
         """How many holders have leases, over all namespaces."""
         return sum(self._state.holders.counts.values())
 
@@ -591,7 +591,7 @@ class Queries:
             return self._state.clock_ms
         return self._state.timers.earliest_ms()
 
-    def sweep_backlog(self) -> bool:
+    def has_sweep_backlog(self) -> bool:
         """Return True if the sweep has work that is due but not done yet, such as expiring leases."""
         return sweep.behind(self._state) or bool(self._state.retimings.rows) or keeps.has_sweep_work(self._state)
 
@@ -644,7 +644,7 @@ class Queries:
         leases = map(state.leases.rows.__getitem__, ids)
         return ((each.token, each) for each in leases if each.token > after)
 
-    def holders_of(
+    def list_holders(
         self,
         namespace: str,
         after: str,
@@ -687,7 +687,7 @@ class Queries:
         next_after = names[page.next_after - 1] if page.next_after else ""
         return page.items, next_after
 
-    def owners(self, namespace: str, ids: Iterable[str]) -> list[str | None]:
+    def holders_by_id(self, namespace: str, ids: Iterable[str]) -> list[str | None]:
         """Return the holder of each lease id or session id, active or ended.
 
         An id that the namespace lacks gives None.
@@ -702,7 +702,7 @@ class Queries:
         found = [get_lease(each) or get_session(each) or get_ended_record(each) for each in ids]
         return [each.holder if each is not None and each.namespace == namespace else None for each in found]
 
-    def refusal_is_news(self, refusal: NoteRefusal) -> bool:
+    def refusal_changes_state(self, refusal: NoteRefusal) -> bool:
         """Return True if applying this `NoteRefusal` would change the state. Otherwise it need not enter the log."""
         return lockouts.would_change_state(self._state, refusal)
 
@@ -714,7 +714,7 @@ class Queries:
         session = self._state.sessions.get(session_id)
         return None if session is None else overdue.stream_renewal_due_in_ms(self._state, session, clock_ms)
 
-    def stream_close_is_news(self, session_id: str, stream_id: str) -> bool:
+    def stream_close_changes_state(self, session_id: str, stream_id: str) -> bool:
         """Return True if recording the close of this stream would change the state, by showing that its holder
         exited.
         """
@@ -778,22 +778,22 @@ class Queries:
         """Return True if the cluster remembers that this target was kept."""
         return keeps.is_kept(self._state, target)
 
-    def owners_within(self, target: str) -> list[Resource]:
+    def overlapping_resources(self, target: str) -> list[Resource]:
         """Return the resources that own this target, a folder that contains it, or targets inside it.
 
         If there are owners inside the target, finding them scans all resources.
         """
         return overlapping(self._state, target)
 
-    def keepers_around(self, target: str) -> set[str]:
+    def namespaces_keeping(self, target: str) -> set[str]:
         """Return the namespaces that have kept this target, or a folder that contains it."""
         return keeps.namespaces_keeping(self._state, target)
 
-    def keeps(self) -> KeepFacts:
+    def keep_statistics(self) -> KeepFacts:
         """Return statistics about the remembered keeps: their number, their memory use, and how far back they go."""
         return keeps.get_statistics(self._state)
 
-    def standings(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
+    def classify_targets(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
         """Return for each cleanup whether its target is tracked, kept or untracked, considering all namespaces."""
         return standings(self._state, cleanups)
 
@@ -801,7 +801,7 @@ class Queries:
         """Return which resource owns this target, and whether the target is kept or is being deleted."""
         return ownership(self._state, target)
 
-    def backup_lacked(self, token: int, lease_id: str, key: ResourceKey) -> bool:
+    def was_keep_lost_in_restore(self, token: int, lease_id: str, key: ResourceKey) -> bool:
         """Return True if a restore has lost a keep. `token` is that of the keep, or of the lease that made the keep."""
         return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
@@ -809,14 +809,14 @@ class Queries:
         """Return True if a restore may have lost a keep of this resource, so that its cleanup waits for an operator."""
         return doubts.is_in_doubt(self._state, resource)
 
-    def in_doubt(self) -> dict[str, int]:
+    def count_in_doubt(self) -> dict[str, int]:
         """Return how many resources are in doubt after a restore, for each namespace whose doubt no operator has
         ended.
         """
         return {name: len(self._state.in_doubt.get(name, ())) for name in self._state.doubts}
 
     @property
-    def doubts_everything(self) -> bool:
+    def are_all_namespaces_in_doubt(self) -> bool:
         """True if the restored resources of every namespace are still in doubt, because no operator has ended a
         doubt.
         """
@@ -856,7 +856,7 @@ class Queries:
         resource = self._state.resources.get(key)
         return resource is not None and absent_hosts.may_discard(self._state, resource, absent_ms_max, clock_ms)
 
-    def is_only_claim(self, resource: Resource, lease_id: str) -> bool:
+    def is_only_protection(self, resource: Resource, lease_id: str) -> bool:
         """Return True if this lease is all that protects the resource from its cleanup.
 
         The resource must have no other lease, no hold, no keep, and no earlier holder that may still come back for it.
@@ -864,7 +864,7 @@ class Queries:
         is_alone = resource.leases == (lease_id,) and not resource.holds and self.will_be_cleaned(resource)
         return is_alone and not any(each.may_return for each in self._state.absences.of_resource(resource.key))
 
-    def answer(self, resource: Resource) -> HandlerAnswer | None:
+    def handler_answer(self, resource: Resource) -> HandlerAnswer | None:
         """Return the handler's latest response about this resource, if its cleanup has neither finished nor failed."""
         return self._state.answers.get(resource.key)
 
@@ -872,7 +872,7 @@ class Queries:
         """Return how many batches of rows the resource's cleanup has committed, or None if none can have committed."""
         return self._state.batch_progress.rows.get((resource.namespace, resource.name))
 
-    def may_continue(self, key: ResourceKey, token: int) -> bool:
+    def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
         """Return True if the claim with this token may commit another batch of rows."""
         return obstacles.may_commit_row_batch(self._state, key, token)
 
@@ -915,7 +915,7 @@ class Queries:
             kept_targets=kept_targets,
         )
 
-    def held_back(self, resource: Resource, until_ms: int) -> Obstacle | None:
+    def first_lasting_obstacle(self, resource: Resource, until_ms: int) -> Obstacle | None:
         """Return the first obstacle that would still block the resource's cleanup after `until_ms`, or None."""
         return obstacles.first_lasting_obstacle(self._state, resource, until_ms)
 
@@ -930,7 +930,7 @@ class Queries:
         """Return an obstacle that lasts until a live resource's last lease, and the grace after it, have ended."""
         return expectations.expected_end_from_leases(self._state, resource)
 
-    def postponed_ms(self, resource: Resource, until_ms: int) -> int:
+    def postponed_until_ms(self, resource: Resource, until_ms: int) -> int:
         """Return when the resource's last hold, brake or similar wait ends, among those that end by `until_ms`, or
         0.
         """
@@ -953,7 +953,7 @@ class Queries:
         """
         of_generation = self._state.resources.of_generation
         leases = self._state.leases.rows
-        text = fold(text)
+        text = normalise_for_search(text)
         states = set(wanted.states or ResourceState)
         found: list[Resource] = []
         parts_left = SCANNED_ROWS_MAX * PARTS_PER_ROW
@@ -966,7 +966,9 @@ class Queries:
             fits = each.state in states and each.name.startswith(wanted.prefix)
             if fits and _has_labels(each.labels, wanted.labels) and matches(each):
                 parts = [each.name, *map("=".join, each.labels), *[leases[key].holder for key in each.leases]]
-                if text in fold("\n".join(parts)):  # The API rejects newlines in `text`, so no match spans two parts.
+                if text in normalise_for_search(
+                    "\n".join(parts)
+                ):  # The API rejects newlines in `text`, so no match spans two parts.
                     if len(found) == limit:
                         return Page(tuple(found), after), compared
                     found.append(each)
@@ -974,13 +976,13 @@ class Queries:
             after = generation
         return Page(tuple(found), 0), compared
 
-    def some_leases(self, resource: Resource, text: str, clock_ms: int) -> list[LeaseView]:
+    def sample_leases(self, resource: Resource, text: str, clock_ms: int) -> list[LeaseView]:
         """Return up to `LEASES_LISTED_MAX` of the resource's leases, preferring those whose holder contains `text`."""
         state = self._state
-        text = fold(text)
+        text = normalise_for_search(text)
         lease_ids = resource.leases if text else resource.leases[:LEASES_LISTED_MAX]
         leases = [state.leases.rows[key] for key in lease_ids]
-        leases.sort(key=lambda each: text not in fold(each.holder))
+        leases.sort(key=lambda each: text not in normalise_for_search(each.holder))
         return [view_lease(state, each, clock_ms) for each in leases[:LEASES_LISTED_MAX]]
 
     def cleanups(
@@ -1036,7 +1038,7 @@ class Queries:
         record = self._state.deletions
         return build_page(record.after(after), lambda key: record[key] if matches(record[key]) else None, after, limit)
 
-    def target_of(self, event: Event) -> str:
+    def cleanup_target_of_event(self, event: Event) -> str:
         """Return the target of the cleanup whose end this event reports, or "" if no tombstone is stored for the
         event.
         """
@@ -1058,12 +1060,12 @@ class Queries:
         def claimable_in_namespace(name: str) -> Iterator[Resource]:
             queues = obstacles.find_claimable_queues(state, name)
             handlers = dict.fromkeys(each.handler for each in queues if breakers.breaker_allows(state, each.handler))
-            return in_turn(
+            return round_robin(
                 _merge_by_due_time(state, name, [each for each in queues if each.handler == handler])
                 for handler in handlers
             )
 
-        return list(islice(in_turn(map(claimable_in_namespace, _claimable_namespaces(state))), limit))
+        return list(islice(round_robin(map(claimable_in_namespace, _claimable_namespaces(state))), limit))
 
     def has_ready(self) -> bool:
         """Return True if any cleanup may be claimed now, or is waiting for a host's worker.
@@ -1113,7 +1115,7 @@ class Queries:
             counts[name] = sum(len(names) for queue, names in queues.items() if queue.handler == handler)
         return counts
 
-    def waiting(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
+    def claimable_by_namespace(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
         """Return the claimable cleanups of this handler and `CleanupSpec.host` by namespace, the earliest due first.
 
         For the trial of an open circuit breaker, cleanups that were never attempted are preferred, because a cleanup
@@ -1180,7 +1182,7 @@ class Queries:
         # Add a quarter, because the allocator rounds sizes up and leaves gaps.
         return (objects_bytes + state.keeps.size_bytes) * 5 // 4
 
-    def holdings(self) -> Holdings:
+    def count_totals(self) -> Holdings:
         """Return the counts of leases, sessions and resources over all namespaces."""
         state = self._state
         totals = dict.fromkeys(ResourceState, 0)
@@ -1199,7 +1201,7 @@ class Queries:
     def summary(self) -> Summary:
         state = self._state
         return Summary(
-            *self.holdings(),
+            *self.count_totals(),
             paused=state.cleanups_paused,
             braked=tuple(each.name for each in self.namespaces() if each.brake_engaged),
             postponed=state.answers.count(AnswerKind.NOT_YET),
@@ -1215,11 +1217,11 @@ class Queries:
             contains_kept=len(state.blocked),
         )
 
-    def cleaned(self, namespace: str) -> Cleaned:
+    def cleanup_counts(self, namespace: str) -> Cleaned:
         """Return the counters of how the namespace's cleanups have ended."""
         return self._state.cleaned.get(namespace) or Cleaned(namespace)
 
-    def removed(self) -> Iterable[Removed]:
+    def removed_bytes_by_handler(self) -> Iterable[Removed]:
         """Return how many bytes each handler has removed in each namespace."""
         return self._state.removed.values()
 

@@ -754,7 +754,7 @@ class Inspection:
         self.longest_ttls = quarantine.longest_by_namespace(
             chain(self.longest_ttls.items(), quarantine.ttls_in_state(state))
         )
-        self.holds = Holdings(*map(add, self.holds, Queries(state).holdings()))
+        self.holds = Holdings(*map(add, self.holds, Queries(state).count_totals()))
 
 
 def _without_timers(state: State) -> State:

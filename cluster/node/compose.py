@@ -169,7 +169,7 @@ class Core:
             meter=lambda: _stopwatch(world.clocks.monotonic_ns, self.metrics.log.commit_seconds.observe),
             low_on_space=lambda: self.log.status.low_on_space,
             low_on_memory=self._low_on_memory,
-            not_enabled=self.machine.not_enabled,
+            not_enabled=self.machine.check_feature_level,
             after_rest=self.budget.after_rest,
         )
         self.leadership = Leadership(

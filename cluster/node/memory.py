@@ -166,7 +166,7 @@ class MemoryAlarm(ApplyListener):
         if self.resident_bytes < PROGRAM_BYTES + share_bytes * margin:
             self._records_max = None
             return False
-        held = self._machine.holdings()
+        held = self._machine.count_totals()
         records = held.leases + held.sessions + held.resources
         if self._records_max is None:
             self._records_max = max(records, int(share_bytes / RECORD_BYTES_MAX))

@@ -155,7 +155,7 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
         "Engaged brakes, including the fleet's, that no deployment or scale-in explains.",
         sum(machine.brake_needs_operator(scope) for scope in (FLEET, *summary.braked)),
     )
-    cut_off = machine.cut_off_holders()
+    cut_off = machine.count_cut_off_holders()
     yield _gauge(
         "holders_cut_off",
         "Holders that went silent in great numbers, which no deployment or scale-in explains.",
@@ -267,7 +267,7 @@ def _of_outcomes(machine: Machine) -> Iterable[Metric]:
     yield _gauge(
         "namespaces_finding_nothing",
         "Namespaces in which most of the last 50 cleanups, and at least 3, found nothing to delete.",
-        sum(machine.cleaned(each.name).mostly_finds_nothing for each in machine.namespaces()),
+        sum(machine.cleanup_counts(each.name).mostly_finds_nothing for each in machine.namespaces()),
     )
 
 
@@ -280,7 +280,7 @@ def _of_removed(machine: Machine) -> Iterable[Metric]:
         family = CounterMetricFamily(
             f"garbagetruck_{name}", f"{documentation}, by namespace and handler.", labels=("namespace", "handler")
         )
-        for each in machine.removed():
+        for each in machine.removed_bytes_by_handler():
             family.add_metric((each.namespace, each.handler), getattr(each, field))
         yield family
 
@@ -309,7 +309,7 @@ def _of_spaces(status: NodeStatus) -> Iterable[Metric]:
 
 
 def _of_keeps(machine: Machine) -> Iterable[Metric]:
-    keeps = machine.keeps()
+    keeps = machine.keep_statistics()
     summary = machine.summary()
     yield _gauge(
         "keeps", "Keeps that the cluster remembers. A resource counts once for each of its targets.", keeps.count
@@ -332,7 +332,7 @@ def _of_keeps(machine: Machine) -> Iterable[Metric]:
     yield _gauge(
         "resources_in_doubt",
         "Things that wait for an operator, because a restore may have lost their keeps.",
-        sum(machine.in_doubt().values()),
+        sum(machine.count_in_doubt().values()),
     )
     yield _gauge("cleanups_containing_keeps", "Orphans whose target contains something kept.", summary.contains_kept)
 

@@ -234,7 +234,7 @@ class DigestWatch(ApplyListener):
         passed_ns = self._monotonic_ns() - seen_ns
         if entries < self._noted_after_entries and passed_ns < NOTED_AFTER_MS * NS_PER_MS:
             return None
-        if not self._machine.readable.digest_notes or self._majority_is_known():
+        if not self._machine.readable_features.digest_notes or self._majority_is_known():
             return None
         return NoteDigest(index, self._ring[index])
 

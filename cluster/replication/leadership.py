@@ -406,7 +406,7 @@ class Ticker:
         deadline_ms = machine.next_deadline_ms()
         if deadline_ms is None:
             return clock_ms + self._tick_ms
-        if deadline_ms <= clock_ms and machine.sweep_backlog():
+        if deadline_ms <= clock_ms and machine.has_sweep_backlog():
             return clock_ms
         return min(clock_ms + self._tick_ms, max(deadline_ms, clock_ms + DEADLINE_TICK_MS_MIN))
 
@@ -506,6 +506,6 @@ class LeaderDefaults(ApplyListener):
             wanted.append(AdoptLevel(level))
         if not machine.stories_ms_max:
             wanted.append(BoundStories(self._clock.now_ms(), "", "", STORIES_MS, first=True))
-        if machine.fleet_brake is None and machine.holders >= FLEET.holders_min:
+        if machine.fleet_brake is None and machine.holder_count >= FLEET.holders_min:
             wanted.append(SetFleetBrake(self._clock.now_ms(), "", "", FLEET))
-        return [each for each in wanted if machine.not_enabled((each,)) is None]
+        return [each for each in wanted if machine.check_feature_level((each,)) is None]

@@ -162,7 +162,7 @@ class NodeGateway(Gateway):
 
     def _check_leader_understands(self, leader_id: str) -> None:
         """A node of a lower level cannot decode a transfer request, and would drop the connection."""
-        if not self._machine.readable.leadership_transfer:
+        if not self._machine.readable_features.leadership_transfer:
             needed = Features.leadership_transfer.level
             raise FeatureNotEnabled(
                 f"not every member has feature level {needed}, so leadership is handed over by the leader only:"

@@ -69,7 +69,7 @@ class Cluster:
             meter=lambda: lambda: None,
             low_on_space=lambda: self.low_on_space,
             low_on_memory=lambda: self.low_on_memory,
-            not_enabled=self.machine.not_enabled,
+            not_enabled=self.machine.check_feature_level,
             after_rest=lambda go_on: go_on(),
         )
         queue.open(1)

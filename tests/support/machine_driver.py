@@ -221,7 +221,7 @@ class MachineDriver:
     def settle(self) -> int:
         """Sweep until nothing is behind; return how many batches that took."""
         batches = 0
-        while self.machine.sweep_backlog():
+        while self.machine.has_sweep_backlog():
             self.many()
             batches += 1
         return batches
@@ -364,11 +364,13 @@ class MachineDriver:
 
     def retrying(self, name: str = "r", request_id: str = "") -> OfResource:
         """A retry in the form of the level in use."""
-        return self.machine.loggable(replace(self.settling(OperatorVerdict.RETRY, name, request_id), reason=""))
+        return self.machine.to_compatible_verdict(
+            replace(self.settling(OperatorVerdict.RETRY, name, request_id), reason="")
+        )
 
     def discarding(self, name: str = "r", request_id: str = "") -> OfResource:
         """A discard in the form of the level in use."""
-        return self.machine.loggable(
+        return self.machine.to_compatible_verdict(
             replace(self.settling(OperatorVerdict.DISCARD, name, request_id), reason="not ours")
         )
 

@@ -148,7 +148,7 @@ class IncarnationKeeper:
         """
         machine = self.machine
         if not machine.incarnation_id:
-            if not machine.readable.incarnation_ids:
+            if not machine.readable_features.incarnation_ids:
                 needed = Features.incarnation_ids.level
                 raise IncarnationNotReady(
                     f"every member has to read feature level {needed}, and the cluster is at {machine.feature_level}"

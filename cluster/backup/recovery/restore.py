@@ -199,7 +199,7 @@ def restore(
         origin = f"{place} at entry {found.last_index}"
         identity, succession = successor(settings, new, origin=origin, random=random)
         state = found.state
-        holds = Queries(found.state).holdings()
+        holds = Queries(found.state).count_totals()
         begin_incarnation(state, succession)
         assert state.quarantine is not None, "a restore begins one"
         wait_ms = max([state.quarantine.wait_ms, *(each.wait_ms for each in state.namespace_waits.values())])

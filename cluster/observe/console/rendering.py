@@ -20,7 +20,7 @@ from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.base.targets import searchable
 from garbagetruck.base.waits import REPEATED, Wait
-from garbagetruck.cluster.machine.queries import fold
+from garbagetruck.cluster.machine.queries import normalise_for_search
 from garbagetruck.v1 import event_pb2
 
 if TYPE_CHECKING:
@@ -115,7 +115,9 @@ def _marked_html(text: str, searched: str) -> str:
 def _labels(labels: Mapping[str, str], searched: str) -> list[str]:
     """Each as key=value, those that contain what was searched first. The label `program` has a line of its own."""
     texts = [f"{key}={value}" for key, value in labels.items() if key != "program"]
-    return sorted(texts, key=lambda each: (fold(searched.strip()) not in fold(each), each))
+    return sorted(
+        texts, key=lambda each: (normalise_for_search(searched.strip()) not in normalise_for_search(each), each)
+    )
 
 
 def named(message: Any, field: str) -> str:

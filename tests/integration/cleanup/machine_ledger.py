@@ -52,7 +52,7 @@ class MachineLedger(Ledger):
 
     @override
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
-        return self.driver.machine.waiting(handler, host)
+        return self.driver.machine.claimable_by_namespace(handler, host)
 
     @override
     def has_breaker(self, handler: str) -> bool:
@@ -64,11 +64,11 @@ class MachineLedger(Ledger):
 
     @override
     def readable(self) -> Features:
-        return self.driver.machine.readable
+        return self.driver.machine.readable_features
 
     @override
     def quiet_ms(self, resource: Resource) -> int | None:
-        return self.driver.machine.quiet_ms(resource)
+        return self.driver.machine.required_unchanged_ms(resource)
 
     @override
     def orphaned_for_ms(self, resource: Resource) -> int:
@@ -88,7 +88,7 @@ class MachineLedger(Ledger):
 
     @override
     def may_continue(self, key: ResourceKey, token: int) -> bool:
-        return self.driver.machine.may_continue(key, token)
+        return self.driver.machine.may_commit_row_batch(key, token)
 
     @override
     def is_kept(self, target: str) -> bool:

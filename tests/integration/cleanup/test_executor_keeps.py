@@ -227,5 +227,5 @@ async def test_i13_any_deleted_step_counts_as_deleted(database, plain):
         leader.use(UPLOAD, ("blobs", {"key": "never-written"}))
         await leader.until_over()
     assert leader.meter.ends == [AttemptEnd.DONE, AttemptEnd.ALREADY_GONE]
-    cleaned = leader.machine.cleaned("default")
+    cleaned = leader.machine.cleanup_counts("default")
     assert (cleaned.deleted, cleaned.already_gone) == (1, 0)

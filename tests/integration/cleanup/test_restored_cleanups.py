@@ -52,7 +52,7 @@ def restore(leader, *results, steps=(ROW, BLOB)):
     log.upgrade()
     integrity.check(integrity.restored(log.machine))
     accepted(log.one(log.resuming()), Acknowledged)
-    if log.machine.in_doubt():
+    if log.machine.count_in_doubt():
         accepted(log.one(log.resuming("default", end_wait=True)), Acknowledged)
     leader.ledger.advance(60_000)
 
@@ -99,14 +99,17 @@ async def test_i4_without_a_later_life_the_rest_goes(keeps):
         await leader.until_over()
     assert (len(rows.calls), [call.first_identity for call in blobs.calls]) == (keeps, [SEEN])
     assert leader.find().outcomes == (CleanupOutcome.DELETED,) * 2
-    assert (leader.machine.cleaned("default").deleted, leader.machine.cleaned("default").already_gone) == (1, 0)
+    assert (
+        leader.machine.cleanup_counts("default").deleted,
+        leader.machine.cleanup_counts("default").already_gone,
+    ) == (1, 0)
 
 
 async def test_i9_condition_of_first_step_protects_the_rest():
     rows, blobs = Thing(NotYet("unpaid")), Thing("the later file")
     async with leader_with(rows=rows, blobs=blobs) as leader:
         restore(leader, ReportResult.DONE)
-        await eventually(lambda: blobs.calls or leader.machine.answer(leader.find()))
+        await eventually(lambda: blobs.calls or leader.machine.handler_answer(leader.find()))
         assert blobs.calls == []
         refused(leader.driver.one(leader.driver.acquiring(existing=True)), Reason.RESOURCE_BEING_CLEANED)
 

@@ -77,8 +77,8 @@ async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(
                 ticket = await made.hand_over("1h")
             async with truck.take_over(ticket) as taken:
                 await consume(taken)
-        await eventually(lambda: (each := node.core.machine.cleaned("default")).already_gone + each.deleted == 7)
-        tally = node.core.machine.cleaned("default")
+        await eventually(lambda: (each := node.core.machine.cleanup_counts("default")).already_gone + each.deleted == 7)
+        tally = node.core.machine.cleanup_counts("default")
         assert (tally.moved_away, tally.sample_size) == (6, 1), "only the source of the copy was left to delete"
 
         (copy := tmp_path / "copy").mkdir()
@@ -86,7 +86,7 @@ async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(
         for _ in range(3):
             async with truck.temp_file() as made:
                 made.path.write_text("leaks")
-        await eventually(lambda: node.core.machine.cleaned("default").already_gone == 9)
+        await eventually(lambda: node.core.machine.cleanup_counts("default").already_gone == 9)
         (notice,) = (await truck.status()).cleanup.finds_nothing
         assert notice.description.startswith("3 of the last 4 cleanups")
 

@@ -183,14 +183,14 @@ async def test_lists_are_filtered_before_a_page_is_cut(api):
 
 async def test_status_hides_resources_outside_grant(api, monkeypatch):
     found_nothing = Cleaned("default", 0, RECENT_MAX, 2**RECENT_MAX - 1, "secret/1")
-    monkeypatch.setattr(type(api.gateway.machine), "cleaned", lambda *_: found_nothing)
+    monkeypatch.setattr(type(api.gateway.machine), "cleanup_counts", lambda *_: found_nothing)
     assert "secret" in str(await api.root("GetStatus"))
     assert "secret" not in str(await api.resizer("GetStatus"))
 
 
 async def test_status_hides_others_bytes_and_all_stores(api, monkeypatch):
     rows = Removed("default", "file", 1), Removed("secret", "file", 2)
-    monkeypatch.setattr(type(api.gateway.machine), "removed", lambda _: rows)
+    monkeypatch.setattr(type(api.gateway.machine), "removed_bytes_by_handler", lambda _: rows)
     statuses = api.peers.statuses
     statuses["n1"] = replace(statuses["n1"], spaces=(Space("file", "secret", 1, 100),))
     api.regrant(RESIZER + OTHERS + grant("tenant", "viewer", ["default"]))

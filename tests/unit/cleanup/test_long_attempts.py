@@ -71,7 +71,7 @@ async def test_new_leader_takes_the_answer_once(place):
     for _ in range(2):
         await answer(place, worker, task.id, "DONE", removed_bytes=7)
     assert (place.find("p").outcome, place.find("p").attempts) == (CleanupOutcome.DELETED, 1)
-    assert [each.deleted_bytes for each in place.machine.removed()] == [7]
+    assert [each.deleted_bytes for each in place.machine.removed_bytes_by_handler()] == [7]
 
 
 @pytest.mark.parametrize(("outcome", "failures"), [("FAILED", 1), ("NOT_STARTED", 0)])
@@ -122,7 +122,7 @@ async def test_mixed_cluster_says_why_it_waits():
         place.orphan()
         worker = await place.join()
         await place.turns()
-        obstacle = place.machine.held_back(place.find("p"), 0)
+        obstacle = place.machine.first_lasting_obstacle(place.find("p"), 0)
         assert "needs version 0.4 on every member" in obstacle.description
         place.driver.upgrade()
         await place.pass_s(2)

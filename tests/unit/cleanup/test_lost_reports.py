@@ -58,7 +58,7 @@ def ending_after(attempts, level=9):
 def test_i13_missing_target_ends_by_what_is_known(attempts, end):
     log, ended = ending_after(attempts)
     assert ended is End.from_outcome(log.machine.resource("default", "r").outcome) is end
-    tally = log.machine.cleaned("default")
+    tally = log.machine.cleanup_counts("default")
     assert (tally.deleted, tally.already_gone, tally.recent) == (end is End.DELETED, *[end is End.ALREADY_GONE] * 2)
 
 

@@ -51,7 +51,7 @@ async def test_i13_what_a_running_attempt_trashed_is_erased(outcome, details, in
         again = await worker.clean(outcome, **details)
         await place.until_over()
         assert (running.erase, again.erase, again.idempotency_key) == (False, True, running.idempotency_key)
-        tally = place.machine.cleaned("default")
+        tally = place.machine.cleanup_counts("default")
         assert (bool(place.find().trash), tally.trashed, tally.deleted) == (in_trash, in_trash, 1)
 
 

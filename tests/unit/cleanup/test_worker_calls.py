@@ -83,7 +83,9 @@ async def test_relayed_answer_brings_its_size(follower, seen, said, counted):
     assert worker.begin(task)
     await relay(task, "DONE", said)
     await follower.place.until_over("p")
-    assert [(each.deleted_bytes, each.unknown_sizes) for each in follower.place.machine.removed()] == [counted]
+    assert [(each.deleted_bytes, each.unknown_sizes) for each in follower.place.machine.removed_bytes_by_handler()] == [
+        counted
+    ]
 
 
 async def test_poll_ends_at_the_leader_when_its_caller_hangs_up(follower):

@@ -576,5 +576,5 @@ async def test_snapshot_keeps_per_host_cleanup_order(place):
     for path, host in ("z", HOST_A), ("y", HOST_B), ("x", HOST_A):
         place.orphan(path, host)
     machine = restored(place.machine)
-    assert [each.name for each in machine.waiting("scratch", HOST_A)["default"]] == ["z", "x"]
-    assert (machine.waiting("scratch"), machine.ready_by_host("scratch")) == ({}, {HOST_A: 2, HOST_B: 1})
+    assert [each.name for each in machine.claimable_by_namespace("scratch", HOST_A)["default"]] == ["z", "x"]
+    assert (machine.claimable_by_namespace("scratch"), machine.ready_by_host("scratch")) == ({}, {HOST_A: 2, HOST_B: 1})

@@ -56,7 +56,7 @@ async def test_piped_list_renews_every_lease() -> None:
         api.gateway.apply(at_ms=9_000)
         assert (await run(api, "lease", "renew", *ids)).exit_code == 0
         api.gateway.apply(at_ms=18_000)
-        assert api.gateway.machine.holdings().leases == MANY
+        assert api.gateway.machine.count_totals().leases == MANY
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ async def test_renew_by_holder_covers_all_leases() -> None:
         renewed = await run(api, "lease", "renew", "--holder", "ann", "--ttl", "20s", "-o", "json")
         assert [each["remaining_ms"] > 19_000 for each in json.loads(renewed.stdout)["leases"]] == [True] * MANY
         api.gateway.apply(at_ms=28_000)
-        assert api.gateway.machine.holdings().leases == MANY
+        assert api.gateway.machine.count_totals().leases == MANY
         nobody = await run(api, "lease", "renew", "--holder", "anne")
         assert (nobody.exit_code, nobody.stderr.startswith("Error: anne has no lease")) == (4, True)
 

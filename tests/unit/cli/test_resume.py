@@ -74,7 +74,7 @@ async def test_i9_end_of_every_wait_shows_what_goes_and_lifts_no_pause(two_resto
         said = await output_of(two_restored, f"{line} --yes --request-id once")
         assert "a running program" in said
         assert "cleanups go on" not in said
-    assert (machine.in_doubt(), machine.cleanups_paused) == ({}, True)
+    assert (machine.count_in_doubt(), machine.cleanups_paused) == ({}, True)
     assert "no namespace has a wait" in await output_of(two_restored, f"{line} --yes", None)
 
 
@@ -132,9 +132,9 @@ async def test_i14_thing_in_doubt_is_erased_only_by_its_name(restored):
         (error,) = await truck.cleanups.settle_many(
             [await truck.cleanups.get("old")], Verdict.NOW, reason="full", actor="op"
         )
-    assert (error.reason, restored.gateway.machine.in_doubt()) == ("NOT_IN_GRACE", {"default": 1})
+    assert (error.reason, restored.gateway.machine.count_in_doubt()) == ("NOT_IN_GRACE", {"default": 1})
     assert "old is in doubt" in await output_of(restored, "cleanup now old --reason full --yes")
-    assert restored.gateway.machine.in_doubt() == {"default": 0}
+    assert restored.gateway.machine.count_in_doubt() == {"default": 0}
 
 
 async def test_several_names_are_leased_or_refused_separately(restored):

@@ -176,7 +176,7 @@ async def test_trash_whose_purges_fail_is_no_room(api, free, inodes, told):
 async def test_bytes_add_up_beyond_the_listed_rows(api, monkeypatch):
     assert "removed:" not in await output_of(api, "status")
     rows = [Removed(f"tenant-{number}", "file", MIB, 2 * MIB, 1) for number in range(300)]
-    monkeypatch.setattr(type(api.gateway.machine), "removed", lambda _: rows)
+    monkeypatch.setattr(type(api.gateway.machine), "removed_bytes_by_handler", lambda _: rows)
     told = "removed: 300.0 MiB freed, 600.0 MiB moved into a trash, 300 cleanups of unknown size"
     assert told in await output_of(api, "status")
     assert len((await fields(api, "status"))["cleanup"]["removed"]) == 251

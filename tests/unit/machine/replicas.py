@@ -87,7 +87,7 @@ class Replicas:
             assert other.apply(payload) == applied, "I3: the same entry, another outcome"
             if other is not self.twin or not self.sequence % TWIN_READ_EVERY:
                 assert other.digest() == self.leader.digest(), "I3: the same history, another state"
-            assert other.sweep_backlog() == self.leader.sweep_backlog()
+            assert other.has_sweep_backlog() == self.leader.has_sweep_backlog()
         return applied
 
     def _apply_accepted(self, batch: Batch, applied: Applied) -> None:

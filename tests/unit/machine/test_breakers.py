@@ -39,7 +39,7 @@ def claimable(log: MachineDriver) -> list[str]:
 def test_open_breaker_blocks_only_its_handler(log: MachineDriver) -> None:
     accepted(log.one(OPEN), Acknowledged)
     assert claimable(log) == ["other"]
-    assert log.machine.waiting("http") == {}
+    assert log.machine.claimable_by_namespace("http") == {}
     refusal = refused(log.one(log.claiming("r0")), Reason.CLEANUPS_PAUSED)
     assert refusal.retry_after_ms == PAUSE_MS + 1
     log.claim("other")

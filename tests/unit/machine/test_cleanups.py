@@ -356,11 +356,11 @@ def test_i13_mostly_already_gone_is_flagged(log: MachineDriver) -> None:
     clean("b", ReportResult.DONE)
     for name in ("c", "d"):
         clean(name, ReportResult.ALREADY_GONE)
-    found = log.machine.cleaned("default")
+    found = log.machine.cleanup_counts("default")
     assert (found.deleted, found.already_gone, found.mostly_finds_nothing, found.example) == (1, 2, True, "d")
     for number in range(2):
         clean(f"e{number}", ReportResult.DONE)
-    assert not log.machine.cleaned("default").mostly_finds_nothing
+    assert not log.machine.cleanup_counts("default").mostly_finds_nothing
 
 
 def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineDriver) -> None:
@@ -368,12 +368,12 @@ def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineD
         granted = log.one(log.acquiring(name, cleanup=file(name)))
         log.one(replace(log.releasing(granted.lease.id), moved_away=moved_away))
         log.one(log.reporting(log.claim(name).token, ReportResult.ALREADY_GONE, name))
-        return log.machine.cleaned("default").mostly_finds_nothing
+        return log.machine.cleanup_counts("default").mostly_finds_nothing
 
     assert not any(find_nothing(f"renamed{number}", moved_away=True) for number in range(5))
     assert [find_nothing(name, moved_away=False) for name in "xyz"] == [False, False, True]
     assert find_nothing("renamed", moved_away=True)
-    found = log.machine.cleaned("default")
+    found = log.machine.cleanup_counts("default")
     assert (found.already_gone, found.sample_size, found.example) == (9, 3, "z")
 
 
@@ -384,7 +384,7 @@ def test_upload_that_its_library_removed_raises_no_alarm(level, looked_at):
     log.one(replace(log.releasing(granted.lease.id), moved_away=True))
     for _ in range(2):
         log.one(log.reporting(log.claim("upload").token, ReportResult.ALREADY_GONE, "upload"))
-    found = log.machine.cleaned("default")
+    found = log.machine.cleanup_counts("default")
     assert (found.already_gone, found.sample_size) == (1, looked_at)
 
 
@@ -396,7 +396,7 @@ def test_a_move_counts_until_the_next_acquire(log: MachineDriver, *, is_leased_a
         log.release(log.lease("m").id)
     log.release(other)
     log.one(log.reporting(log.claim("m").token, ReportResult.ALREADY_GONE, "m"))
-    assert log.machine.cleaned("default").sample_size == is_leased_again
+    assert log.machine.cleanup_counts("default").sample_size == is_leased_again
 
 
 # -- dead letters -------------------------------------------------------------------------------------------------

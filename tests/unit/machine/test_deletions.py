@@ -85,5 +85,5 @@ def test_i13_retry_finding_nothing_is_not_called_deleted(level, already_gone):
 
     log.one(log.reporting(log.claim().token, ReportResult.ALREADY_GONE))
 
-    counted = log.machine.cleaned("default")
+    counted = log.machine.cleanup_counts("default")
     assert (counted.deleted, counted.already_gone) == (0, already_gone)

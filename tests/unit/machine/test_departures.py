@@ -69,7 +69,7 @@ def test_about_as_many_must_renew_as_before(newcomers, ends):
     pods = Pods(10)
     pods.replace(newcomers, "minutes later", killed=range(10))
     assert bool(pods.ready()) is ends
-    assert pods.log.machine.missing_holders("default") == (0, 0 if ends else 10)
+    assert pods.log.machine.count_missing_holders("default") == (0, 0 if ends else 10)
 
 
 @pytest.mark.parametrize("namespaces", [1, 10])
@@ -93,7 +93,7 @@ def test_i1_first_of_three_long_ttls_is_held_for_the_others():
         assert not pods.ready()
     pods.start(9)
     assert pods.is_braked()
-    assert not pods.log.machine.cut_off_holders(), "with such a TTL a kill looks the same"
+    assert not pods.log.machine.count_cut_off_holders(), "with such a TTL a kill looks the same"
 
 
 def test_killed_replacement_asks_for_no_larger_fleet():
@@ -123,7 +123,7 @@ def test_later_crash_does_not_hide_a_cut():
     pods.start(50, has_stream=False)
     pods.running.remove(50)
     pods.run(MINUTE_MS)
-    assert pods.log.machine.cut_off_holders() == {"default": 4}
+    assert pods.log.machine.count_cut_off_holders() == {"default": 4}
 
 
 def test_holders_in_native_calls_are_not_cut_off():
@@ -133,7 +133,7 @@ def test_holders_in_native_calls_are_not_cut_off():
         pods.cut(0, 1, 2)
         pods.run(2 * BEAT_MS)
     assert pods.is_braked()
-    assert not pods.log.machine.cut_off_holders()
+    assert not pods.log.machine.count_cut_off_holders()
 
 
 def test_killed_pods_with_long_ttls_replace_nobody():
@@ -157,7 +157,7 @@ def test_a_brake_is_critical_only_after_minutes_of_silence(how, first, later):
 def test_missing_holders_are_counted_by_their_fate():
     pods = Pods(10)
     pods.replace(0, "before", killed=range(7), cut=range(7, 10))
-    assert pods.log.machine.missing_holders("default") == (3, 7)
+    assert pods.log.machine.count_missing_holders("default") == (3, 7)
     brake = pods.log.machine.story("default", "r0", pods.log.at_ms).obstacles[0]
     assert brake.description.endswith("it waits for 3 silent holders that may be cut off, and 7 more exited")
 
@@ -244,7 +244,7 @@ def test_i1_holder_stays_silent(case):
     pods.kill(1, 2)
     case(pods)
     pods.replace(3, "minutes later")
-    assert pods.log.machine.missing_holders("default") == (1, 2)
+    assert pods.log.machine.count_missing_holders("default") == (1, 2)
     assert not pods.ready()
 
 

@@ -49,16 +49,16 @@ def test_i14_no_end_of_a_lease_ends_the_doubt(log):
     log.one(log.revoking(log.lease("old").id))
     log.lease("old")
     log.advance(365 * DAY_MS)
-    assert (ready(log), log.machine.in_doubt()) == (set(), {"default": 1})
+    assert (ready(log), log.machine.count_in_doubt()) == (set(), {"default": 1})
     assert refused(log.one(log.claiming("old")), Reason.CLEANUPS_PAUSED).retry_after_ms < 0
     let_go(log)
-    assert (ready(log), log.machine.in_doubt()) == ({"old"}, {})
+    assert (ready(log), log.machine.count_in_doubt()) == ({"old"}, {})
 
 
 def test_i4_new_things_pass_those_in_doubt(log):
     orphan(log, "anew", lost_generation=LOST)
     orphan(log, "new")
-    assert (ready(log), log.machine.in_doubt()) == ({"new"}, {"default": 2})
+    assert (ready(log), log.machine.count_in_doubt()) == ({"new"}, {"default": 2})
 
 
 def test_i14_late_registration_is_in_doubt_alone(log):
@@ -77,7 +77,7 @@ def test_i14_each_namespace_has_its_doubt_even_if_the_backup_lacks_it(log):
     log.settings("team")
     orphan(log, "theirs", namespace="team", lost_generation=LOST)
     let_go(log)
-    assert (ready(log), log.machine.in_doubt()) == ({"old"}, {"team": 1})
+    assert (ready(log), log.machine.count_in_doubt()) == ({"old"}, {"team": 1})
 
 
 @pytest.mark.parametrize("by_operator", [False, True])
@@ -92,13 +92,13 @@ def test_erasure_ends_the_doubt_until_the_next_restore(log, by_operator):
     assert ready(log) == {"old", "anew"}
     restore(log)
     log.advance(DAY_MS)
-    assert (ready(log), log.machine.in_doubt()) == (set(), {"default": 3})
+    assert (ready(log), log.machine.count_in_doubt()) == (set(), {"default": 3})
 
 
 def test_kept_thing_is_not_counted_while_others_hold_it(log):
     log.lease("old", "reader")
     log.release(log.lease("old").id, keep=True)
-    assert (ready(log), log.machine.in_doubt()) == (set(), {"default": 0})
+    assert (ready(log), log.machine.count_in_doubt()) == (set(), {"default": 0})
     assert not list(notices.held_back(log.machine, log.at_ms, {}, ()))
 
 

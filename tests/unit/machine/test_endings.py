@@ -181,7 +181,9 @@ def test_i13_bytes_count_once_or_are_unknown(attempts, expected):
         log.outlast(5_000)
         log.outlast(8_000)
     assert [(each.outcome, each.removed_bytes) for each in applied.endings] == [(End.DELETED, expected)]
-    assert list(log.machine.removed()) == [Removed("default", "file", expected or 0, 0, int(expected is None))]
+    assert list(log.machine.removed_bytes_by_handler()) == [
+        Removed("default", "file", expected or 0, 0, int(expected is None))
+    ]
 
 
 @pytest.mark.parametrize(("result", "expected"), [(FAILED, 7), (LOST, None)])
@@ -203,7 +205,10 @@ def test_i13_trashed_bytes_are_not_freed_and_steps_count_apart():
     clean(log, removed_bytes=7, trash_until_ms=5_000)
     clean(log)
     clean(log, result=GONE)
-    assert list(log.machine.removed()) == [Removed("default", "file", 0, 7), Removed("default", "sql", 0, 0, 1)]
+    assert list(log.machine.removed_bytes_by_handler()) == [
+        Removed("default", "file", 0, 7),
+        Removed("default", "sql", 0, 0, 1),
+    ]
 
 
 def test_erasure_from_the_trash_counts_once():
@@ -213,7 +218,7 @@ def test_erasure_from_the_trash_counts_once():
     log.one(log.settling(OperatorVerdict.NOW))
     log.one(log.reporting(claim.token, removed_bytes=7, trash_until_ms=5_000))
     clean(log, removed_bytes=7)
-    assert list(log.machine.removed()) == [Removed("default", "file", 7)]
+    assert list(log.machine.removed_bytes_by_handler()) == [Removed("default", "file", 7)]
 
 
 def test_bytes_of_a_cleanup_begun_before_the_upgrade_are_unknown():

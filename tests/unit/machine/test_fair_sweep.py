@@ -44,7 +44,7 @@ def fill(log, kind="leases", *, namespace="mass", holders=MASS, renewed=True):
 
 
 def offered(log):
-    return [each.name for each in log.machine.waiting("file").get(log.namespace, ())]
+    return [each.name for each in log.machine.claimable_by_namespace("file").get(log.namespace, ())]
 
 
 def obstacles(log):
@@ -55,7 +55,7 @@ def goes_on(log):
     assert "r" in offered(log)
     assert obstacles(log) == []
     accepted(log.one(log.claiming()), CleanupClaimed)
-    assert log.machine.sweep_backlog()
+    assert log.machine.has_sweep_backlog()
     integrity.check(log.machine)
 
 
@@ -110,7 +110,7 @@ def test_embargo_ends_during_a_mass_expiry():
     refused(log.one(log.acquiring()), Reason.RESOURCE_BEING_CLEANED)
     log.outlast(3 * TTL_MS)
     log.lease(cleanup=file("r"))
-    assert log.machine.sweep_backlog()
+    assert log.machine.has_sweep_backlog()
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_i3_loaded_snapshots_take_the_same_turns(seed, level):
         log.settings(f"n{number}", brake=BRAKE)
         fill(log, kind, namespace=f"n{number}")
     log.outlast(TTL_MS)
-    while log.machine.sweep_backlog():
+    while log.machine.has_sweep_backlog():
         if rng.random() < 0.1:
             late.append(integrity.restored(log.machine))
         written = len(log.payloads)
@@ -221,7 +221,7 @@ def test_i1_nothing_is_claimed_that_a_brake_holds_after_the_sweep(seed):
             fill(log, rng.choice(MASSES), namespace=name, holders=rng.choice((1, 2, MASS)), renewed=rng.random() < 0.7)
         log.outlast(TTL_MS)
         early = set()
-        while log.machine.sweep_backlog():
+        while log.machine.has_sweep_backlog():
             early |= {each.key for each in log.machine.ready(1_000)}
             log.advance(0)
         assert early <= {each.key for each in log.machine.ready(1_000)}

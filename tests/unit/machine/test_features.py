@@ -91,7 +91,7 @@ def test_lagging_member_can_be_removed(level: int) -> None:
     log = cluster(2, 2, level)
     refused(log.one(SettleMember("n3", "gone")), Reason.FEATURE_NOT_ENABLED)
     refused(log.one(log.removing("n1")), Reason.FEATURE_NOT_ENABLED)
-    assert log.machine.not_enabled((log.removing("n3"),)) is None, "the commit queue asks the same"
+    assert log.machine.check_feature_level((log.removing("n3"),)) is None, "the commit queue asks the same"
     accepted(log.one(log.removing("n3")), MemberChanged)
     assert log.machine.feature_level == 2, "and from then on the rest of the removal can be written, too"
     accepted(log.one(SettleMember("n3", "gone")), Acknowledged)
@@ -99,7 +99,7 @@ def test_lagging_member_can_be_removed(level: int) -> None:
 
 def test_lagging_leader_cannot_remove_itself() -> None:
     log = cluster(1, 2, machine=Machine(level=OLDEST))
-    why = log.machine.not_enabled((log.removing("n1"),))
+    why = log.machine.check_feature_level((log.removing("n1"),))
     assert why is not None
     assert "let another one lead first" in why.message
 

@@ -35,7 +35,7 @@ def test_i18_idle_hosts_that_fall_silent_are_missing(busy, wait_ms):
     hosts.cut(*range(6))
     hosts.run(MINUTE_MS)
     hosts.log.machine = integrity.restored(hosts.log.machine)
-    assert hosts.log.machine.cut_off_holders()["default"] == 6
+    assert hosts.log.machine.count_cut_off_holders()["default"] == 6
     hosts.run(5 * MINUTE_MS)
     assert "critical" in hosts.severities()
     assert not hosts.ready()

@@ -157,7 +157,7 @@ def test_only_a_holder_of_heartbeats_is_silent(log):
     log.lease(holder="beats", renewed=True)
     log.lease(holder="waits")
     ticket(log, ttl_ms=10_000)
-    holders, _ = log.machine.holders_of("default", "", 10, log.at_ms + 9_000)
+    holders, _ = log.machine.list_holders("default", "", 10, log.at_ms + 9_000)
     assert [each.name for each in holders if each.is_silent] == ["beats"]
 
 

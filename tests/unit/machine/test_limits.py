@@ -62,7 +62,7 @@ def test_large_history_is_evicted_deterministically(log, monkeypatch):
     log.advance(1)
     other.apply(log.payloads[-1])
     assert other.digest() == log.machine.digest()
-    assert log.machine.owners("default", leases) == [None] * 5 + ["h"] * 3
+    assert log.machine.holders_by_id("default", leases) == [None] * 5 + ["h"] * 3
     assert [name for name in names if log.machine.resource("default", name)] == ["f", "g", "h"]
     assert len(log.machine.deletions(bool, 0, 99).items) == 3
 
@@ -96,12 +96,12 @@ def test_holders_are_filtered_before_paging(log):
     for holder in "dcbbba":
         log.lease(holder=holder)
         log.advance(1_000)
-    assert log.machine.holders_of("default", "", 1, log.at_ms, matches="a".__ne__) == (
+    assert log.machine.list_holders("default", "", 1, log.at_ms, matches="a".__ne__) == (
         (("b", 3, 2_000, 6_000, False),),
         "b",
     )
-    assert log.machine.holders_of("default", "c", 1, log.at_ms) == ((("d", 1, 6_000, 4_000, False),), "")
-    assert log.machine.holders_of("default", "", 1, log.at_ms, "nobody") == ((), "")
+    assert log.machine.list_holders("default", "c", 1, log.at_ms) == ((("d", 1, 6_000, 4_000, False),), "")
+    assert log.machine.list_holders("default", "", 1, log.at_ms, "nobody") == ((), "")
 
 
 def test_events_are_listed_newest_first_while_more_arrive(log):

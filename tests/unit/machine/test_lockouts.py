@@ -61,9 +61,9 @@ def test_i12_stream_clears_no_refusal(log, named):
 
 
 def test_refused_renewal_turns_expiry_into_hold(log, refusal):
-    assert log.machine.refusal_is_news(refusal())
+    assert log.machine.refusal_changes_state(refusal())
     log.one(refusal())
-    assert not log.machine.refusal_is_news(refusal())
+    assert not log.machine.refusal_changes_state(refusal())
     log.machine = integrity.restored(log.machine)
 
     log.outlast(TTL_MS)
@@ -97,7 +97,7 @@ def test_name_only_refusal_counts_for_one_minute(log, refusal, late_ms, proven):
     log.outlast(TTL_MS)
     log.advance(late_ms)
     late = replace(refusal(), proven=proven)
-    assert log.machine.refusal_is_news(late) == bool(held)
+    assert log.machine.refusal_changes_state(late) == bool(held)
     log.many(late, late)
     assert held_for(log) == held
 
@@ -105,10 +105,10 @@ def test_name_only_refusal_counts_for_one_minute(log, refusal, late_ms, proven):
 def test_late_refusal_spares_claim_and_next_generation(log, refusal):
     log.outlast(TTL_MS)
     claim = log.claim()
-    assert not log.machine.refusal_is_news(refusal())
+    assert not log.machine.refusal_changes_state(refusal())
     log.one(log.reporting(claim.token))
     log.lease(holder="other", cleanup=file("r"))
-    assert not log.machine.refusal_is_news(refusal())
+    assert not log.machine.refusal_changes_state(refusal())
 
 
 def test_refusal_covers_swept_and_unswept_leases(log):
@@ -147,10 +147,10 @@ def test_refused_keep_gets_separate_hold(log, lease, late):
         log.outlast(TTL_MS)
     refuse(log, lease)
     keep = NoteRefusal(log.at_ms, "default", "", (lease.id,), keep=True)
-    assert log.machine.refusal_is_news(keep)
-    assert not log.machine.refusal_is_news(replace(keep, namespace="team"))
+    assert log.machine.refusal_changes_state(keep)
+    assert not log.machine.refusal_changes_state(replace(keep, namespace="team"))
     log.one(keep)
-    assert not log.machine.refusal_is_news(keep)
+    assert not log.machine.refusal_changes_state(keep)
     log.outlast(TTL_MS)
     accepted(log.one(log.unholding(hold_id=REFUSED_HOLD)), ResourceChanged)
     refused(log.one(by_client(log.unholding(hold_id="keep-refused"), "h")), Reason.PERMISSION_DENIED)

@@ -20,7 +20,7 @@ def test_begins_at_newest_level_with_defaults():
 def test_old_level_gets_only_readable_operations(level):
     log = MachineDriver().begin(level=level)
     assert log.machine.feature_level == level
-    assert log.machine.not_enabled((log.reporting(1), log.retrying(), log.discarding())) is None
+    assert log.machine.check_feature_level((log.reporting(1), log.retrying(), log.discarding())) is None
 
 
 def test_the_newest_level_gets_the_newest_forms():

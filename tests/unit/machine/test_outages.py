@@ -76,7 +76,9 @@ def test_trial_prefers_untried_cleanup(log):
     log.settings()
     orphan(log, "photo")
 
-    assert [each.name for waiting in log.machine.waiting("file").values() for each in waiting] == ["photo"]
+    assert [each.name for waiting in log.machine.claimable_by_namespace("file").values() for each in waiting] == [
+        "photo"
+    ]
 
 
 def test_repeat_failure_in_trial_keeps_pause_length(log):

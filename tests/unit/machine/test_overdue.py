@@ -81,7 +81,7 @@ def test_holder_is_listed_as_silent(log, session):
     for _ in range(4):
         log.advance(30_000)
         log.one(log.streaming(session))
-    [holder], _ = log.machine.holders_of("default", "", 10, log.at_ms)
+    [holder], _ = log.machine.list_holders("default", "", 10, log.at_ms)
     assert (holder.silent_ms, holder.remaining_ms) == (120_000, 60_000)
 
 

@@ -37,7 +37,7 @@ def orphan(log, name, **fields):
 def restore(log, **fields):
     """Without the doubt, which would hide the wait."""
     restores.restore(log, **fields)
-    for name in log.machine.in_doubt():
+    for name in log.machine.count_in_doubt():
         doubts.resolve_for_namespace(state_of(log.machine), name)
 
 
@@ -149,17 +149,17 @@ def test_i12_refused_repetition_holds_its_resource_whenever_that_appears(log, ke
     refusal = NoteRefusal(log.at_ms, "default", "thumbnails", keep=keep, lost=("old", "later", "bare"))
     log.one(refusal)
     log.machine = restored(log.machine)
-    assert not log.machine.refusal_is_news(refusal)
+    assert not log.machine.refusal_changes_state(refusal)
     for name in ("later", "bare", "other"):
         orphan(log, name, lost_generation=5)
     assert [holds(log, each) for each in ("old", "later", "bare", "other")] == [[hold_id]] * 3 + [[]]
 
 
 def test_no_hold_for_a_loss_without_a_recent_restore(log):
-    assert not log.machine.refusal_is_news(refusal := NoteRefusal(log.at_ms, "default", "", lost=("old",)))
+    assert not log.machine.refusal_changes_state(refusal := NoteRefusal(log.at_ms, "default", "", lost=("old",)))
     restore(log, resume=False)
     log.advance(RECENT_MS + 1)
-    assert not log.machine.refusal_is_news(refusal)
+    assert not log.machine.refusal_changes_state(refusal)
 
 
 def test_i14_kept_name_covers_the_targets_that_its_maker_brings_back(log):
@@ -182,7 +182,10 @@ def test_i14_keep_of_an_earlier_generation_covers_the_target_of_the_lost_one(log
 def test_i14_unkept_resource_shows_that_the_backup_lacked_its_keep(log):
     token = log.resource("old").generation
     restore(log)
-    assert [log.machine.backup_lacked(token, "forgotten", ("default", each)) for each in ("old", "x")] == [True, False]
+    assert [log.machine.was_keep_lost_in_restore(token, "forgotten", ("default", each)) for each in ("old", "x")] == [
+        True,
+        False,
+    ]
 
 
 def test_i9_status_tells_only_of_the_namespace_if_only_timers_are_waited_for():

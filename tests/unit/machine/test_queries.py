@@ -144,7 +144,7 @@ def test_waiting_cleanups_are_read_lazily(log: MachineDriver, monkeypatch: pytes
     monkeypatch.setattr(ResourceTable, "__getitem__", note)
     assert log.machine.ready_counts() == {"unknown": 500, "file": 5}
     assert log.machine.has_ready()
-    waiting = log.machine.waiting("file")
+    waiting = log.machine.claimable_by_namespace("file")
     assert read == []
     assert [next(waiting["default"]).name for _ in range(2)] == ["r0", "r1"]
     assert len(read) == 2
@@ -156,10 +156,10 @@ def test_paused_namespace_is_counted_not_listed(log: MachineDriver) -> None:
         log.namespace = namespace
         log.release(log.lease("r", cleanup=file(namespace)).id)
     log.one(log.pausing("default"))
-    assert list(log.machine.waiting("file")) == ["team"]
+    assert list(log.machine.claimable_by_namespace("file")) == ["team"]
     assert log.machine.ready_counts() == {"file": 2}
     log.one(log.pausing())
-    assert log.machine.waiting("file") == {}
+    assert log.machine.claimable_by_namespace("file") == {}
     assert not log.machine.has_ready()
 
 
@@ -213,7 +213,7 @@ def test_queries_do_not_change_state(log: MachineDriver) -> None:
     log.machine.ready(100)
     log.machine.summary()
     log.machine.next_deadline_ms()
-    assert log.machine.sweep_backlog()
+    assert log.machine.has_sweep_backlog()
     assert log.machine.digest() == digest
     assert log.machine.clock_ms == log.at_ms
 
@@ -224,7 +224,7 @@ def test_large_backlog_is_compact_and_fast_to_query(log: MachineDriver) -> None:
     def work_to_ask():
         work = Work()
         with work.of("reader"):
-            assert next(log.machine.waiting("file")["default"]).name == "r0"
+            assert next(log.machine.claimable_by_namespace("file")["default"]).name == "r0"
         return work.counts.total()
 
     count, works = 4_000, []

@@ -183,7 +183,7 @@ def test_inspection_matches_loaded_state(histories, seed: int) -> None:
             found.add(part)
         found.finish()
         assert (found.holds, found.longest_ttls) == (
-            Queries(state).holdings(),
+            Queries(state).count_totals(),
             longest_by_namespace(ttls_in_state(state)),
         )
 

@@ -122,7 +122,7 @@ def test_operators_close_counts_as_an_exit():
     assert ticket_is_held(pods)
     _, session = pods.sessions[3]
     pods.log.one(replace(pods.log.closing(session), on_behalf=True, actor="ann"))
-    assert pods.log.machine.missing_holders("default") == (0, 4)
+    assert pods.log.machine.count_missing_holders("default") == (0, 4)
     assert not ticket_is_held(pods)
 
 

@@ -134,7 +134,7 @@ def draining(log: MachineDriver) -> tuple[MachineDriver, str, list[str]]:
     session = log.session("ann", 1_000)
     ids = [log.lease(f"r{n}", "ann", session=session.id, cleanup=file(f"f{n}")).id for n in range(10)]
     log.outlast(1_000)
-    assert log.machine.sweep_backlog()
+    assert log.machine.has_sweep_backlog()
     return log, session.id, ids
 
 
@@ -143,7 +143,7 @@ def test_large_session_is_swept_in_bounded_batches(
 ) -> None:
     log, _, ids = draining
     left = [log.machine.usage("default").leases]
-    while log.machine.sweep_backlog():
+    while log.machine.has_sweep_backlog():
         log.advance(0)
         left.append(log.machine.usage("default").leases)
     assert left == [9, 7, 5, 3, 1, 0]
@@ -188,7 +188,7 @@ def test_holder_release_skips_expired_session_leases(
     assert [each.lease_id for each in log.events(EventType.LEASE_EXPIRED)] == ids, "they expired, whoever swept them"
     assert [each.lease_id for each in log.events(EventType.LEASE_RELEASED)] == [alone.lease_id]
     log.settle()
-    assert not log.machine.sweep_backlog()
+    assert not log.machine.has_sweep_backlog()
 
 
 def test_unswept_session_lease_blocks_claim(

@@ -182,13 +182,13 @@ def dead_letter_at_level_6() -> MachineDriver:
 def test_i6_old_and_new_verdict_forms_are_one_request(verdict, upgraded_first):
     log = dead_letter_at_level_6()
     new = replace(log.settling(verdict, request_id="q"), reason="")
-    old = log.machine.loggable(new)
+    old = log.machine.to_compatible_verdict(new)
     assert format_of([old]) == 1
     if upgraded_first:
         log.upgrade()
-    first = accepted(log.one(log.machine.loggable(new)), ResourceChanged)
+    first = accepted(log.one(log.machine.to_compatible_verdict(new)), ResourceChanged)
     log.upgrade()
-    assert log.machine.loggable(new) == new
+    assert log.machine.to_compatible_verdict(new) == new
     digest = log.machine.digest()
     assert log.many(new, old) == (first, first)
     assert log.machine.digest() == digest

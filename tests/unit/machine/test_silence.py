@@ -106,7 +106,7 @@ def test_status_and_explain_name_the_command_that_ends_the_wait():
     (notice,) = hosts.notices()
     assert notice.description.startswith("service-0 in namespace default has been silent for 5m")
     assert notice.go_on == f"garbagetruck session close --if-silent -n default {session}"
-    assert [f"garbagetruck {each.advice}" for each in log.machine.silences()] == [notice.go_on]
+    assert [f"garbagetruck {each.advice}" for each in log.machine.silent_sessions()] == [notice.go_on]
     end = log.machine.end_by_leases(log.machine.resource("default", "r0"))
     assert (end.kind, end.until_ms) == (Wait.SILENT, notice.ends_ms + 1)
     log.one(CloseSession(log.at_ms, "default", session, on_behalf=True, actor="ann"))
@@ -144,7 +144,7 @@ def test_refused_holder_whose_stream_renews_it_is_given_no_false_end():
     (before,), log = hosts.notices(), hosts.log
     assert "while its stream stays open" in before.description
     log.one(NoteRefusal(log.at_ms, "default", "app", session_ids=(hosts.sessions[0][1],)))
-    assert [each for each in log.machine.silences() if not each.has_stream] == []
+    assert [each for each in log.machine.silent_sessions() if not each.has_stream] == []
 
 
 def test_i12_refused_holder_gets_its_hold_at_once():
@@ -173,7 +173,7 @@ def test_machines_that_die_minutes_apart_engage_no_brake(namespaces, ttl_ms):
     for number in range(6):
         hosts.cut(number)
         hosts.skip(5 * MINUTE_MS)
-        assert not hosts.log.machine.cut_off_holders()
+        assert not hosts.log.machine.count_cut_off_holders()
     for _ in range(7):
         hosts.skip(10 * MINUTE_MS)
         assert not hosts.is_braked()
@@ -219,10 +219,10 @@ def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
     hosts.cut(*range(7))
     hosts.run(2 * TTL_MS)
     assert {each.severity for each in hosts.notices()} == {"info"}
-    assert not hosts.log.machine.cut_off_holders(), "with open streams they may be in native calls"
+    assert not hosts.log.machine.count_cut_off_holders(), "with open streams they may be in native calls"
     hosts.run(MINUTE_MS)
     assert "7 at once" in hosts.notices()[0].description
-    assert hosts.log.machine.cut_off_holders() == {"default": 7, "": 7}
+    assert hosts.log.machine.count_cut_off_holders() == {"default": 7, "": 7}
     hosts.skip(10 * MINUTE_MS)
     assert (hosts.notices()[0].severity, hosts.is_braked()) == (notices.Severity.CRITICAL, False)
     hosts.skip(HOUR_MS)
@@ -236,7 +236,7 @@ def test_mass_cut_with_a_long_ttl_stays_critical_under_its_brake():
     hosts.start(1, 2, 3, ttl_ms=5 * MINUTE_MS)
     hosts.cut(1, 2, 3)
     hosts.skip(7 * MINUTE_MS)
-    assert (hosts.leased(), hosts.log.machine.cut_off_holders()) == ({0}, {"default": 3})
+    assert (hosts.leased(), hosts.log.machine.count_cut_off_holders()) == ({0}, {"default": 3})
 
 
 @pytest.mark.parametrize("namespaces", [1, 6])
@@ -248,7 +248,7 @@ def test_i18_hosts_that_come_during_the_wait_change_no_brake(namespaces, count, 
     hosts.run(MINUTE_MS)
     hosts.start(*range(100, 118))
     hosts.run(MINUTE_MS)
-    assert bool(hosts.log.machine.cut_off_holders()) is is_most
+    assert bool(hosts.log.machine.count_cut_off_holders()) is is_most
     hosts.skip(5 * MINUTE_MS)
     assert (hosts.is_braked(), len(hosts.ready())) == (is_most, 0 if is_most else 5)
 
@@ -276,7 +276,7 @@ def test_few_dead_machines_engage_no_brake_when_the_others_have_finished():
     hosts.run(MINUTE_MS)
     for number in range(5):
         hosts.log.release(*hosts.lease_of("default", number))
-    assert not hosts.log.machine.cut_off_holders()
+    assert not hosts.log.machine.count_cut_off_holders()
     hosts.skip(5 * MINUTE_MS)
     assert (hosts.is_braked(), len(hosts.ready())) == (False, 8)
 
@@ -299,7 +299,7 @@ def test_holder_with_a_running_program_is_not_listed_as_silent():
         hosts.start(number, holder=holder)
     hosts.cut(1, 2)
     hosts.run(MINUTE_MS)
-    found, _ = hosts.log.machine.holders_of("default", "", 10, hosts.log.at_ms)
+    found, _ = hosts.log.machine.list_holders("default", "", 10, hosts.log.at_ms)
     assert [each.is_silent for each in found] == [False, True]
 
 

@@ -33,7 +33,7 @@ def test_i18_only_a_plain_close_overrules_lock_and_writer(change, quiet_ms):
     assert log.one(replace(closing(log, session), **change)) == SessionClosed(1)
     log.machine = integrity.restored(log.machine)
     log.advance(2)
-    assert (log.resource(DRAWN).leases, log.machine.quiet_ms(log.resource(DRAWN))) == ((), quiet_ms)
+    assert (log.resource(DRAWN).leases, log.machine.required_unchanged_ms(log.resource(DRAWN))) == ((), quiet_ms)
 
 
 def test_i1_holder_within_its_ttl_is_spared():
@@ -51,4 +51,4 @@ def test_i12_refused_holder_is_spared():
 
 def test_older_level_refuses_it():
     log, session = silent(level=11)
-    refused(log.machine.not_enabled([closing(log, session)]), Reason.FEATURE_NOT_ENABLED)
+    refused(log.machine.check_feature_level([closing(log, session)]), Reason.FEATURE_NOT_ENABLED)

@@ -66,8 +66,8 @@ def test_restored_machine_stays_in_step(seed: int) -> None:
         walker = Walker(replicas, random.Random(rng.getrandbits(32)))
         walker.begin()
         for _ in range(150):
-            if replicas.leader.sweep_backlog() or rng.random() < 0.1:
-                with_backlog += replicas.leader.sweep_backlog()
+            if replicas.leader.has_sweep_backlog() or rng.random() < 0.1:
+                with_backlog += replicas.leader.has_sweep_backlog()
                 replicas.add_late_machine()
                 integrity.check(replicas.late[-1])
             walker.step()
@@ -122,7 +122,7 @@ def test_due_retry_behind_backlog_does_not_diverge() -> None:
         log.lease(f"l{number}", ttl_ms=wait_ms - 2 + number)
     log.at_ms += wait_ms
     log.many()
-    assert log.machine.sweep_backlog()
+    assert log.machine.has_sweep_backlog()
     other = fork(log)
     for machine in (log, other):
         accepted(machine.one(machine.claiming("x")), CleanupClaimed)

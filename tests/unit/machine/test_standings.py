@@ -13,7 +13,7 @@ PATHS = ["/".join(each) for depth in (1, 2, 3, 4) for each in product(("a", "ab"
 
 
 def standing(log, path):
-    return log.machine.standings([file(path)])[0]
+    return log.machine.classify_targets([file(path)])[0]
 
 
 def overlaps(path, others):
@@ -41,9 +41,9 @@ def test_standings_match_a_plain_model(seed):
             for each in paths
         ]
         digest = log.machine.digest()
-        assert log.machine.standings(map(file, paths)) == expected
+        assert log.machine.classify_targets(map(file, paths)) == expected
         assert log.machine.digest() == digest
-    assert restored(log.machine).standings(map(file, paths)) == expected
+    assert restored(log.machine).classify_targets(map(file, paths)) == expected
     check(log.machine)
 
 

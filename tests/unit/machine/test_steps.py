@@ -181,7 +181,7 @@ def test_i13_already_gone_needs_all_steps_gone(results, outcome):
         lives.abandon(log, "r", lives.row(1), file("blob"))
         for result in results:
             lives.clean(log, result=result)
-    found_nothing, cleaned = outcome is CleanupOutcome.ALREADY_GONE, log.machine.cleaned("default")
+    found_nothing, cleaned = outcome is CleanupOutcome.ALREADY_GONE, log.machine.cleanup_counts("default")
     assert log.events(EventType.CLEANUP_DONE)[-1].outcome is outcome
     assert (cleaned.deleted, cleaned.already_gone) == ((0, 3) if found_nothing else (3, 0))
     assert cleaned.mostly_finds_nothing == found_nothing

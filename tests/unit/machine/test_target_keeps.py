@@ -109,7 +109,7 @@ def test_i12_owner_in_the_way_of_a_lost_keep_is_held(log, owned):
 def test_second_keep_leaves_the_first_name(log):
     keep(log, "first", file("a"))
     accepted(keeping(log, "a"), TargetKept)
-    assert log.machine.keeps().count == 1
+    assert log.machine.keep_statistics().count == 1
     assert not log.one(acquiring(log, "first", file("a"), unkeep=True)).kept
 
 
@@ -117,8 +117,14 @@ def test_restore_tells_which_keeps_its_backup_lacked(log):
     token, early, running = keeping(log, "a").token, log.lease("early"), log.lease("running")
     log.release(early.id, keep=True)
     log.advance(1)
-    assert not log.machine.backup_lacked(running.fencing_token + 1, "", ("", ""))
+    assert not log.machine.was_keep_lost_in_restore(running.fencing_token + 1, "", ("", ""))
     begin_incarnation(state_of(log.machine), Succession(2, (MEMBER,), "a test"))
     asked = [(token, ""), (early.fencing_token, early.id), (running.fencing_token, running.id)]
     asked += [(running.fencing_token + 1, "unknown"), (keeping(log, "b").token, "")]
-    assert [log.machine.backup_lacked(*each, ("", "")) for each in asked] == [False, False, True, True, False]
+    assert [log.machine.was_keep_lost_in_restore(*each, ("", "")) for each in asked] == [
+        False,
+        False,
+        True,
+        True,
+        False,
+    ]

@@ -113,9 +113,9 @@ def test_mass_expiry_completes_in_bounded_batches(count, log: MachineDriver) -> 
         assert len(log.machine.leases(LeaseFilter("default", resource="meanwhile"), 0, 100, log.at_ms).items) == (
             (count - left) // most
         )
-        assert log.machine.sweep_backlog() == bool(left)
+        assert log.machine.has_sweep_backlog() == bool(left)
     assert log.machine.usage("default").leases == count // most
-    assert not log.machine.sweep_backlog()
+    assert not log.machine.has_sweep_backlog()
     assert log.machine.usage("default").orphaned == count
     log.outlast(1_000)
     log.settle()
@@ -163,7 +163,7 @@ def test_a_backlog_asks_for_a_tick_at_once(log: MachineDriver) -> None:
     for number in range(3):
         log.lease(f"r{number}", ttl_ms=1_000)
     log.outlast(1_000)
-    assert log.machine.sweep_backlog()
+    assert log.machine.has_sweep_backlog()
     deadline_ms = log.machine.next_deadline_ms()
     assert deadline_ms is not None
     assert deadline_ms <= log.machine.clock_ms

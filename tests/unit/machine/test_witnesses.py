@@ -20,7 +20,7 @@ def orphaned(name=DRAWN, ttl_ms=30_000, *, level=11, renewed=True):
 
 
 def asked(log, name=DRAWN):
-    return log.machine.quiet_ms(log.resource(name))
+    return log.machine.required_unchanged_ms(log.resource(name))
 
 
 @pytest.mark.parametrize(("ttl_ms", "quiet_ms"), [(3_000, 3_000), (30_000, 10_000)])

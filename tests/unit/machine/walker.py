@@ -224,7 +224,7 @@ class Walker:
     def request_id(self) -> str:
         return self.rng.choice(("", "", "", "q1", "q2"))
 
-    def some_leases(self) -> tuple[str, tuple[str, ...]]:
+    def sample_leases(self) -> tuple[str, tuple[str, ...]]:
         """Up to three of one namespace, as a rule."""
         state = state_of(self.replicas.leader)
         namespace = self.rng.choice(SPACES)
@@ -296,7 +296,7 @@ class Walker:
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
     def note_refusal(self) -> Operation:
-        (namespace, ids), holder = self.some_leases(), self.rng.choice(("", "", "ann"))
+        (namespace, ids), holder = self.sample_leases(), self.rng.choice(("", "", "ann"))
         return NoteRefusal(self.at_ms, namespace, "op", ids, self.some_session()[: self.rng.randrange(2)], holder)
 
     def delete_namespace(self) -> Operation:
@@ -310,10 +310,10 @@ class Walker:
         return asked if self.rng.random() < 0.7 else replace(asked, **more)
 
     def renew(self) -> Operation:
-        return RenewLeases(self.at_ms, *self.some_leases(), self.rng.choice((0, 0, 100, 4_000)))
+        return RenewLeases(self.at_ms, *self.sample_leases(), self.rng.choice((0, 0, 100, 4_000)))
 
     def release(self) -> Operation:
-        asked = ReleaseLeases(self.at_ms, *self.some_leases(), self.rng.random() < 0.3)
+        asked = ReleaseLeases(self.at_ms, *self.sample_leases(), self.rng.random() < 0.3)
         if len(asked.lease_ids) == 2:
             return self.or_newer(self.or_newer(asked, moved_away=True), moved_away=True, kept_as=True)
         return self.or_newer(asked, on_behalf=True)

@@ -98,7 +98,7 @@ class Site:
             self.run(1)
 
     def status(self, node):
-        things = self.log.machine.holdings().resources
+        things = self.log.machine.count_totals().resources
         free = {"free_bytes": max(0, ROOT_BYTES - things * self.thing_bytes), "free_inodes": ROOT_INODES - things}
         return a_node(
             node_id=node,

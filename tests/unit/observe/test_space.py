@@ -57,6 +57,6 @@ def test_an_unmeasured_trash_has_no_size():
 
 def test_trashed_bytes_are_counted_apart(monkeypatch):
     world = World()
-    monkeypatch.setattr(type(world.machine), "removed", lambda _: [Removed("shop", "file", 1, 2, 3)])
+    monkeypatch.setattr(type(world.machine), "removed_bytes_by_handler", lambda _: [Removed("shop", "file", 1, 2, 3)])
     names = "cleanup_deleted_bytes", "cleanup_trashed_bytes", "cleanups_of_unknown_size"
     assert [world.value(f"garbagetruck_{each}_total", namespace="shop", handler="file") for each in names] == [1, 2, 3]

@@ -159,7 +159,9 @@ class Site:
     def _clean(self):
         log = self.log
         places = [("file", ""), *((SCRATCH, each.host) for each in self.pods)]
-        for name in [each.name for place in places for each in self.machine.waiting(*place).get("default", ())]:
+        for name in [
+            each.name for place in places for each in self.machine.claimable_by_namespace(*place).get("default", ())
+        ]:
             assert name not in {each.job.resource for each in self.pods if each.job}, "I1: it is in use"
             if log.at_ms < self.written_until_ms.get(name, 0):
                 log.one(log.postponing(name, "still written", again_in_ms=MINUTE_MS))

@@ -205,7 +205,7 @@ class Rig:
             meter=lambda: lambda: None,
             low_on_space=lambda: self.low_on_space,
             low_on_memory=frozenset,
-            not_enabled=self.machine.not_enabled,
+            not_enabled=self.machine.check_feature_level,
             after_rest=lambda go_on: self.after_rest(go_on),  # noqa: PLW0108 - a test replaces it
         )
         self.applier = Applier(
