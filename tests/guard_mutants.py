@@ -62,7 +62,7 @@ MUTANTS = {
         "integration/cleanup/test_file_uses.py::test_i18_change_anywhere_within_is_a_use",
     ),
     "a-death-asks-for-no-quiet": (
-        "cluster.machine.witnesses.note_death",
+        "cluster.machine.witnesses.record_holder_death",
         lambda *_: None,
         "unit/machine/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
     ),

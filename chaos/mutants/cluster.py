@@ -130,14 +130,14 @@ def unknown_outcome_reported_as_failure(patch: Patch) -> None:
 @mutant(guard="request table", breaks="I6", catcher=in_cluster("timer", "kill", names="I6"))
 def retried_request_applies_twice(patch: Patch) -> None:
     """A retried request is applied again."""
-    original = requests.remember
+    original = requests.store_result
 
     def remember(state: State, key: RequestKey, payload: int, subject: str) -> None:
         if key not in state.requests:
             original(state, key, payload, subject)
 
-    patch.setattr(requests, "recall", lambda *_, **__: None)
-    patch.setattr(requests, "remember", remember)
+    patch.setattr(requests, "find_first_attempt", lambda *_, **__: None)
+    patch.setattr(requests, "store_result", remember)
 
 
 @mutant(guard="fencing: one counter for all tokens", breaks="I5", catcher=in_cluster(names="I5"))
@@ -169,7 +169,7 @@ def targets_may_overlap(patch: Patch) -> None:
 )
 def acquire_granted_during_cleanup(patch: Patch) -> None:
     """An acquire is granted on a resource whose cleanup is running, or may still take effect."""
-    patch.setattr(resources, "being_cleaned", lambda state, resource: None)
+    patch.setattr(resources, "being_cleaned_refusal", lambda state, resource: None)
 
 
 @mutant(guard="claims: as the leader saw it", breaks="I1", catcher=in_cluster("rerun", "slow"))
@@ -214,7 +214,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
         if rest is None or rest.steps is None or rest.steps.done > 1:
             return rest
         first, *later = rest.steps.cleanups
-        return transitions.next_step(
+        return transitions.advance_to_next_step(
             state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes, rest.trash
         )
 

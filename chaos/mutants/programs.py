@@ -16,7 +16,7 @@ from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.api import places
 from garbagetruck.cluster.cleanup import store_watch
 from garbagetruck.cluster.machine import brakes, cleanups, comebacks, keeps, lockouts, overdue, queries, resources
-from garbagetruck.cluster.machine.standings import Ownership, ownership
+from garbagetruck.cluster.machine.standings import Ownership, find_ownership
 
 DELETED_IN_USE = "I15: .* under a running block|I1: .* while lease"
 DELETED_THOUGH_KEPT = "I14: .* then deleted"
@@ -192,7 +192,9 @@ def tickets_count_for_the_brake(patch: Patch) -> None:
 @mutant(guard="owners by target", breaks="I15", catcher=in_programs("temp", "use", "slow", names=DELETED_IN_USE))
 def use_takes_no_lease_for_a_part(patch: Patch) -> None:
     """A folder is deleted while a block uses a file in it."""
-    patch.setattr(queries, "ownership", lambda *asked: Ownership() if (found := ownership(*asked)).is_part else found)
+    patch.setattr(
+        queries, "find_ownership", lambda *asked: Ownership() if (found := find_ownership(*asked)).is_part else found
+    )
 
 
 @mutant(guard="tickets: limits", breaks="I12", catcher=in_programs("disk_alarm", "temp", "take_over", names="I12: "))

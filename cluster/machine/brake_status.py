@@ -61,7 +61,7 @@ def needs_operator(state: State, scope: str) -> bool:
 
     A brake that engaged for any other reason, such as a deployment, ends by itself without harm.
     """
-    review = scale_ins.review_of(state, scope)
+    review = scale_ins.get_review(state, scope)
     if review is None:
         return False
     if not state.features.scale_ins or _suspects_network_cut(state, review):
@@ -76,7 +76,7 @@ def _suspects_network_cut(state: State, review: BrakeReview) -> bool:
 
     A holder whose session stream is still open counts as connected.
     """
-    suspects = scale_ins.suspects_of(state, review)
+    suspects = scale_ins.current_suspects(state, review)
     if suspects is None:
         return True
     overdue = (state.sessions[each] for each in state.overdue)
@@ -93,7 +93,7 @@ def _is_about_to_be_confirmed(state: State, review: BrakeReview) -> bool:
     since_ms = brake_scopes.engaged_since_ms(state, review.scope) or 0
     if state.clock_ms >= since_ms + DEPLOYMENT_MS:
         return False
-    renewals_ms = (scale_ins.renewing_holders(state, name).values() for name in review.unconfirmed)
+    renewals_ms = (scale_ins.sample_renewing_holders(state, name).values() for name in review.unconfirmed)
     return all(max(each, default=0) > review.began_ms for each in renewals_ms)
 
 
@@ -112,7 +112,7 @@ def count_disconnected_holders(state: State) -> dict[str, int]:
         is_silence_meaningful = nobody_renews or any(
             departures.get_loss_record(state, name).had_stream for name in names
         )
-        review = scale_ins.review_of(state, scope)
+        review = scale_ins.get_review(state, scope)
         if is_silence_meaningful and review is not None and _suspects_network_cut(state, review):
             silent_counts[scope] = count_missing(state, scope).silent
     return silent_counts

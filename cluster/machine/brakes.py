@@ -368,7 +368,7 @@ def _begin_scale_in_review(state: State, scope: str, loss: MassLoss) -> None:
             _record_missing_holder(state, name, holder)
     for key in loss.idle_exits:
         state.exits.put(key, Marked(*key))
-    scale_ins.note_engaging(state, scope, loss.holders)
+    scale_ins.begin_review(state, scope, loss.holders)
 
 
 def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:

@@ -121,14 +121,14 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
     claimed = transitions.claim(state, resource, current_claim, operation.size_bytes)
     answer = state.answers.rows.get(key)
     has_begun = answer and answer.begun and state.features.lost_reports
-    has_deleted_rows = key in state.batch_progress.rows and row_batches.have_deleted(state, resource)
+    has_deleted_rows = key in state.batch_progress.rows and row_batches.has_committed_batch(state, resource)
     # An earlier attempt has started deleting. That counts as a deletion even if the target's identity is unchanged.
     if has_begun or has_deleted_rows:
-        transitions.mark_touched(state, claimed, CleanupOutcome.DELETED)
+        transitions.mark_possibly_deleted(state, claimed, CleanupOutcome.DELETED)
     if answer and answer.kind is AnswerKind.NOT_YET:
         state.answers.pop(key)
     if operation.batches:
-        row_batches.reserve(state, resource, operation.batches)
+        row_batches.reserve_batches(state, resource, operation.batches)
     if operation.embargo_ms is not None:
         token = current_claim.token if state.features.lifted_embargoes else 0
         resources.extend_embargo(state, resource, current_claim.deadline_ms + 1 + operation.embargo_ms, token)
@@ -149,7 +149,7 @@ def _check_claim(
 ) -> Refused | None:
     """Return a refusal if the resource is missing, has changed, or may not be cleaned now. Otherwise return None."""
     if resource is None:
-        return resources.not_found(operation.namespace, operation.resource)
+        return resources.not_found_refusal(operation.namespace, operation.resource)
     if resource.generation != operation.generation or resource.revision != operation.revision:
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since the claim was proposed")
     return obstacles.claim_refusal(state, operation, resource, sweep_behind=sweep_behind)
@@ -189,7 +189,7 @@ def _apply_not_gone_report(
     if untouched or is_keep_without_batches:
         resources.lift_embargo(state, resource, current_claim.token)
     elif result in _PROGRESS:
-        resource = transitions.mark_removed(state, resource, operation.removed_bytes)
+        resource = transitions.add_removed_bytes(state, resource, operation.removed_bytes)
     else:
         resource = _record_possible_deletion(
             state, resource, current_claim, operation.removed_bytes, unanswered=operation.unanswered
@@ -199,10 +199,10 @@ def _apply_not_gone_report(
         state.pending_verdicts.discard(resource.key)
         return _keep_whole_resource(state, resource, error)
     if untouched and resource.key not in state.pending_verdicts:
-        resource = transitions.mark_untouched(state, resource)
+        resource = transitions.mark_nothing_deleted(state, resource)
     if result in _PROGRESS:
         if not untouched:
-            resources.note_late_attempt(state, resource, current_claim, until_ms=state.passed_ms(again_in_ms))
+            resources.record_late_attempt(state, resource, current_claim, until_ms=state.passed_ms(again_in_ms))
         return _schedule_continuation(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
         return _record_report_with_pending_verdict(state, resource, current_claim, EventType.CLEANUP_FAILED, error)
@@ -220,10 +220,10 @@ def _apply_batch_report(
     Return None if no further batch is scheduled. The caller then handles the report like any other.
     """
     batches = operation.batches
-    if batches is None or not row_batches.are_running(state, resource):
+    if batches is None or not row_batches.is_deleting_in_batches(state, resource):
         row_batches.end_claim(state, resource, BatchReport() if _attempt_deleted_nothing(operation) else None)
         return None
-    is_first = not row_batches.have_deleted(state, resource)
+    is_first = not row_batches.has_committed_batch(state, resource)
     row_batches.end_claim(state, resource, batches)
     # Keeping would forget the resource, which a hold forbids. So the handler is called again after the hold ends.
     is_keep_deferred = operation.result is ReportResult.KEEP and bool(resource.holds)
@@ -245,12 +245,12 @@ def _schedule_next_batch(
     """
     if batches.is_untouched:
         resources.lift_embargo(state, resource, current_claim.token)
-        resource = transitions.mark_untouched(state, resource)
+        resource = transitions.mark_nothing_deleted(state, resource)
     else:
-        resource = transitions.mark_removed(state, resource, None)
-        resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
+        resource = transitions.add_removed_bytes(state, resource, None)
+        resource = transitions.mark_possibly_deleted(state, resource, CleanupOutcome.DELETED)
     if not batches.is_exact:
-        resources.note_late_attempt(state, resource, current_claim)
+        resources.record_late_attempt(state, resource, current_claim)
     state.answers.discard(resource.key)
     failures = 0 if batches.batches else resource.failures
     changed = transitions.retry_later(
@@ -282,7 +282,7 @@ def _apply_failure_report(
     again_in_ms = _clamp_delay_ms(operation.again_in_ms)
     are_commits_known = operation.batches is not None and operation.batches.is_exact
     if not (operation.untouched or are_commits_known):
-        resources.note_late_attempt(state, resource, current_claim)
+        resources.record_late_attempt(state, resource, current_claim)
     if result is ReportResult.FAILED_FOR_GOOD:
         changed = _make_dead_letter(state, resource, error)
     else:
@@ -323,7 +323,9 @@ def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) 
 
     An operator's `cleanup now` must bypass the trash, but it may have arrived while the attempt was already running.
     """
-    resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED, _trash_times(resource, until_ms))
+    resource = transitions.mark_possibly_deleted(
+        state, resource, CleanupOutcome.DELETED, _trash_times(resource, until_ms)
+    )
     return _schedule_continuation(
         state, resource, ReportResult.GOES_ON, sentences.trashed_before_erasure(), 0, begun=True
     )
@@ -353,11 +355,11 @@ def _record_possible_deletion(
     # Count the bytes even if the claim found no target: an earlier attempt may have moved a folder aside, and this
     # attempt may have deleted more of it.
     if current_claim.identity or removed_bytes or resource.if_gone is not ALREADY_GONE:
-        resource = transitions.mark_removed(state, resource, removed_bytes)
+        resource = transitions.add_removed_bytes(state, resource, removed_bytes)
     if unanswered and was_target_found(current_claim.identity):
-        return transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
+        return transitions.mark_possibly_deleted(state, resource, CleanupOutcome.DELETED)
     if current_claim.identity and resource.if_gone is ALREADY_GONE:
-        return transitions.mark_touched(state, resource, CleanupOutcome.UNREPORTED)
+        return transitions.mark_possibly_deleted(state, resource, CleanupOutcome.UNREPORTED)
     return resource
 
 
@@ -376,14 +378,14 @@ def _mark_for_auto_retry(state: State, resource: Resource) -> None:
     """Mark a new dead letter to be retried once when its handler works again, since an outage may have caused it."""
     is_new_dead_letter = resource.state is ResourceState.DEAD_LETTER and resource.revival is Revival.NONE
     if is_new_dead_letter and state.features.revivals:
-        transitions.await_revival(state, resource)
+        transitions.mark_for_automatic_retry(state, resource)
 
 
 def _auto_retry_dead_letters(state: State, handler: str) -> None:
     """Retry a few dead letters of a handler that has just succeeded. Each retry that succeeds triggers more retries."""
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_PER_SUCCESS_MAX]:
         dead = state.resources.of_generation(generation)
-        _recheck_first_step_if_restored(state, transitions.revive(state, dead))
+        _recheck_first_step_if_restored(state, transitions.retry_dead_letter(state, dead))
         state.chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
 
 
@@ -402,7 +404,7 @@ def _schedule_continuation(
         return _record_report_with_pending_verdict(state, resource, current_claim, event, because)
     is_first_answer, due_ms = _store_handler_answer(state, resource, kind, because, again_in_ms, begun=begun)
     if begun and state.features.lost_reports:
-        resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
+        resource = transitions.mark_possibly_deleted(state, resource, CleanupOutcome.DELETED)
     failures = 0 if kind is AnswerKind.GOES_ON else resource.failures
     changed = transitions.retry_later(state, resource, due_ms=due_ms, failures=failures, error=sentences.NOTHING)
     _emit_progress_event(state, resource, current_claim, event, because, is_first=is_first_answer)
@@ -602,7 +604,7 @@ def _update_outcome_counters(state: State, resource: Resource, outcome: CleanupO
     found anything. Each cleanup that is skipped because of a keep is counted separately.
     """
     if state.features.step_outcomes and resource.steps is not None and outcome is not KEPT:
-        before = resources.outcomes_so_far(resource)
+        before = resources.finished_step_outcomes(resource)
         found_nothing = (
             not resource.steps.later_cleanups and overall_outcome((*before, outcome)) is CleanupOutcome.ALREADY_GONE
         )
@@ -639,7 +641,7 @@ def _complete_current_cleanup(
     # A file that `keep_as` renamed is not listed as a deletion, because the history lists the keep of its new name.
     is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)
     if state.batch_progress.rows and resource.interrupted is None:
-        ending = row_batches.with_rows(state, resource, ending)
+        ending = row_batches.with_row_count(state, resource, ending)
         state.batch_progress.discard(resource.key)
     if (resource.interrupted is None and is_listed) or outcome is CleanupOutcome.DELETED:
         state.endings.append(ending)
@@ -651,7 +653,7 @@ def _complete_current_cleanup(
     later = () if steps is None else steps.later_cleanups
     outcomes: Outcomes = ()
     if state.features.step_outcomes and (steps is not None or outcome is KEPT):
-        outcomes = (*resources.outcomes_so_far(resource), outcome)
+        outcomes = (*resources.finished_step_outcomes(resource), outcome)
     if steps is not None:
         # Count at least one claim, even if the step was done by hand, so that the resource cannot be leased again.
         claims = max(1, resource.claims)
@@ -685,7 +687,7 @@ def _complete_current_cleanup(
         resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes, trash=trash)
         return None
     state.answers.discard(resource.key)
-    return transitions.next_step(state, resource, steps, outcomes, trash)
+    return transitions.advance_to_next_step(state, resource, steps, outcomes, trash)
 
 
 def _build_tombstone(
@@ -769,7 +771,7 @@ def retry_delay_ms(state: State, namespace: str, failures: int, token: int) -> i
 def _make_dead_letter(state: State, resource: Resource, error: Sentence) -> Resource:
     """Stop retrying the resource's cleanup, and record `error` as the reason."""
     state.answers.discard(resource.key)
-    changed = transitions.give_up(state, resource, error)
+    changed = transitions.make_dead_letter(state, resource, error)
     state.chronicle(EventType.CLEANUP_DEAD_LETTER, resource, error)
     return changed
 
@@ -805,14 +807,14 @@ def _keep_whole_resource(state: State, resource: Resource, because: str) -> Clea
     assert resource.cleanup is not None, "a handler has answered"
     answer = state.answers.get(resource.key)
     has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
-    if has_begun or not set(resources.outcomes_so_far(resource)) <= _DELETED_NOTHING:
+    if has_begun or not set(resources.finished_step_outcomes(resource)) <= _DELETED_NOTHING:
         dead_letter = _make_dead_letter(state, resource, sentences.kept_too_late(because))
         return CleanupReported(dead_letter.state, 0)
     keeps.remember(state, resource)
     for _ in resource.cleanups_left:
         _update_outcome_counters(state, resource, KEPT)
     detail = sentences.kept_by_handler(resource.cleanup.handler, because)
-    resources.forget_kept(state, resource, detail, Why(Cause.KEPT, reason=because))
+    resources.forget_kept_resource(state, resource, detail, Why(Cause.KEPT, reason=because))
     return _NO_CLEANUP_LEFT
 
 
@@ -850,7 +852,7 @@ def _recheck_first_step_if_restored(state: State, resource: Resource) -> Resourc
     if not (resource.restored and resource.step and resource.state is ResourceState.DUE):
         return resource
     state.answers.discard(resource.key)
-    return transitions.ask_again(state, resource)
+    return transitions.restart_at_first_step(state, resource)
 
 
 # -- Operators' verdicts -----------------------------------------------------------------------------------------------
@@ -888,7 +890,7 @@ def _discard_dead_letter(state: State, operation: SettleCleanup, resource: Resou
     if refusal := _check_removal(state, resource):
         return refusal
     state.chronicle(EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor)
-    resources.note_abandoned(state, resource, Why(Cause.DISCARDED, operation.actor, operation.reason))
+    resources.record_abandoned_cleanups(state, resource, Why(Cause.DISCARDED, operation.actor, operation.reason))
     resources.forget(state, resource, sentences.discarded(operation.actor))
     return ResourceChanged(resource.revision + 1, ResourceState.DEAD_LETTER)
 
@@ -907,7 +909,7 @@ def _retarget(state: State, operation: SettleCleanup, resource: Resource, target
     if late_until_ms:
         why = f"an earlier attempt may still reach {old.target!r}; give it another target when that is over"
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
-    if refusal := _check_removal(state, resource) or resources.may_own(state, target):
+    if refusal := _check_removal(state, resource) or resources.check_target_available(state, target):
         return refusal
     if keeps.contains_kept(state, target):
         why = f"the new target {target!r} contains something that was kept; discard the cleanup instead"
@@ -1036,11 +1038,11 @@ def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) ->
     detail = sentences.verdict_carried_out(pending.verdict, pending.reason, pending.actor)
     why = Why(Cause.FINISHED, pending.actor, pending.reason)
     if pending.verdict is OperatorVerdict.ABANDONED:
-        resources.note_abandoned(state, resource, why)
+        resources.record_abandoned_cleanups(state, resource, why)
         resources.forget(state, resource, detail, actor=pending.actor)
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
-    resources.cover_late_attempts(state, resource)
+    resources.embargo_for_late_attempts(state, resource)
     ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.from_outcome(outcome), why)
     _complete_current_cleanup(state, resource, outcome, ending, detail)
 
@@ -1056,7 +1058,9 @@ def forget(state: State, operation: ForgetResource, resource: Resource) -> Resou
     if refusal := _check_forget(state, operation, resource):
         return refusal
     holder = state.leases[resource.leases[-1]].holder if resource.leases else ""
-    resources.note_abandoned(state, resource, Why(Cause.FORGOTTEN, operation.actor, operation.reason), holder=holder)
+    resources.record_abandoned_cleanups(
+        state, resource, Why(Cause.FORGOTTEN, operation.actor, operation.reason), holder=holder
+    )
     for lease in [state.leases[lease_id] for lease_id in resource.leases]:
         if leases.has_session_ended(state, lease):
             ended = leases.build_ended_lease_from_session(state, lease)

@@ -50,7 +50,7 @@ def mark_if_recreated(state: State, resource: Resource, lost_generation: int) ->
     token = resource.fencing_token
     doubt = state.doubts.get(resource.namespace) or Doubt(resource.namespace, token, token)
     state.doubts.put(doubt.namespace, replace(doubt, generation_max=token))
-    return transitions.mark_doubted(state, resource, doubt.token)
+    return transitions.mark_in_doubt(state, resource, doubt.token)
 
 
 def resolve_by_erasure(state: State, resource: Resource) -> Resource:

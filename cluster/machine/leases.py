@@ -110,7 +110,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted_by_ticket(state, operation)
     bypasses_limits = is_back or is_admitted
     quota_refusal = None if bypasses_limits else _check_lease_quotas(state, operation)
-    if refusal := quota_refusal or resources.may_acquire(state, operation, is_back=bypasses_limits):
+    if refusal := quota_refusal or resources.check_acquire(state, operation, is_back=bypasses_limits):
         return refusal
     session = state.sessions.get(operation.session_id) if operation.session_id else None
     caller = operation.caller
@@ -135,12 +135,12 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         kind=kind,
         renewal=renewal,
     )
-    resource = resources.attach(state, operation, lease)
+    resource = resources.attach_lease(state, operation, lease)
     state.add_lease(lease)
     if was_lost:
         keeps.add_targets_to_kept_name(state, resource)
     if operation.cleanup is not None and state.features.stores:
-        stores.note_use(state, (operation.cleanup, *operation.later))
+        stores.record_handler_use(state, (operation.cleanup, *operation.later))
     _emit_lease_event(state, _ACQUIRED, lease)
     if is_back:
         _consume_comeback(state, lease, resource)
@@ -225,7 +225,7 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
     generation = operation.lost_generation
     key = (operation.namespace, operation.resource)
     cleanups = (operation.cleanup, *operation.later) if operation.cleanup else ()
-    owners = [owner.key for each in cleanups for owner in resources.overlapping(state, each.target)]
+    owners = [owner.key for each in cleanups for owner in resources.find_overlapping_owners(state, each.target)]
     for each_key in dict.fromkeys((key, *owners)):
         if (other := state.resources.get(each_key)) is not None:
             was_leased_since = other.fencing_token >= generation
@@ -449,7 +449,7 @@ def end_with_session(state: State, lease: Lease) -> None:
         # The operator only cut short the wait for a silent holder, so protect the resource as after an expiry.
         why = Why(Cause.EXPIRED, ended_session.actor)
         lockouts.hold_if_locked_out(state, lease)
-        witnesses.note_death(state, lease)
+        witnesses.record_holder_death(state, lease)
     end_lease(state, lease, reason, why, ended_ms=ended_session.ended_ms, relied_until_ms=ended_session.relied_until_ms)
 
 
@@ -470,9 +470,11 @@ def end_lease(
     # Determine the kind first, because that may read the resource, which can be removed along with its last lease.
     kind = lease.kind or kinds.kind_of(state, lease)
     if kind is HEARTBEAT and reason in EXPIRY:
-        witnesses.note_death(state, lease)
+        witnesses.record_holder_death(state, lease)
     remove_lease(state, lease, reason, ended_ms=ended_ms, detail=detail)
-    resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), why, keep=keep_resource)
+    resources.detach_lease(
+        state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), why, keep=keep_resource
+    )
     if reason in EXPIRY or relied_until_ms:
         ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
         comebacks.record_lost_lease(state, lease, reason, ended_ms, may_return=reason in EXPIRY)

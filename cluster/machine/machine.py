@@ -242,12 +242,12 @@ def _apply(state: State, operation: Any) -> Outcome:
     effect = EFFECTS[kind]
     if kind not in _CLIENT_OPERATION_TYPES:
         return effect(state, operation)
-    if refusal := validation.check_operation(operation, state.bounds) or requests.too_old(state, operation):
+    if refusal := validation.check_operation(operation, state.bounds) or requests.check_operation_age(state, operation):
         return refusal
     if operation.namespace not in state.namespaces.rows and isinstance(operation, NamespaceOperation):
         return namespaces.not_found_refusal(operation.namespace)
     if getattr(operation, "request_id", ""):
-        return requests.once(state, operation, effect)
+        return requests.apply_once(state, operation, effect)
     return effect(state, operation)
 
 
@@ -255,7 +255,7 @@ def _claim_cleanup(state: State, operation: operations.ClaimCleanup) -> Outcome:
     """Apply a `ClaimCleanup`, or refuse it if its namespace does not exist."""
     if operation.namespace not in state.namespaces.rows:
         return namespaces.not_found_refusal(operation.namespace)
-    return cleanups.claim(state, operation, sweep_behind=sweep.blocks_all(state))
+    return cleanups.claim(state, operation, sweep_behind=sweep.blocks_all_claims(state))
 
 
 def _with_resource(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:
@@ -264,7 +264,7 @@ def _with_resource(effect: Callable[[State, Any, Resource], Outcome]) -> Callabl
     def apply(state: State, operation: Any) -> Outcome:
         key = (operation.namespace, operation.resource)
         resource = state.resources.get(key)
-        return resources.not_found(*key) if resource is None else effect(state, operation, resource)
+        return resources.not_found_refusal(*key) if resource is None else effect(state, operation, resource)
 
     return apply
 
@@ -273,7 +273,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.AcquireLease: leases.acquire,
     operations.RenewLeases: leases.renew,
     operations.ReleaseLeases: leases.release,
-    operations.KeepTarget: target_keeps.keep,
+    operations.KeepTarget: target_keeps.keep_target,
     operations.ReleaseHolder: leases.release_holder,
     operations.OpenSession: leases.open_session,
     operations.RenewSessions: leases.renew_sessions,
@@ -297,11 +297,11 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.SetLimits: namespaces.set_limits,
     operations.OpenBreaker: breakers.open_breaker,
     operations.CloseBreaker: breakers.close_breaker,
-    operations.RecordStores: stores.record,
-    operations.NoteRootConflict: stores.note_conflict,
-    operations.NoteReusedRoot: reused_roots.note,
+    operations.RecordStores: stores.record_stores,
+    operations.NoteRootConflict: stores.record_root_conflict,
+    operations.NoteReusedRoot: reused_roots.record_reuse,
     operations.SetFleetBrake: brakes.set_fleet_brake,
-    operations.BoundStories: sweep.bound_stories,
+    operations.BoundStories: sweep.set_history_age_limit,
     operations.EnterEpoch: membership.enter_epoch,
     operations.CreateCluster: membership.create_cluster,
     operations.NameIncarnation: membership.name_incarnation,

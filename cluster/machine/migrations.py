@@ -71,7 +71,7 @@ def _start_brake_time_limits(state: State) -> None:
 def _apply_minimum_grace_to_orphans(state: State) -> None:
     """Apply each namespace's current minimum grace to its existing orphans, which older levels did not do."""
     for name in state.namespaces:
-        resources.retime(state, Retiming(name))
+        resources.apply_new_minimum_grace(state, Retiming(name))
 
 
 def _is_new_cluster(state: State) -> bool:
@@ -125,7 +125,7 @@ _STEPS = (
     (Features.retiming, _apply_minimum_grace_to_orphans),
     (Features.long_retries, _enable_long_retries),
     (Features.remembered_keeps, _set_default_keep_budget),
-    (Features.stores, stores.note_earlier_uses),
+    (Features.stores, stores.record_earlier_handler_uses),
     (Features.restored_steps, cleanups.mark_restored),
     (Features.departures, brakes.migrate_loss_records),
     (Features.doubts, _put_restored_resources_in_doubt),

@@ -60,7 +60,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     if namespace is None:
         if len(state.namespaces) >= state.bounds.namespaces_max:
             return over_quota(
-                "the cluster", "namespaces_max", state.bounds.namespaces_max, resources.raise_limit(state)
+                "the cluster", "namespaces_max", state.bounds.namespaces_max, resources.advice_to_raise_limit(state)
             )
         if operation.revision:
             return not_found_refusal(operation.namespace)
@@ -91,7 +91,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     old_graces = (namespace.cleanup.grace_ms_min, namespace.scratch_grace_ms)
     new_graces = (changed.cleanup.grace_ms_min, changed.scratch_grace_ms)
     if new_graces != old_graces and state.features.retiming:
-        resources.retime(state, Retiming(changed.name))
+        resources.apply_new_minimum_grace(state, Retiming(changed.name))
     if changed.silence_wait_ms < namespace.silence_wait_ms:
         overdue.cap_deadlines_at_ttl(
             state, (each.id for each in state.overdue.values() if each.namespace == changed.name)
@@ -155,7 +155,7 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
     if given := operation.given_limits:
         detail = sentences.settings(given)
         if history_mib := given.pop("history_mib_max", 0):
-            sweep.bound_history(state, history_mib)
+            sweep.set_history_size_limit(state, history_mib)
         if "keeps_mib_max" in given:
             keeps.set_budget(state, given.pop("keeps_mib_max"))
         state.bounds = replace(state.bounds, **given)

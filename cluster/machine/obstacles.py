@@ -10,7 +10,7 @@ first of these reasons that applies:
 5. The circuit breaker of the resource's handler is open.
 
 `State.ready` indexes the resources that pass checks 1 and 2, so the leader never scans the others. Nothing here changes
-the state. Callers pass `sweep.blocks_all` in as `sweep_behind`, because `sweep` depends on this module.
+the state. Callers pass `sweep.blocks_all_claims` in as `sweep_behind`, because `sweep` depends on this module.
 """
 
 from collections import Counter
@@ -109,9 +109,9 @@ def find_stops(state: State, resource: Resource) -> list[Wait]:
         state,
         namespace,
         with_brakes=brakes.applies_to_orphan(state, resource),
-        with_scale_ins=not scale_ins.is_unrelated(state, resource),
+        with_scale_ins=not scale_ins.is_unrelated_to_missing_holders(state, resource),
         with_wait=with_wait,
-        with_reuse=reused_roots.holds(state, resource),
+        with_reuse=reused_roots.blocks_cleanup(state, resource),
     )
 
 
@@ -150,7 +150,7 @@ def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> R
         return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
     if doubts.is_in_doubt(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT_MESSAGE)
-    if reused_roots.holds(state, resource):
+    if reused_roots.blocks_cleanup(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, reused_roots.WHY)
     if Wait.RESTORED in stops and (left_ms := quarantine.wait_left_ms(state, namespace.name)) is not None:
         why = (
@@ -361,7 +361,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
             how = released
             ends_ms = state.fleet.cleanups_not_before_ms
         yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", cap_at_brake_limit(ends_ms))
-    if resource.cleanup is not None and reused_roots.holds(state, resource):
+    if resource.cleanup is not None and reused_roots.blocks_cleanup(state, resource):
         yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says how to go on", advice=("status",))
     if Wait.SWEEP in stops:
         yield Obstacle(Wait.SWEEP, _describe_sweep_stop(state, namespace))

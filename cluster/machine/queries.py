@@ -79,8 +79,8 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import NoteRefusal, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, SessionView
-from garbagetruck.cluster.machine.resources import overlapping
-from garbagetruck.cluster.machine.standings import Ownership, Standing, ownership, standings
+from garbagetruck.cluster.machine.resources import find_overlapping_owners
+from garbagetruck.cluster.machine.standings import Ownership, Standing, classify_targets, find_ownership
 from garbagetruck.cluster.machine.state import State, digest_of, needs_time_of_day, time_of_event, time_of_moment
 from garbagetruck.cluster.machine.tables import ITEM_BYTES, sampled_bytes
 
@@ -277,7 +277,7 @@ def round_robin(lists: Iterable[Iterator[K]]) -> Iterator[K]:
 
 def _claimable_namespaces(state: State) -> Iterator[str]:
     """Iterate over the namespaces that have a ready cleanup which no pause, brake or other stop blocks."""
-    if sweep.blocks_all(state):
+    if sweep.blocks_all_claims(state):
         return iter(())
     return (name for name in state.ready.namespaces() if obstacles.find_claimable_queues(state, name))
 
@@ -495,7 +495,7 @@ class Queries:
 
     def missing_since_ms(self, scope: str) -> int:
         """Return when the holders that caused this brake to engage went missing, or 0 if the brake is not engaged."""
-        review = scale_ins.review_of(self._state, scope)
+        review = scale_ins.get_review(self._state, scope)
         return 0 if review is None else review.began_ms
 
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
@@ -533,14 +533,14 @@ class Queries:
 
     def long_locked_orphans(self) -> list[Resource]:
         """Return the orphans whose target is still locked long after their last lease ended, the oldest first."""
-        return witnesses.locked(self._state)
+        return witnesses.find_long_locked_orphans(self._state)
 
     def required_unchanged_ms(self, resource: Resource) -> int | None:
         """Return how long a due resource's target must have been unmodified before it may be deleted: see `witnesses`.
 
         0 means that only the target's lock is checked, and None that nothing is checked.
         """
-        return witnesses.quiet_ms(self._state, resource)
+        return witnesses.required_unchanged_ms(self._state, resource)
 
     def orphaned_for_ms(self, resource: Resource) -> int:
         """Return how long ago a temporary resource's last lease ended, so that its handler can check for later writes.
@@ -593,7 +593,7 @@ class Queries:
 
     def has_sweep_backlog(self) -> bool:
         """Return True if the sweep has work that is due but not done yet, such as expiring leases."""
-        return sweep.behind(self._state) or bool(self._state.retimings.rows) or keeps.has_sweep_work(self._state)
+        return sweep.has_backlog(self._state) or bool(self._state.retimings.rows) or keeps.has_sweep_work(self._state)
 
     def digest(self) -> int:
         """Return a 64-bit hash of the whole state. It is equal on all nodes that have the same applied index (I3)."""
@@ -783,7 +783,7 @@ class Queries:
 
         If there are owners inside the target, finding them scans all resources.
         """
-        return overlapping(self._state, target)
+        return find_overlapping_owners(self._state, target)
 
     def namespaces_keeping(self, target: str) -> set[str]:
         """Return the namespaces that have kept this target, or a folder that contains it."""
@@ -795,15 +795,15 @@ class Queries:
 
     def classify_targets(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
         """Return for each cleanup whether its target is tracked, kept or untracked, considering all namespaces."""
-        return standings(self._state, cleanups)
+        return classify_targets(self._state, cleanups)
 
     def ownership(self, target: str) -> Ownership:
         """Return which resource owns this target, and whether the target is kept or is being deleted."""
-        return ownership(self._state, target)
+        return find_ownership(self._state, target)
 
     def was_keep_lost_in_restore(self, token: int, lease_id: str, key: ResourceKey) -> bool:
         """Return True if a restore has lost a keep. `token` is that of the keep, or of the lease that made the keep."""
-        return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms), key)
+        return target_keeps.was_keep_lost_in_restore(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
     def is_in_doubt(self, resource: Resource) -> bool:
         """Return True if a restore may have lost a keep of this resource, so that its cleanup waits for an operator."""
@@ -900,7 +900,9 @@ class Queries:
         if isinstance(record, Resource):
             lease_ids = record.leases[-LEASES_MAX:]
             active_leases = tuple(view_lease(state, state.leases[each], clock_ms) for each in lease_ids)
-            found_obstacles = tuple(obstacles.explain_obstacles(state, record, sweep_behind=sweep.blocks_all(state)))
+            found_obstacles = tuple(
+                obstacles.explain_obstacles(state, record, sweep_behind=sweep.blocks_all_claims(state))
+            )
             kept_targets = keeps.kept_targets(state, record)
         return Story(
             record=record,
@@ -1123,7 +1125,7 @@ class Queries:
         changes.
         """
         state = self._state
-        if not breakers.breaker_allows(state, handler) or sweep.blocks_all(state):
+        if not breakers.breaker_allows(state, handler) or sweep.blocks_all_claims(state):
             return {}
         found = {
             name: [each for each in obstacles.find_claimable_queues(state, name, host) if each.handler == handler]

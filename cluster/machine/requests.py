@@ -75,7 +75,7 @@ LEASE, SESSION, OUTCOME = "lease:", "session:", "outcome:"
 """The prefixes of `RequestRecord.subject`, which show whether it has a lease id, a session id or an encoded outcome."""
 
 
-def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outcome]) -> Outcome:
+def apply_once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outcome]) -> Outcome:
     """Apply an operation that has a request id, or return its first outcome if the operation is a retry.
 
     A refusal is not stored, so a refused request is evaluated again when it is retried.
@@ -99,7 +99,7 @@ def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outc
         # During an upgrade, the attempts of one request may be logged in either the long or the short format.
         if known is None or known.payload_hash != payload:
             payload = payload_hash(forms.shorten_verdict(operation))
-    first = recall(state, key, payload, kind)
+    first = find_first_attempt(state, key, payload, kind)
     is_full = isinstance(first, Refused) and first.reason is Reason.REQUEST_TABLE_FULL
     if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.may_bypass_limits(state, operation):
         first = None
@@ -107,7 +107,7 @@ def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outc
         return first if isinstance(first, Refused) else _repeat_first_outcome(state, operation, first)
     outcome = apply(state, operation)
     if type(outcome) is not Refused:
-        remember(state, key, payload, kind + (created_id or _encode(outcome).hex()))
+        store_result(state, key, payload, kind + (created_id or _encode(outcome).hex()))
     return outcome
 
 
@@ -144,7 +144,7 @@ def payload_hash(operation: Repeatable) -> int:
     return xxhash.xxh3_64_intdigest(_encode(forms.write(operation)))
 
 
-def too_old(state: State, operation: ClientOperation) -> Refused | None:
+def check_operation_age(state: State, operation: ClientOperation) -> Refused | None:
     """Return a refusal if the operation was delayed for too long, or else None.
 
     The limit is the time for which outcomes are stored. For an operation that removes a protection, the limit is at
@@ -174,7 +174,7 @@ def _removes_protection(operation: ClientOperation) -> bool:
     return isinstance(operation, PROTECTION_REMOVING_OPERATIONS) and not is_short_retry
 
 
-def recall(state: State, key: RequestKey, payload: int, kind: str) -> RequestRecord | Refused | None:
+def find_first_attempt(state: State, key: RequestKey, payload: int, kind: str) -> RequestRecord | Refused | None:
     """Return the stored record of the request's first attempt, or None if the request is new.
 
     Return a refusal if the request is new and the table is full, or if its id was already used for a different request.
@@ -199,7 +199,7 @@ def recall(state: State, key: RequestKey, payload: int, kind: str) -> RequestRec
     return record
 
 
-def remember(state: State, key: RequestKey, payload: int, subject: str) -> None:
+def store_result(state: State, key: RequestKey, payload: int, subject: str) -> None:
     """Store a request's result, so that a retry can return it.
 
     `subject` is the result, and begins with the prefix `LEASE`, `SESSION` or `OUTCOME`.

@@ -69,14 +69,14 @@ Each client may use one share, and one share is reserved for operators.
 """
 
 
-def raise_limit(state: State) -> str:
+def advice_to_raise_limit(state: State) -> str:
     """Return the advice on how to raise a cluster-wide limit, or "" if the feature level does not allow changing
     limits.
     """
     return "raise it with `namespace limits`" if state.features.settable_limits else ""
 
 
-def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
+def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
     """Return a refusal if the resource cannot be leased now, or else None.
 
     `is_back` is True if the holder is taking back a resource after its lease expired. Quotas do not apply in that case.
@@ -90,13 +90,13 @@ def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refu
     if resource is None:
         return _check_new_resource(state, operation, is_back=is_back)
     if not resource.is_intact:
-        return being_cleaned(state, resource)
+        return being_cleaned_refusal(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
         return over_quota(
             f"resource {resource.name!r}",
             "leases_per_resource_max",
             state.bounds.leases_per_resource_max,
-            raise_limit(state),
+            advice_to_raise_limit(state),
         )
     return None if operation.cleanup is None else _check_requested_cleanups(state, operation, resource)
 
@@ -172,7 +172,7 @@ def _check_new_resource(state: State, operation: AcquireLease, *, is_back: bool)
 def _refuse_missing_resource(state: State, operation: AcquireLease) -> Refused:
     """Return the refusal for an acquire that requires a resource or generation that does not exist."""
     key = (operation.namespace, operation.resource)
-    refusal = not_found(*key)
+    refusal = not_found_refusal(*key)
     if not state.features.generations:
         return refusal
     cleaned = key in state.tombstones.rows
@@ -186,12 +186,12 @@ def _refuse_missing_resource(state: State, operation: AcquireLease) -> Refused:
 def _check_targets_available(state: State, cleanups: tuple[CleanupSpec, ...]) -> Refused | None:
     """Return a refusal for the first of these cleanups whose target is unavailable, or None if all are available."""
     for each in cleanups:
-        if refusal := may_own(state, each.target):
+        if refusal := check_target_available(state, each.target):
             return refusal
     return None
 
 
-def may_own(state: State, target: str) -> Refused | None:
+def check_target_available(state: State, target: str) -> Refused | None:
     """Return a refusal if the target overlaps another resource's target or is under embargo, or else None."""
     generation = state.targets.owner(target)
     if generation is not None:
@@ -209,7 +209,7 @@ def may_own(state: State, target: str) -> Refused | None:
     return _check_target_embargo(state, target) if state.embargoes.rows else None
 
 
-def overlapping(state: State, target: str) -> list[Resource]:
+def find_overlapping_owners(state: State, target: str) -> list[Resource]:
     """Return the resource that owns this target or a folder above it, or else the resources that own targets inside it.
 
     Finding the resources inside a target scans the whole resource table.
@@ -240,7 +240,7 @@ def _overlap_refusal(state: State, target: str, overlap: Overlap) -> Refused:
     )
 
 
-def being_cleaned(state: State, resource: Resource) -> Refused:
+def being_cleaned_refusal(state: State, resource: Resource) -> Refused:
     """Return the refusal for a request on a resource whose cleanup has begun or is a dead letter."""
     if resource.state is ResourceState.DEAD_LETTER:
         return Refused(
@@ -261,7 +261,7 @@ def being_cleaned(state: State, resource: Resource) -> Refused:
     )
 
 
-def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
+def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resource:
     """Add a new lease to its resource, and return the resource. The resource is created if it does not exist."""
     resource = state.resources.get((lease.namespace, lease.resource))
     if resource is None:
@@ -271,7 +271,7 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
         drawn_in = state.incarnation if operation.is_drawn and not operation.lost_generation else 0
         attached = transitions.create(state, lease, _requested_cleanups(operation), grace_ms, drawn_in)
     else:
-        attached = _attach_to_existing(state, operation, witnesses.with_writer(state, resource), lease)
+        attached = _attach_to_existing(state, operation, witnesses.with_wait_for_writer(state, resource), lease)
     if operation.lost_generation:
         attached = doubts.mark_if_recreated(state, attached, operation.lost_generation)
     if state.doubts.rows:
@@ -312,7 +312,7 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
     return joined
 
 
-def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) -> None:
+def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) -> None:
     """Remove an ended lease from its resource. If it was the last lease, the resource is orphaned or removed.
 
     If `keep` is True, the resource becomes permanent.
@@ -322,7 +322,7 @@ def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) 
     if keep and resource.holds and state.features.lockouts:
         resource = lockouts.remove_keep_refused_hold(state, resource, lease.holder)
     if end.expired:
-        resource = scale_ins.with_loss(state, resource, lease)
+        resource = scale_ins.with_expired_holder(state, resource, lease)
     is_last = resource.leases == (lease.id,)
     ends = _merge_lease_end(state, resource, end)
     if keep:
@@ -333,7 +333,9 @@ def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) 
         transitions.end_lease(state, resource, lease.id, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
         detail = sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
-        forget_kept(state, resource, detail, replace(why, cause=Cause.KEPT) if keep else endings.KEPT, lease.holder)
+        forget_kept_resource(
+            state, resource, detail, replace(why, cause=Cause.KEPT) if keep else endings.KEPT, lease.holder
+        )
     elif resource.cleanup is None and not resource.holds:
         forget(state, resource, sentences.no_cleanup())
     else:
@@ -379,10 +381,10 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
     state.emit(EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.orphaned(orphan.due_ms))
     if orphan.due_ms <= state.clock_ms and state.will_be_cleaned(orphan):
         # If this were left to the sweep, the sweep would appear to have a backlog after every release.
-        fall_due(state, orphan)
+        make_orphan_due(state, orphan)
 
 
-def fall_due(state: State, orphan: Resource) -> None:
+def make_orphan_due(state: State, orphan: Resource) -> None:
     """Make an orphan due when its grace ends.
 
     If its cleanups would delete something kept, mark it as blocked instead.
@@ -391,8 +393,8 @@ def fall_due(state: State, orphan: Resource) -> None:
         state.blocked.put(orphan.key, Marked(*orphan.key))
         state.note_delay(orphan)
         return
-    is_unrelated = orphan.lost_by is not None and scale_ins.is_unrelated(state, orphan)
-    transitions.fall_due(state, orphan, is_unrelated=is_unrelated)
+    is_unrelated = orphan.lost_by is not None and scale_ins.is_unrelated_to_missing_holders(state, orphan)
+    transitions.mark_due(state, orphan, is_unrelated=is_unrelated)
     state.emit(EventType.CLEANUP_DUE, orphan.namespace, orphan.name)
 
 
@@ -410,7 +412,7 @@ def forget(
     If some of its cleanups ended as kept, `outcomes` has the outcome of every cleanup. `trash` has the times until
     which each cleanup's target stays in the trash, and defaults to `resource.trash`.
     """
-    cover_late_attempts(state, resource)
+    embargo_for_late_attempts(state, resource)
     transitions.remove(state, "forget", resource)
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
@@ -424,27 +426,29 @@ def forget(
         )
 
 
-def forget_kept(state: State, resource: Resource, detail: sentences.Sentence, why: Why, holder: str = "") -> None:
+def forget_kept_resource(
+    state: State, resource: Resource, detail: sentences.Sentence, why: Why, holder: str = ""
+) -> None:
     """Remove a resource whose remaining cleanups must not run because their targets are kept.
 
     `holder` is the holder whose lease ends together with the resource, if there is one.
     """
     state.endings += endings.build_for_remaining_cleanups(resource, state.clock_ms, End.KEPT, why, holder=holder)
-    outcomes = outcomes_so_far(resource) + (KEPT,) * len(resource.cleanups_left)
+    outcomes = finished_step_outcomes(resource) + (KEPT,) * len(resource.cleanups_left)
     forget(state, resource, detail, outcomes=outcomes if state.features.step_outcomes else ())
 
 
-def note_abandoned(state: State, resource: Resource, why: Why, *, holder: str = "") -> None:
+def record_abandoned_cleanups(state: State, resource: Resource, why: Why, *, holder: str = "") -> None:
     """Record in the history that an operator has abandoned the resource's remaining cleanups.
 
     If the resource is permanent, the cleanups are recorded as kept instead.
     """
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
     for ending in endings.build_for_remaining_cleanups(resource, state.clock_ms, outcome, why, holder=holder):
-        state.endings.append(row_batches.with_rows(state, resource, ending))
+        state.endings.append(row_batches.with_row_count(state, resource, ending))
 
 
-def outcomes_so_far(resource: Resource) -> Outcomes:
+def finished_step_outcomes(resource: Resource) -> Outcomes:
     """Return the outcome of each finished cleanup step.
 
     A step that finished at a feature level that did not record outcomes is `UNREPORTED`.
@@ -492,7 +496,7 @@ def _can_hold_stop_cleanup(state: State, resource: Resource) -> bool:
     Return False if an operator's decision on the cleanup is pending, because that decision would end the cleanup
     despite the hold.
     """
-    return row_batches.are_running(state, resource) and resource.key not in state.pending_verdicts
+    return row_batches.is_deleting_in_batches(state, resource) and resource.key not in state.pending_verdicts
 
 
 def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged:
@@ -520,13 +524,13 @@ def _check_hold_quota(state: State, operation: PlaceHold, holds: tuple[Hold, ...
     most = state.bounds.holds_per_resource_max
     who = f"resource {operation.resource!r}"
     if len(holds) >= most:
-        return over_quota(who, "holds_per_resource_max", most, raise_limit(state))
+        return over_quota(who, "holds_per_resource_max", most, advice_to_raise_limit(state))
     share = max(1, most // HOLD_SHARES)
     own = sum(each.actor == operation.actor for each in holds)
     fits_client_share = own < share and len(holds) < most - share
     if operation.caller is None or fits_client_share:
         return None
-    advice = raise_limit(state)
+    advice = advice_to_raise_limit(state)
     rule = f"a client may place {share}, and {share} are kept for operators; remove a hold, or {advice}"
     return over_quota(f"for grant {operation.actor!r}, {who}", "holds_per_resource_max", most, rule)
 
@@ -550,7 +554,7 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
     return ResourceChanged(changed.revision, changed.state)
 
 
-def end_holds(state: State, resource: Resource) -> None:
+def remove_expired_holds(state: State, resource: Resource) -> None:
     """Remove the resource's expired holds. An orphan's grace then starts again, even after a failed cleanup attempt."""
     over = {hold_id: until_ms for hold_id, until_ms in resource.hold_ends if until_ms <= state.clock_ms}
     left = tuple(each for each in resource.holds if each.id not in over)
@@ -573,10 +577,10 @@ def _forget_if_unheld(state: State, resource: Resource) -> None:
     if not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
         kept = state.kept.get(resource.key)
         kept_by = None if kept is None else kept.holder
-        forget_kept(state, resource, sentences.last_hold_gone(kept_by), endings.KEPT)
+        forget_kept_resource(state, resource, sentences.last_hold_gone(kept_by), endings.KEPT)
 
 
-def not_found(namespace: str, resource: str) -> Refused:
+def not_found_refusal(namespace: str, resource: str) -> Refused:
     """Return the refusal for a resource that does not exist."""
     return Refused(Reason.RESOURCE_NOT_FOUND, f"no resource {resource!r} in namespace {namespace!r}", "resource")
 
@@ -639,7 +643,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     return ResourceChanged(changed.revision, changed.state)
 
 
-def retime(state: State, progress: Retiming) -> None:
+def apply_new_minimum_grace(state: State, progress: Retiming) -> None:
     """Recompute the due times of the next batch of orphans after their namespace's minimum grace has changed.
 
     The namespace's cleanups wait until all of its orphans have been updated.
@@ -662,10 +666,10 @@ def _recompute_due_time(state: State, orphan: Resource) -> None:
     due_ms = max(state.clock_ms, grace_ends_ms(state, orphan, max(orphan.orphaned_ms, orphan.held_until_ms)))
     if orphan.state is ORPHANED:
         if due_ms != orphan.due_ms:
-            transitions.retime(state, orphan, due_ms)
+            transitions.set_grace_end(state, orphan, due_ms)
     elif due_ms > state.clock_ms:
         state.answers.discard(orphan.key)
-        transitions.retime(state, orphan, due_ms)
+        transitions.set_grace_end(state, orphan, due_ms)
 
 
 # -- Embargoes (I1, I5) ------------------------------------------------------------------------------------------------
@@ -681,7 +685,7 @@ def _recompute_due_time(state: State, orphan: Resource) -> None:
 # - During an embargo, no resource can be created with that name, or take a target that overlaps an embargoed target.
 # - A name under embargo counts towards its namespace's `resources_max`, which limits the size of the embargo table.
 
-WITHIN_RETRY_MS = 10_000
+CONTAINS_EMBARGO_RETRY_MS = 10_000
 """The retry delay for a caller whose target contains a target that is under embargo.
 
 The delay is fixed because the target may contain many embargoed targets, whose latest end is not known.
@@ -728,7 +732,7 @@ def _check_target_embargo(state: State, target: str) -> Refused | None:
         overlap = targets.overlap(target)
         if overlap is None:
             return None
-        until_ms = state.clock_ms + WITHIN_RETRY_MS if overlap.owner is None else overlap.owner
+        until_ms = state.clock_ms + CONTAINS_EMBARGO_RETRY_MS if overlap.owner is None else overlap.owner
     why = f"an attempt to clean what was at {target!r} may still arrive"
     return _embargo_refusal(state, why, "cleanup", until_ms)
 
@@ -753,7 +757,7 @@ def _embargo_refusal(state: State, why: str, field: str, until_ms: int) -> Refus
 # handlers that cannot fence have an embargo anyway.
 
 
-def note_late_attempt(state: State, resource: Resource, claim: Claim, *, until_ms: int = 0) -> None:
+def record_late_attempt(state: State, resource: Resource, claim: Claim, *, until_ms: int = 0) -> None:
     """Record that an attempt may still delete the target until its claim's deadline, or `until_ms` if that is later."""
     key: ResourceKey = resource.key
     until_ms = max(claim.deadline_ms + 1, until_ms)
@@ -769,7 +773,7 @@ def late_attempts_end_ms(state: State, resource: Resource) -> int:
     return late.until_ms if late is not None and late.until_ms > state.clock_ms else 0
 
 
-def cover_late_attempts(state: State, resource: Resource) -> None:
+def embargo_for_late_attempts(state: State, resource: Resource) -> None:
     """Put a resource that is removed without a cleanup under embargo while an earlier attempt may still delete it."""
     if until_ms := late_attempts_end_ms(state, resource):
         extend_embargo(state, resource, until_ms)

@@ -16,7 +16,7 @@ WHY = "an earlier cluster had the same id and its keeps are lost, so the handler
 """The explanation that users see when a cleanup waits because of a reused root."""
 
 
-def note(state: State, operation: NoteReusedRoot) -> Acknowledged:
+def record_reuse(state: State, operation: NoteReusedRoot) -> Acknowledged:
     """Record that a root is reused, or remove that record."""
     if operation.is_reused:
         state.reused_roots.put(operation.progress_file, ReusedRoot(operation.progress_file))
@@ -25,6 +25,6 @@ def note(state: State, operation: NoteReusedRoot) -> Acknowledged:
     return Acknowledged()
 
 
-def holds(state: State, resource: Resource) -> bool:
+def blocks_cleanup(state: State, resource: Resource) -> bool:
     """Return True if the resource's cleanup must wait because an earlier cluster with the same id has used a root."""
     return bool(state.reused_roots.rows) and not resource.drawn_in

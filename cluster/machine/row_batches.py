@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.model import ALREADY_GONE, BatchCounts, BatchP
 from garbagetruck.cluster.machine.state import State
 
 
-def reserve(state: State, resource: Resource, batches: BatchCounts) -> None:
+def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> None:
     """Record how many batches a new claim is allowed to commit."""
     progress = state.batch_progress.get(resource.key)
     if progress is None:
@@ -61,7 +61,7 @@ def _add_counts(one: BatchCounts, other: BatchCounts) -> BatchCounts:
     return tuple(map(sum, zip_longest(one, other, fillvalue=0)))
 
 
-def are_running(state: State, resource: Resource) -> bool:
+def is_deleting_in_batches(state: State, resource: Resource) -> bool:
     """Return True if the resource's current claim deletes rows in batches.
 
     The executor of such a claim checks for a hold before each commit.
@@ -70,13 +70,13 @@ def are_running(state: State, resource: Resource) -> bool:
     return progress is not None and bool(progress.reserved)
 
 
-def have_deleted(state: State, resource: Resource) -> bool:
+def has_committed_batch(state: State, resource: Resource) -> bool:
     """Return True if at least one batch of the resource's current cleanup is known to have committed."""
     progress = state.batch_progress.get(resource.key)
     return progress is not None and progress.batches > 0 and resource.interrupted is None
 
 
-def with_rows(state: State, resource: Resource, ending: Ending) -> Ending:
+def with_row_count(state: State, resource: Resource, ending: Ending) -> Ending:
     """Return the history record `ending` with the number of deleted rows appended to its reason.
 
     The record is returned unchanged unless it describes the cleanup step that deleted rows in batches.

@@ -56,7 +56,7 @@ def is_scaled_in(state: State, scope: str, name: str) -> bool:
     return review is not None and name in review.scaled_in
 
 
-def with_loss(state: State, resource: Resource, lease: Lease) -> Resource:
+def with_expired_holder(state: State, resource: Resource, lease: Lease) -> Resource:
     """Return the resource with the holder of an expiring lease added to `lost_by`. The caller stores the result."""
     has_lost_before = resource.ends is not None and resource.ends.expired
     lost_by = resource.lost_by if has_lost_before else ()
@@ -68,7 +68,7 @@ def with_loss(state: State, resource: Resource, lease: Lease) -> Resource:
     return replace(resource, lost_by=lost_by if len(lost_by) <= LOST_BY_MAX else None)
 
 
-def is_unrelated(state: State, resource: Resource) -> bool:
+def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
     """Return True if no missing holder has a lease on the resource, and none had a lease on it that expired.
 
     For a resource that is already due, return the value that was recorded when it became due. The value is fixed then
@@ -96,14 +96,14 @@ def _are_all_present(state: State, name: str, holders: Iterable[str]) -> bool:
 # -- Reviews -----------------------------------------------------------------------------------------------------------
 
 
-def note_engaging(state: State, scope: str, missing: list[HolderKey]) -> None:
+def begin_review(state: State, scope: str, missing: list[HolderKey]) -> None:
     """Create the review record for a brake that is about to engage, or engage again, because of the `missing`
     holders.
     """
     names = {name for name, _ in missing}
     began_ms = max(departures.get_loss_record(state, name).gone_ms for name in names)
     suspects = _list_suspects(state, scope, missing)
-    if earlier := review_of(state, scope):
+    if earlier := get_review(state, scope):
         names.update(earlier.unconfirmed)
         suspects = _merge_suspects(earlier.suspects, suspects)
         # Keep the earlier time: a holder that arrived after the earlier loss does not prove that it was a scale-in.
@@ -112,7 +112,7 @@ def note_engaging(state: State, scope: str, missing: list[HolderKey]) -> None:
     state.brake_reviews.put(scope, BrakeReview(scope, began_ms, suspects, tuple(sorted(names))))
 
 
-def review_of(state: State, scope: str) -> BrakeReview | None:
+def get_review(state: State, scope: str) -> BrakeReview | None:
     """Return the latest scale-in review of the scope's brake, or None if the brake is not engaged.
 
     A brake has no stored review at first if it engaged at an older feature level, or for a single holder whose silence
@@ -129,10 +129,10 @@ def review_of(state: State, scope: str) -> BrakeReview | None:
 
 def review_if_due(state: State, scope: str) -> None:
     """Update which namespaces of an engaged brake count as scaled in, at most once every `REVIEW_MS`."""
-    review = review_of(state, scope) if state.features.scale_ins else None
+    review = get_review(state, scope) if state.features.scale_ins else None
     if review is None or state.clock_ms < review.checked_ms + REVIEW_MS:
         return
-    review = replace(review, checked_ms=state.clock_ms, suspects=suspects_of(state, review), scaled_in=())
+    review = replace(review, checked_ms=state.clock_ms, suspects=current_suspects(state, review), scaled_in=())
     knows_all_missing = brake_scopes.count_awaited_holders(state, scope) < brake_scopes.AWAITED_MAX
     if review.suspects is not None and knows_all_missing:
         review = _detect_scale_ins(state, review)
@@ -142,7 +142,7 @@ def review_if_due(state: State, scope: str) -> None:
 def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
     """Return the review with its suspects and its scaled-in namespaces updated from a sample of the current holders."""
     scope = review.scope
-    renewing = {name: renewing_holders(state, name) for name in _held_namespaces(state, scope)}
+    renewing = {name: sample_renewing_holders(state, name) for name in _held_namespaces(state, scope)}
     review = _confirm_namespaces(state, review, renewing)
     if any(renewing.values()):
         review = replace(review, renewed_ms=state.clock_ms)
@@ -205,7 +205,7 @@ Suspects = tuple[HolderKey, ...] | None
 """The missing holders that have not exited, and so may still be working. None if there are over `SUSPECTS_MAX`."""
 
 
-def suspects_of(state: State, review: BrakeReview) -> Suspects:
+def current_suspects(state: State, review: BrakeReview) -> Suspects:
     """Return the review's suspects (missing holders that may still be working) that have not exited or returned
     since.
     """
@@ -267,7 +267,7 @@ def _sample_newly_silent_holders(state: State, name: str) -> Iterator[str]:
 # -- Holders that renew ------------------------------------------------------------------------------------------------
 
 
-def renewing_holders(state: State, name: str) -> dict[str, int]:
+def sample_renewing_holders(state: State, name: str) -> dict[str, int]:
     """Return a sample of the namespace's holders that still renew, mapped to the time of each one's latest renewal.
 
     A renewal that a node made for an open stream counts, because it proves that the holder can reach the cluster. A

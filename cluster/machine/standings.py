@@ -24,7 +24,7 @@ class Standing(Enum):
     KEPT = auto()
 
 
-def standings(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
+def classify_targets(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
     """Return for each cleanup whether its target is tracked, kept or untracked.
 
     The cost depends on the depth of the targets' paths, and not on the size of the state.
@@ -65,7 +65,7 @@ class Ownership(NamedTuple):
     """True if the target has no owner, but is a folder that contains the target of some resource."""
 
 
-def ownership(state: State, target: str) -> Ownership:
+def find_ownership(state: State, target: str) -> Ownership:
     """Return which resource owns a target, and whether the target is kept or being deleted."""
     overlap = state.targets.overlap(target)
     owned_target = overlap.container if overlap and overlap.owner is not None else target

@@ -11,26 +11,26 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 
-def note_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
+def record_handler_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
     """Add a row without stores for each of these cleanups' handlers that has no row yet."""
     for each in cleanups:
         if each.handler not in state.stores.rows:
             state.stores.put(each.handler, HandlerStores(each.handler))
 
 
-def note_earlier_uses(state: State) -> None:
+def record_earlier_handler_uses(state: State) -> None:
     """Record the handlers that were in use before the cluster began to record stores.
 
     A keep does not name its handler. If any keep exists, add the row `ANY_HANDLER`, which means that any handler may
     have been used.
     """
     for resource in state.resources.values():
-        note_use(state, resource.cleanups)
+        record_handler_use(state, resource.cleanups)
     if state.keeps.rows:
         state.stores.put(ANY_HANDLER, HandlerStores(ANY_HANDLER))
 
 
-def record(state: State, operation: RecordStores) -> Acknowledged | Refused:
+def record_stores(state: State, operation: RecordStores) -> Acknowledged | Refused:
     """Record the handlers' stores. Refuse the whole operation if any of its rows was changed concurrently."""
     for row in operation.rows:
         current = state.stores.get(row.handler) or HandlerStores(row.handler)
@@ -44,7 +44,7 @@ def record(state: State, operation: RecordStores) -> Acknowledged | Refused:
     return Acknowledged()
 
 
-def note_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
+def record_root_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
     """Record or clear a root's conflict with this cluster's log. Nothing is cleaned in a root that has a conflict."""
     state.root_conflicts.discard(operation.root_id)
     if operation.conflict is not None:

@@ -59,7 +59,7 @@ def sweep(state: State) -> bool:
     namespaces_to_check: set[str] = set()
     fell_due = False
     if state.retimings.rows:
-        resources.retime(state, next(state.retimings.values()))
+        resources.apply_new_minimum_grace(state, next(state.retimings.values()))
     if keeps.has_sweep_work(state):
         keeps.sweep(state)
     budget = state.bounds.expirations_per_batch_max
@@ -129,28 +129,28 @@ def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[
 def _fire_resource_timer(state: State, kind: TimerKind, key: ResourceKey) -> bool:
     """End the grace, claim, hold or embargo whose timer is due. Return True if it was a grace."""
     if kind is _CLEANUP_DUE:
-        resources.fall_due(state, state.resources[key])
+        resources.make_orphan_due(state, state.resources[key])
         return True
     if kind is TimerKind.CLAIM:
         cleanups.expire_claim(state, state.resources[key])
     elif kind is TimerKind.HOLD:
-        resources.end_holds(state, state.resources[key])
+        resources.remove_expired_holds(state, state.resources[key])
     else:
         state.embargoes.pop(key)
     return False
 
 
-def behind(state: State) -> bool:
+def has_backlog(state: State) -> bool:
     """Return True if the sweep has a backlog: some expiry or timer is due, but has not been processed yet."""
     return bool(_list_lanes_with_work(state))
 
 
-def blocks_all(state: State) -> bool:
+def blocks_all_claims(state: State) -> bool:
     """Return True if all claims must wait until the sweep has caught up.
 
     This is never the case with the `fair_sweep` feature, under which `brakes.may_engage` decides which claims wait.
     """
-    return not state.features.fair_sweep and behind(state)
+    return not state.features.fair_sweep and has_backlog(state)
 
 
 def _has_due_change(state: State, lane: Lane) -> bool:
@@ -211,7 +211,7 @@ This is more than a batch adds, but few enough that the first sweeps after an up
 """
 
 
-def bound_stories(state: State, operation: BoundStories) -> Acknowledged:
+def set_history_age_limit(state: State, operation: BoundStories) -> Acknowledged:
     """Set the maximum age of history records. If `operation.first` is set, leave an existing limit unchanged."""
     if operation.first and state.stories_ms_max:
         return Acknowledged()
@@ -220,7 +220,7 @@ def bound_stories(state: State, operation: BoundStories) -> Acknowledged:
     return Acknowledged()
 
 
-def bound_history(state: State, mib_max: int) -> None:
+def set_history_size_limit(state: State, mib_max: int) -> None:
     """Set the memory budget of the history tables, and raise `tombstones_max` to the number of deletions that fit into
     it.
 

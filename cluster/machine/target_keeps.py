@@ -24,11 +24,11 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget
 from garbagetruck.cluster.machine.outcomes import LeaseView, Reason, Refused, TargetKept
-from garbagetruck.cluster.machine.standings import ownership
+from garbagetruck.cluster.machine.standings import find_ownership
 from garbagetruck.cluster.machine.state import State
 
 
-def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
+def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     """Make a target permanent.
 
     Refuse if the target is being deleted, or if it would be deleted by a resource that the caller did not ask to keep.
@@ -36,27 +36,27 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
     if operation.cleanup is None:
         return _keep_name(state, operation)
     target = operation.cleanup.target
-    found = ownership(state, target)
+    found = find_ownership(state, target)
     owner = found.owner
     can_keep_owner = not found.is_part and not found.is_going
     if owner is not None and owner.generation == operation.generation and can_keep_owner:
         return TargetKept(_keep_owner(state, operation, owner))
     if operation.is_repeat and quarantine.is_restore_recent(state):
-        for each in resources.overlapping(state, target):
+        for each in resources.find_overlapping_owners(state, target):
             is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
             if not found.contains_owned or is_from_before_restore:
                 lockouts.hold_for_displaced_holder(state, each)
     if owner is not None and found.is_going:
-        return resources.being_cleaned(state, owner)
+        return resources.being_cleaned_refusal(state, owner)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))
     is_contested = found.contains_owned and operation.is_destination
     owner_would_delete = owner is not None and not is_safe
     if found.is_going or is_contested or owner_would_delete:
-        refusal = resources.may_own(state, target)
+        refusal = resources.check_target_available(state, target)
         assert refusal is not None, "an owner or an embargo is at, above or within the target"
         return refusal
     keeps.remember_target(state, operation.namespace, operation.name, target)
-    stores.note_use(state, (operation.cleanup,))
+    stores.record_handler_use(state, (operation.cleanup,))
     token = state.next_token()
     if operation.is_destination or not found.is_kept:
         of_target = (operation.cleanup.handler, target, End.KEPT, operation.holder, operation.labels)
@@ -87,12 +87,14 @@ def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
     token = state.next_token()
     holder = operation.holder
     lease = Lease("", *owner.key, holder, token, 0, 0, "", state.clock_ms, ())
-    resources.attach(state, AcquireLease(operation.entered_ms, owner.namespace, "", "", owner.name, holder, 0), lease)
-    resources.detach(state, lease, LeaseEnds(holder), endings.RELEASED, keep=True)
+    resources.attach_lease(
+        state, AcquireLease(operation.entered_ms, owner.namespace, "", "", owner.name, holder, 0), lease
+    )
+    resources.detach_lease(state, lease, LeaseEnds(holder), endings.RELEASED, keep=True)
     return token
 
 
-def backup_lacked(state: State, token: int, lease: LeaseView | None, key: ResourceKey) -> bool:
+def was_keep_lost_in_restore(state: State, token: int, lease: LeaseView | None, key: ResourceKey) -> bool:
     """Return True if a keep was lost because the cluster was restored from a backup that did not contain it.
 
     `token` is the token of the keep, or of the lease whose release made the keep. `lease` is that lease, or None if the

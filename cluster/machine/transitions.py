@@ -48,28 +48,28 @@ Cause = Literal[
     "mark_expired",
     "mark_renewed",
     "mark_moved",
-    "mark_quiet",
+    "require_unchanged_period",
     "change_holds",
     "end_grace",
-    "retime",
-    "fall_due",
+    "set_grace_end",
+    "mark_due",
     "postpone",
     "claim",
-    "mark_untouched",
-    "mark_touched",
-    "mark_removed",
+    "mark_nothing_deleted",
+    "mark_possibly_deleted",
+    "add_removed_bytes",
     "await_verdict",
     "retry_later",
-    "give_up",
-    "await_revival",
-    "revive",
+    "make_dead_letter",
+    "mark_for_automatic_retry",
+    "retry_dead_letter",
     "retry_now",
     "retarget",
     "mark_restored",
-    "mark_doubted",
+    "mark_in_doubt",
     "end_doubt",
-    "ask_again",
-    "next_step",
+    "restart_at_first_step",
+    "advance_to_next_step",
     "cleaned",
     "forget",
 ]
@@ -86,8 +86,8 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "mark_expired": LIVE,
         "mark_renewed": LIVE,
         "mark_moved": LIVE,
-        "mark_quiet": LIVE,
-        "mark_doubted": LIVE,
+        "require_unchanged_period": LIVE,
+        "mark_in_doubt": LIVE,
         "end_doubt": LIVE,
         "change_holds": LIVE,
         "forget": GONE,
@@ -97,8 +97,8 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "change_holds": ORPHANED,
         "end_grace": ORPHANED,
         "end_doubt": ORPHANED,
-        "retime": ORPHANED,
-        "fall_due": DUE,
+        "set_grace_end": ORPHANED,
+        "mark_due": DUE,
         "forget": GONE,
     },
     DUE: {
@@ -106,28 +106,28 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "change_holds": DUE,
         "end_grace": DUE,
         "end_doubt": DUE,
-        "retime": ORPHANED,  # Allowed only before the resource's first claim.
+        "set_grace_end": ORPHANED,  # Allowed only before the resource's first claim.
         "postpone": DUE,
         "claim": CLAIMED,
-        "give_up": DEAD_LETTER,
+        "make_dead_letter": DEAD_LETTER,
         "retry_now": DUE,
         "retarget": DUE,
         "mark_restored": DUE,
-        "ask_again": DUE,
-        "next_step": DUE,
+        "restart_at_first_step": DUE,
+        "advance_to_next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
     },
     CLAIMED: {
         "change_holds": CLAIMED,  # A new hold is allowed only while the cleanup deletes rows in batches.
         "end_grace": CLAIMED,
-        "mark_untouched": CLAIMED,
-        "mark_touched": CLAIMED,
-        "mark_removed": CLAIMED,
+        "mark_nothing_deleted": CLAIMED,
+        "mark_possibly_deleted": CLAIMED,
+        "add_removed_bytes": CLAIMED,
         "await_verdict": CLAIMED,
         "retry_later": DUE,
-        "give_up": DEAD_LETTER,
-        "next_step": DUE,
+        "make_dead_letter": DEAD_LETTER,
+        "advance_to_next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
     },
@@ -136,12 +136,12 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "change_holds": DEAD_LETTER,
         "end_grace": DEAD_LETTER,
         "end_doubt": DEAD_LETTER,
-        "await_revival": DEAD_LETTER,
-        "revive": DUE,
+        "mark_for_automatic_retry": DEAD_LETTER,
+        "retry_dead_letter": DUE,
         "retry_now": DUE,
         "retarget": DEAD_LETTER,
         "mark_restored": DEAD_LETTER,
-        "next_step": DUE,
+        "advance_to_next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
     },
@@ -301,13 +301,17 @@ def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
     return _apply_transition(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
 
 
-def mark_quiet(state: State, resource: Resource, quiet_ms: int) -> None:
+def require_unchanged_period(state: State, resource: Resource, quiet_ms: int) -> None:
     """Require the resource's thing to be unchanged for at least `quiet_ms` before its deletion.
 
     The revision is unchanged.
     """
     _apply_transition(
-        state, "mark_quiet", resource, replace(resource, quiet_ms=max(resource.quiet_ms, quiet_ms)), revisions=0
+        state,
+        "require_unchanged_period",
+        resource,
+        replace(resource, quiet_ms=max(resource.quiet_ms, quiet_ms)),
+        revisions=0,
     )
 
 
@@ -351,15 +355,15 @@ def end_grace(state: State, resource: Resource, due_ms: int, why: Why | None) ->
     return _apply_transition(state, "end_grace", resource, replace(resource, due_ms=due_ms, grace_ended=True, why=why))
 
 
-def retime(state: State, resource: Resource, due_ms: int) -> None:
+def set_grace_end(state: State, resource: Resource, due_ms: int) -> None:
     """Set a new end for the resource's grace. A resource that was already due becomes an orphan again."""
     assert not resource.claims, "a generation has no grace after its first claim"
-    _apply_transition(state, "retime", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
+    _apply_transition(state, "set_grace_end", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
 
 
-def fall_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
+def mark_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
     """Mark an orphan as due for cleanup. `is_unrelated` is True if none of its former holders is currently missing."""
-    _apply_transition(state, "fall_due", resource, replace(resource, is_unrelated=is_unrelated))
+    _apply_transition(state, "mark_due", resource, replace(resource, is_unrelated=is_unrelated))
 
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
@@ -398,22 +402,24 @@ def claim(state: State, resource: Resource, new_claim: Claim, size_bytes: int | 
     return changed
 
 
-def mark_untouched(state: State, resource: Resource) -> Resource:
+def mark_nothing_deleted(state: State, resource: Resource) -> Resource:
     """Record that the running attempt has deleted nothing, and never will. The revision is unchanged."""
     changed = replace(resource, untouched_claims=resource.untouched_claims + 1)
-    return _apply_transition(state, "mark_untouched", resource, changed, revisions=0)
+    return _apply_transition(state, "mark_nothing_deleted", resource, changed, revisions=0)
 
 
-def mark_touched(state: State, resource: Resource, if_gone: CleanupOutcome, trash: TrashTimes = ()) -> Resource:
+def mark_possibly_deleted(
+    state: State, resource: Resource, if_gone: CleanupOutcome, trash: TrashTimes = ()
+) -> Resource:
     """Record that the running attempt has deleted something, or may have. The revision is unchanged.
 
     `if_gone` is the outcome to report if a later attempt finds that the target no longer exists.
     """
     changed = replace(resource, if_gone=if_gone, trash=trash or resource.trash)
-    return _apply_transition(state, "mark_touched", resource, changed, revisions=0)
+    return _apply_transition(state, "mark_possibly_deleted", resource, changed, revisions=0)
 
 
-def mark_removed(state: State, resource: Resource, removed_bytes: int | None) -> Resource:
+def add_removed_bytes(state: State, resource: Resource, removed_bytes: int | None) -> Resource:
     """Add the bytes that the running attempt deleted to the cleanup's total. The revision is unchanged.
 
     If `removed_bytes` is None, the total becomes unknown.
@@ -421,7 +427,7 @@ def mark_removed(state: State, resource: Resource, removed_bytes: int | None) ->
     if resource.removed_bytes is None or removed_bytes == 0:
         return resource
     total = None if removed_bytes is None else min(resource.removed_bytes + removed_bytes, BYTES_MAX)
-    return _apply_transition(state, "mark_removed", resource, replace(resource, removed_bytes=total), revisions=0)
+    return _apply_transition(state, "add_removed_bytes", resource, replace(resource, removed_bytes=total), revisions=0)
 
 
 def await_verdict(state: State, resource: Resource) -> Resource:
@@ -437,20 +443,24 @@ def retry_later(state: State, resource: Resource, *, due_ms: int, failures: int,
     return _apply_reschedule(state, "retry_later", resource, changed)
 
 
-def give_up(state: State, resource: Resource, error: Sentence) -> Resource:
+def make_dead_letter(state: State, resource: Resource, error: Sentence) -> Resource:
     """Stop retrying the cleanup, which makes the resource a dead letter."""
     changed = replace(resource, due_ms=0, failures=resource.failures + 1, claim=None, last_error=error)
-    return _apply_reschedule(state, "give_up", resource, changed)
+    return _apply_reschedule(state, "make_dead_letter", resource, changed)
 
 
-def await_revival(state: State, resource: Resource) -> None:
+def mark_for_automatic_retry(state: State, resource: Resource) -> None:
     """Mark a dead letter to be retried once when its handler works again. The revision is unchanged."""
-    _apply_transition(state, "await_revival", resource, replace(resource, revival=Revival.AWAITED), revisions=0)
+    _apply_transition(
+        state, "mark_for_automatic_retry", resource, replace(resource, revival=Revival.AWAITED), revisions=0
+    )
 
 
-def revive(state: State, resource: Resource) -> Resource:
+def retry_dead_letter(state: State, resource: Resource) -> Resource:
     """Make a dead letter due for its single automatic retry, because its handler works again."""
-    return _apply_reschedule(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
+    return _apply_reschedule(
+        state, "retry_dead_letter", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT)
+    )
 
 
 def retry_now(state: State, resource: Resource) -> Resource:
@@ -467,7 +477,9 @@ def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource
     return _apply_transition(state, "retarget", resource, changed, revisions=0)
 
 
-def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes, trash: TrashTimes) -> Resource:
+def advance_to_next_step(
+    state: State, resource: Resource, steps: Steps, outcomes: Outcomes, trash: TrashTimes
+) -> Resource:
     """Advance the resource to the current step of `steps`.
 
     That cleanup is due immediately, with no failures counted.
@@ -482,7 +494,7 @@ def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes
         claims=steps.claims_before,
         restored=False,
     )
-    return _apply_reschedule(state, "next_step", resource, changed)
+    return _apply_reschedule(state, "advance_to_next_step", resource, changed)
 
 
 # -- After a restore ---------------------------------------------------------------------------------------------------
@@ -493,10 +505,10 @@ def mark_restored(state: State, resource: Resource, *, restored: bool) -> Resour
     return _apply_transition(state, "mark_restored", resource, replace(resource, restored=restored), revisions=0)
 
 
-def mark_doubted(state: State, resource: Resource, doubt_token: int) -> Resource:
+def mark_in_doubt(state: State, resource: Resource, doubt_token: int) -> Resource:
     """Mark the resource as in doubt: a restore may have lost a request to keep it. The revision is unchanged."""
     return _apply_transition(
-        state, "mark_doubted", resource, replace(resource, doubt_token=doubt_token, erased_in=0), revisions=0
+        state, "mark_in_doubt", resource, replace(resource, doubt_token=doubt_token, erased_in=0), revisions=0
     )
 
 
@@ -508,7 +520,7 @@ def end_doubt(state: State, resource: Resource) -> Resource:
     return _apply_transition(state, "end_doubt", resource, replace(resource, erased_in=state.incarnation), revisions=0)
 
 
-def ask_again(state: State, resource: Resource) -> Resource:
+def restart_at_first_step(state: State, resource: Resource) -> Resource:
     """Suspend the current cleanup step after a restore, and return to the first step.
 
     The first step's handler runs again because it may keep or postpone the whole resource.
@@ -516,14 +528,14 @@ def ask_again(state: State, resource: Resource) -> Resource:
     suspended = Interrupted(resource.step, resource.outcomes, resource.trash, resource.first_identity, resource.if_gone)
     return _apply_transition(
         state,
-        "ask_again",
+        "restart_at_first_step",
         resource,
         replace(_with_current_step(resource, 0), outcomes=(), trash=(), interrupted=suspended),
     )
 
 
 def resume_step(state: State, resource: Resource) -> Resource:
-    """Return to the cleanup step that `ask_again` suspended, and make it due immediately."""
+    """Return to the cleanup step that `restart_at_first_step` suspended, and make it due immediately."""
     suspended = resource.interrupted
     assert suspended is not None, "only a suspended step is resumed"
     changed = replace(
@@ -535,7 +547,7 @@ def resume_step(state: State, resource: Resource) -> Resource:
         due_ms=state.clock_ms,
         interrupted=None,
     )
-    return _apply_reschedule(state, "next_step", resource, changed)
+    return _apply_reschedule(state, "advance_to_next_step", resource, changed)
 
 
 def _with_current_step(resource: Resource, step: int) -> Resource:

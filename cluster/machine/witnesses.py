@@ -28,17 +28,17 @@ LOCKED_MS_MAX = 600_000
 """How long a file may stay locked after its last lease has ended before the operator is notified."""
 
 
-def note_death(state: State, lease: Lease) -> None:
+def record_holder_death(state: State, lease: Lease) -> None:
     """Require a temporary thing to stay unchanged for a while before its deletion, because its holder has died.
 
     A child process of the holder may still be writing. Call this just before a heartbeat lease expires.
     """
     if state.features.witnesses and DRAWN_NAME.search(lease.resource):
         resource = state.resources[lease.namespace, lease.resource]
-        transitions.mark_quiet(state, resource, min(lease.ttl_ms, QUIET_MS_MAX))
+        transitions.require_unchanged_period(state, resource, min(lease.ttl_ms, QUIET_MS_MAX))
 
 
-def with_writer(state: State, orphan: Resource) -> Resource:
+def with_wait_for_writer(state: State, orphan: Resource) -> Resource:
     """Return the orphan with `Resource.quiet_ms` set if it is a temporary thing whose cleanup is waiting for a writer.
 
     Call this when the orphan gets a new lease, so that the wait also applies after that lease. The caller stores the
@@ -51,7 +51,7 @@ def with_writer(state: State, orphan: Resource) -> Resource:
     return orphan
 
 
-def quiet_ms(state: State, resource: Resource) -> int | None:
+def required_unchanged_ms(state: State, resource: Resource) -> int | None:
     """Return how long a due resource's thing must have been unchanged before the handler may delete it.
 
     0 means that the handler checks only the thing's lock. None means that it checks nothing, because an operator has
@@ -92,7 +92,7 @@ def _may_wait_for_writer(state: State, resource: Resource) -> bool:
     return waited_ms < state.namespaces[resource.namespace].silence_wait_ms
 
 
-def locked(state: State) -> list[Resource]:
+def find_long_locked_orphans(state: State) -> list[Resource]:
     """Return the orphans that are still locked more than `LOCKED_MS_MAX` after their last lease ended, oldest first."""
     found = (state.resources[key] for key in state.answers.locked)
     late = (each for each in found if each.orphaned_ms + LOCKED_MS_MAX < state.clock_ms)

@@ -227,7 +227,7 @@ def check_resource_indexes(state: State) -> None:
     assert all(state.resources[key] in state.ready for key in ready), "each is in the queue of its like"
     awaited = [each.generation for each in state.resources.values() if each.revival is Revival.AWAITED]
     assert sorted(each for some in state.awaiting_revival.values() for each in some) == awaited
-    if not sweep.behind(state):
+    if not sweep.has_backlog(state):
         assert ready == claimable
 
 

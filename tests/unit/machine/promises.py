@@ -43,7 +43,7 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionsRenewed,
     TargetKept,
 )
-from garbagetruck.cluster.machine.resources import outcomes_so_far
+from garbagetruck.cluster.machine.resources import finished_step_outcomes
 from tests.support.integrity import state_of
 
 Key = tuple[str, str]
@@ -290,7 +290,7 @@ class Promises:
             if each.steps is not None and each.interrupted is None:
                 recorded = machine.deletions(bool, 0, 1_000).items
                 done = [row.cleanup for row in recorded if row.generation == each.generation]
-                ended = zip(each.cleanups, outcomes_so_far(each), strict=False)
+                ended = zip(each.cleanups, finished_step_outcomes(each), strict=False)
                 expected = [step for step, outcome in ended if outcome is not KEPT]
                 forgotten = len(expected) - len(done) if 0 < machine.stories_ms_max < machine.clock_ms else 0
                 assert done == expected[forgotten:], "a step was skipped or repeated"

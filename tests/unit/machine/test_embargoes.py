@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.outcomes import (
     Refused,
     ResourceChanged,
 )
-from garbagetruck.cluster.machine.resources import WITHIN_RETRY_MS
+from garbagetruck.cluster.machine.resources import CONTAINS_EMBARGO_RETRY_MS
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
@@ -74,7 +74,7 @@ def test_i1_i5_name_is_blocked_until_embargo_ends(log: MachineDriver) -> None:
 def test_i1_embargo_blocks_target_under_other_name(log: MachineDriver, target: str, left: str) -> None:
     free_ms = cleaned(log) + EMBARGO_MS + 1
     why = refusal_of(log, "other", target)
-    told = free_ms - log.at_ms if left == "all" else WITHIN_RETRY_MS
+    told = free_ms - log.at_ms if left == "all" else CONTAINS_EMBARGO_RETRY_MS
     assert (why.field, why.retry_after_ms) == ("cleanup", told)
     log.lease("third")
     assert refusal_of(log, "third", target).field == "cleanup", "nor by giving a cleanup to what had none"

@@ -25,7 +25,7 @@ def test_i1_claim_needs_due_and_excludes_leases():
     "change",
     [
         lambda state, live: transitions.claim(state, live, Claim(9, 1, 1, "n1", 9_000, ""), None),
-        transitions.fall_due,
+        transitions.mark_due,
         lambda state, live: transitions.remove(state, "cleaned", live),
     ],
     ids=["claim", "fall_due", "cleaned"],
