@@ -26,7 +26,7 @@ def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> fl
     for number in range(count):
         cleanup = CleanupSpec(model.cleanup.handler, (), f"{model.cleanup.target}-kept-{number}")
         keeps.remember(state, replace(model, name=f"kept-{number}", cleanup=cleanup))
-        state.digest.keep_up()
+        state.digest.flush_if_needed()
     grown_mib = resident_mib() - before_mib
     framing = Framing(header)
     with path.open("wb") as output:

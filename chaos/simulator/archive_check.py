@@ -86,7 +86,7 @@ class ArchiveCheck:
     def _make(self, source: StoredSource) -> tuple[State, Succession]:
         """Rebuild the state as a restoring node would, and check the incarnation that follows."""
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
-        state, succession = restoring.read_former(framed(pieces_of(self.storage, source, wanted)))
+        state, succession = restoring.read_without_succession(framed(pieces_of(self.storage, source, wanted)))
         assert succession is not None, "it is told by what it is made of"
         return state, succession
 

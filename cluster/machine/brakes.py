@@ -205,7 +205,9 @@ def record_overdue_session(state: State, session: Session) -> None:
 
     The caller must evaluate the brakes afterwards, with `brakes.evaluate_namespace_brake` and `evaluate_fleet_brake`.
     """
-    departures.record_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
+    departures.record_silence(
+        state, (session.namespace, session.holder), state.last_heartbeat_ms(session), has_stream=True
+    )
     _record_missing_holder(state, session.namespace, session.holder)
 
 
@@ -475,7 +477,7 @@ def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, r
     _forget_missing_holders(state, scope)
     state.brake_reviews.discard(scope)
     wait_ms = _wait_after_release_ms(state, scope, waits=waits, returning=returning)
-    brake_scopes.mark_released(state, scope, state.passed_ms(wait_ms))
+    brake_scopes.mark_released(state, scope, state.time_after_ms(wait_ms))
     event_type = EventType.FLEET_BRAKE_RELEASED if scope == FLEET else EventType.BRAKE_RELEASED
     state.emit(event_type, scope, detail=reason)
 

@@ -202,7 +202,7 @@ def _apply_not_gone_report(
         resource = transitions.mark_nothing_deleted(state, resource)
     if result in _PROGRESS:
         if not untouched:
-            resources.record_late_attempt(state, resource, current_claim, until_ms=state.passed_ms(again_in_ms))
+            resources.record_late_attempt(state, resource, current_claim, until_ms=state.time_after_ms(again_in_ms))
         return _schedule_continuation(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
         return _record_report_with_pending_verdict(state, resource, current_claim, EventType.CLEANUP_FAILED, error)
@@ -384,9 +384,9 @@ def _mark_for_auto_retry(state: State, resource: Resource) -> None:
 def _auto_retry_dead_letters(state: State, handler: str) -> None:
     """Retry a few dead letters of a handler that has just succeeded. Each retry that succeeds triggers more retries."""
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_PER_SUCCESS_MAX]:
-        dead = state.resources.of_generation(generation)
+        dead = state.resources.get_by_generation(generation)
         _recheck_first_step_if_restored(state, transitions.retry_dead_letter(state, dead))
-        state.chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
+        state.emit_to_chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
 
 
 def _schedule_continuation(
@@ -420,7 +420,7 @@ def _emit_progress_event(
     """
     detail = sentences.reported(current_claim, text)
     if is_first:
-        state.chronicle(event, resource, detail, token=current_claim.token)
+        state.emit_to_chronicle(event, resource, detail, token=current_claim.token)
     else:
         state.emit(event, *resource.key, token=current_claim.token, detail=detail)
 
@@ -446,7 +446,7 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
         due_ms = max(due_ms, state.clock_ms + len(state.answers.locked) * PAUSE_MS_PER_LOCK)
     transitions.postpone(state, resource, due_ms)
     if is_first_answer:  # record only the first response, because the handler may repeat it for years
-        state.chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))
+        state.emit_to_chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))
     return CleanupReported(ResourceState.DUE, due_ms)
 
 
@@ -665,7 +665,7 @@ def _complete_current_cleanup(
         all_outcomes = outcomes if is_cleaned else ()
         event_outcome = overall_outcome(all_outcomes) if all_outcomes else outcome
         until_ms = max(trash) if is_cleaned and trash else trash_until_ms
-        done_event = state.chronicle(
+        done_event = state.emit_to_chronicle(
             kind,
             resource,
             detail,
@@ -678,10 +678,10 @@ def _complete_current_cleanup(
         tombstone = _build_tombstone(state, resource, done_event, outcome, steps=steps, outcomes=outcomes, trash=trash)
         tombstones_max = state.bounds.tombstones_max
         if tombstone.number and is_listed:
-            state.deletions.keep(tombstone.number, tombstone, tombstones_max)
+            state.deletions.put_and_evict(tombstone.number, tombstone, tombstones_max)
         if is_cleaned:
             transitions.remove(state, "cleaned", resource)
-            state.tombstones.keep(resource.key, tombstone, tombstones_max)
+            state.tombstones.put_and_evict(resource.key, tombstone, tombstones_max)
             return None
     if steps is None or not later:
         resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes, trash=trash)
@@ -727,7 +727,9 @@ def _record_report_with_pending_verdict(
 
     The claim stays in place until its deadline, because the attempt may still take effect.
     """
-    state.chronicle(kind, resource, sentences.reported_under_verdict(current_claim, error), token=current_claim.token)
+    state.emit_to_chronicle(
+        kind, resource, sentences.reported_under_verdict(current_claim, error), token=current_claim.token
+    )
     return CleanupReported(resource.state, current_claim.deadline_ms + 1)
 
 
@@ -750,7 +752,7 @@ def _schedule_retry(
     delay_ms = max(delay_ms, not_before_ms - state.clock_ms)
     changed = transitions.retry_later(state, resource, due_ms=state.clock_ms + delay_ms, failures=failures, error=error)
     detail = sentences.reported_with_retry(current_claim, error, delay_ms)
-    state.chronicle(EventType.CLEANUP_FAILED, resource, detail, token=current_claim.token)
+    state.emit_to_chronicle(EventType.CLEANUP_FAILED, resource, detail, token=current_claim.token)
     return changed
 
 
@@ -772,7 +774,7 @@ def _make_dead_letter(state: State, resource: Resource, error: Sentence) -> Reso
     """Stop retrying the resource's cleanup, and record `error` as the reason."""
     state.answers.discard(resource.key)
     changed = transitions.make_dead_letter(state, resource, error)
-    state.chronicle(EventType.CLEANUP_DEAD_LETTER, resource, error)
+    state.emit_to_chronicle(EventType.CLEANUP_DEAD_LETTER, resource, error)
     return changed
 
 
@@ -838,7 +840,7 @@ def mark_restored(state: State) -> None:
         return
     states = (ResourceState.DUE, ResourceState.DEAD_LETTER)
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
-    for resource in map(state.resources.of_generation, sorted(chain.from_iterable(waiting))):
+    for resource in map(state.resources.get_by_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
             row_batches.end_claim(state, resource, None)  # any batches reported after the backup are unknown
             _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
@@ -889,7 +891,9 @@ def _discard_dead_letter(state: State, operation: SettleCleanup, resource: Resou
         return _refuse_not_dead_letter(resource)
     if refusal := _check_removal(state, resource):
         return refusal
-    state.chronicle(EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor)
+    state.emit_to_chronicle(
+        EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor
+    )
     resources.record_abandoned_cleanups(state, resource, Why(Cause.DISCARDED, operation.actor, operation.reason))
     resources.forget(state, resource, sentences.discarded(operation.actor))
     return ResourceChanged(resource.revision + 1, ResourceState.DEAD_LETTER)
@@ -936,7 +940,7 @@ def _retry_now(state: State, resource: Resource, actor: str, reason: str) -> Res
     if resource.restored and sentences.read_made_again(resource.last_error):
         resource = transitions.mark_restored(state, resource, restored=False)
     changed = _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
-    state.chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
+    state.emit_to_chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -963,7 +967,7 @@ def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resour
         if resources.late_attempts_end_ms(state, resource):
             reported_state = ResourceState.CLAIMED
         detail = sentences.verdict_given(pending.verdict, pending.reason)
-        state.chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
+        state.emit_to_chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
         _apply_verdict(state, resource, pending)
         if resource.key in state.resources:  # the resource has a further cleanup, which is due now
             reported_state = ResourceState.DUE
@@ -974,7 +978,7 @@ def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resour
     changed = transitions.await_verdict(state, resource)
     state.pending_verdicts.put(key, pending)
     detail = sentences.verdict_pending(pending.verdict, pending.reason, resource.claim)
-    state.chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
+    state.emit_to_chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 

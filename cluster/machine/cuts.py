@@ -56,7 +56,7 @@ def evaluate_session_silence(state: State, session: Session) -> None:
     """
     is_judged = _get_verdict(state, _silence_of_session(state.overdue[session.id])).in_namespace is not None
     if not is_judged:
-        _evaluate_silences_near(state, session.namespace, state.heard_ms(session))
+        _evaluate_silences_near(state, session.namespace, state.last_heartbeat_ms(session))
 
 
 def evaluate_idle_silences(state: State, name: str) -> None:

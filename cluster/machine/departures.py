@@ -75,7 +75,7 @@ def record_if_heartbeat_late(state: State, session: Session) -> None:
     followed by a close that was caused by a timeout, while the client is still running.
     """
     stream = state.streams.rows[session.id]
-    if 0 < stream.on_time_ms <= state.clock_ms - state.heard_ms(session):
+    if 0 < stream.on_time_ms <= state.clock_ms - state.last_heartbeat_ms(session):
         state.streams.put(session.id, replace(stream, steady_ms=state.clock_ms + stream.on_time_ms // 2))
 
 
@@ -88,7 +88,7 @@ def should_record_close(state: State, session_id: str, stream_id: str) -> bool:
     session = state.sessions.get(session_id)
     if stream is None or session is None or stream.stream_id != stream_id:
         return False
-    if state.heard_ms(session) < stream.steady_ms:
+    if state.last_heartbeat_ms(session) < stream.steady_ms:
         return False
     is_already_recorded = is_stream_closed(state, session) if state.features.silence_waits else stream.is_closed
     is_counted = state.features.idle_holders or session_id in state.leases_by_session
@@ -99,7 +99,7 @@ def record_stream_closed(state: State, operation: NoteStreamClosed) -> Acknowled
     """Record that the client closed a session's stream, unless the session has since renewed or opened a new stream."""
     if should_record_close(state, operation.session_id, operation.stream_id):
         session = state.sessions[operation.session_id]
-        if (session.namespace, state.heard_ms(session)) == (operation.namespace, operation.heard_ms):
+        if (session.namespace, state.last_heartbeat_ms(session)) == (operation.namespace, operation.heard_ms):
             closed = replace(state.streams[session.id], heard_ms=operation.heard_ms, is_closed=True)
             if state.features.scale_ins:
                 closed = replace(closed, closed_ms=state.clock_ms)
@@ -126,7 +126,7 @@ def is_exit_detectable(state: State, session: Session) -> bool:
 def is_renewing(state: State, session: Session, since_ms: int) -> bool:
     """Return True if the session was renewed after `since_ms`, its heartbeats are on time, and no close is recorded."""
     on_time_since_ms = state.clock_ms - session.ttl_ms // 2
-    return state.heard_ms(session) > max(since_ms, on_time_since_ms) and not is_stream_closed(state, session)
+    return state.last_heartbeat_ms(session) > max(since_ms, on_time_since_ms) and not is_stream_closed(state, session)
 
 
 def is_connected(state: State, session: Session) -> bool:
@@ -136,7 +136,9 @@ def is_connected(state: State, session: Session) -> bool:
     """
     if session.id not in state.overdue.rows:
         return True
-    wait_ends_ms = state.heard_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
+    wait_ends_ms = (
+        state.last_heartbeat_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
+    )
     return session.deadline_ms != wait_ends_ms and session.deadline_ms <= state.clock_ms + session.ttl_ms
 
 

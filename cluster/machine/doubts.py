@@ -84,4 +84,4 @@ def build_index(state: State) -> None:
         for resource_state in ResourceState:
             generations = state.generations.after((doubt.namespace, resource_state), 0)
             for generation in takewhile(doubt.generation_max.__ge__, generations):
-                update_index(state, state.resources.of_generation(generation))
+                update_index(state, state.resources.get_by_generation(generation))

@@ -44,7 +44,7 @@ def record_session_expiry(state: State, session: Session) -> bool:
     key = (session.namespace, session.holder)
     if not state.features.idle_holders or not _is_idle(state, key):
         return False
-    heard_ms = state.heard_ms(session)
+    heard_ms = state.last_heartbeat_ms(session)
     if departures.has_no_contact_since_restore(state, heard_ms):
         return False
     has_exited = departures.is_stream_closed(state, session)
@@ -53,7 +53,7 @@ def record_session_expiry(state: State, session: Session) -> bool:
     departures.record_departure_time(state, session.namespace, gone_ms)
     _forget_old_losses(state)
     state.idle_losses.discard(key)  # reinsert the holder, to keep the table ordered by expiry time
-    state.idle_losses.keep(key, IdleLoss(*key, heard_ms, state.clock_ms, is_silent, has_exited), COUNTED_MAX)
+    state.idle_losses.put_and_evict(key, IdleLoss(*key, heard_ms, state.clock_ms, is_silent, has_exited), COUNTED_MAX)
     return is_silent
 
 

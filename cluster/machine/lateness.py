@@ -142,14 +142,14 @@ def _oldest_of_each_group(state: State) -> Iterator[tuple[Resource, Wait, int]]:
 
     The reason is the resource's own, and ignores pauses, brakes and unavailable handlers.
     """
-    of_generation = state.resources.of_generation
+    get_by_generation = state.resources.get_by_generation
     for host in state.ready.hosts():
         yield from ((each, Wait.DUE, each.due_ms) for each in _first_of_each_ready_queue(state, host))
     for each in state.delays.oldest():
-        yield of_generation(each.generation), each.group.reason, each.since_ms
+        yield get_by_generation(each.generation), each.group.reason, each.since_ms
     for key in state.generations.counts:
         if key[1] is CLAIMED:
-            claimed = map(of_generation, islice(state.generations.after(key, 0), CLAIMS_SAMPLED_MAX))
+            claimed = map(get_by_generation, islice(state.generations.after(key, 0), CLAIMS_SAMPLED_MAX))
             yield from ((each, Wait.CLAIM, state.first_due_ms(each)) for each in claimed)
     for lane in state.timers.due_lanes(state.clock_ms):
         _, is_lease_lane = lane

@@ -147,7 +147,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     elif is_admitted:
         comebacks.record_ticket_admission(state, operation.ticket_id, lease)
     if operation.renewed:
-        state.note_renewer(lease.namespace, lease.holder)
+        state.record_renewer(lease.namespace, lease.holder)
         if state.features.causes and not kind:
             resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
     brakes.record_holder_return(state, namespace, holder)
@@ -316,7 +316,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
         if lease.holder != holder:
             holder = lease.holder
             if renewers is not None and holder not in renewers:
-                state.note_renewer(namespace, holder)
+                state.record_renewer(namespace, holder)
             if is_brake_waiting:
                 brakes.record_holder_return(state, namespace, holder)
     state.leases.prolong(prolonged)
@@ -493,7 +493,9 @@ def remove_lease(
     if state.lockouts.rows:
         lockouts.remove_lease_marks(state, lease)
     ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
-    state.ended_leases.keep(lease.id, _build_ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max)
+    state.ended_leases.put_and_evict(
+        lease.id, _build_ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max
+    )
     kind = _EXPIRED if reason in EXPIRY else _RELEASED
     _emit_lease_event(state, kind, lease, detail or sentences.END_REASONS[reason])
 
@@ -610,7 +612,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     lockouts.note_accepted_call(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
     if brakes.known_renewing_holders(state, session.namespace) is not None:
-        state.note_renewer(session.namespace, session.holder)
+        state.record_renewer(session.namespace, session.holder)
     brakes.record_holder_return(state, session.namespace, session.holder)
     return SessionOpened(view_session(state, session, state.clock_ms))
 
@@ -632,7 +634,7 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
         lockouts.note_accepted_call(state, lockouts.session_key(session.id), caller)
     renewers = brakes.known_renewing_holders(state, session.namespace)
     if renewers is not None and session.holder not in renewers:
-        state.note_renewer(session.namespace, session.holder)
+        state.record_renewer(session.namespace, session.holder)
     if brakes.is_waiting_for_holders(state, session.namespace):
         brakes.record_holder_return(state, session.namespace, session.holder)
     deadline_ms = state.clock_ms + session.ttl_ms
@@ -709,7 +711,7 @@ def end_session(
     """End a session that expired or was closed. Its leases count as ended immediately, and the sweep removes them
     later.
     """
-    heard_ms = state.heard_ms(session)
+    heard_ms = state.last_heartbeat_ms(session)
     state.drop_session(session)
     ended = EndedSession(
         session.id,
@@ -742,7 +744,7 @@ def retire_session(state: State, ended: EndedSession) -> None:
     state.draining.discard(ended.id)
     state.streams.discard(ended.id)
     state.lockouts.discard(lockouts.session_key(ended.id))
-    state.ended_sessions.keep(ended.id, ended, state.bounds.ended_sessions_max)
+    state.ended_sessions.put_and_evict(ended.id, ended, state.bounds.ended_sessions_max)
 
 
 # -- Views: computed when read, never stored ---------------------------------------------------------------------------

@@ -43,7 +43,7 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import Caller, NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Acknowledged
-from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, time_of_moment
+from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, to_wall_clock_ms
 
 LATE_REFUSAL_MS_MAX = 60_000
 """How long after a lease's end a refused call still places a hold, because the call may have been in flight."""
@@ -126,7 +126,7 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
     for lease, hold_id in _find_leases_needing_hold(state, refusal):
         _place_hold_for_lease(state, lease, hold_id, why)
     for awaited in _find_holds_to_await(state, refusal):
-        state.awaited_holds.keep((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
+        state.awaited_holds.put_and_evict((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
         place_awaited_hold(state, (awaited.namespace, awaited.name))
     for resource, holder in _find_orphans_needing_hold(state, refusal):
         _place_hold(state, resource, REFUSED_HOLD, why, holder)
@@ -319,7 +319,9 @@ def note_session_end(state: State, session: Session, heard_ms: int) -> None:
 def is_refused(state: State, session: Session) -> bool:
     """Return True if a refusal is recorded since the session's last renewal, so that its expiry would place holds."""
     key = session_key(session.id)
-    return bool(_find_refusal_since(state, key, 0) or _find_shared_mark(state, session, key, state.heard_ms(session)))
+    return bool(
+        _find_refusal_since(state, key, 0) or _find_shared_mark(state, session, key, state.last_heartbeat_ms(session))
+    )
 
 
 def _find_shared_mark(state: State, subject: Lease | Session, key: str, since_ms: int) -> Lockout | None:
@@ -366,7 +368,7 @@ def hold_if_locked_out(state: State, lease: Lease) -> None:
 
 def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
     """Return True unless the time of day is known, and is safely before the expiry of the marked certificate."""
-    now_unix_ms = time_of_moment(state, state.clock_ms)
+    now_unix_ms = to_wall_clock_ms(state, state.clock_ms)
     is_certainly_valid = 0 < now_unix_ms < mark.expires_unix_ms - OFF_MS_MAX
     return not is_certainly_valid
 
@@ -392,7 +394,7 @@ def _place_hold(
     """Add a hold to the resource, and record an event for it."""
     transitions.change_holds(state, resource, (*resource.holds, Hold(hold_id, why, holder, state.clock_ms)))
     detail = sentences.hold_placed(hold_id, why)
-    state.chronicle(EventType.HOLD_PLACED, resource, detail, lease_id=lease_id, holder=holder)
+    state.emit_to_chronicle(EventType.HOLD_PLACED, resource, detail, lease_id=lease_id, holder=holder)
 
 
 def _find_unprotected_resource(state: State, lease: Lease | EndedLease, hold_id: str) -> Resource | None:
@@ -415,5 +417,5 @@ def remove_keep_refused_hold(state: State, resource: Resource, holder: str) -> R
     other_holds = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
     if other_holds == resource.holds:
         return resource
-    state.chronicle(EventType.HOLD_REMOVED, resource, sentences.kept_after_refusal(), holder=holder)
+    state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.kept_after_refusal(), holder=holder)
     return transitions.change_holds(state, resource, other_holds)

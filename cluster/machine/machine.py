@@ -56,7 +56,7 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Outcome, Reason, Refused
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.snapshot import Capture
-from garbagetruck.cluster.machine.state import State, note_time_of_day
+from garbagetruck.cluster.machine.state import State, record_time_of_day
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -124,7 +124,7 @@ class Machine(Queries):
 
         If the resource `name` exists, the result is "" unless `token` is that of the lease which created the resource.
         """
-        other = self._state.resources.lookalike(namespace, name)
+        other = self._state.resources.find_similar_name(namespace, name)
         own = self._state.resources.get((namespace, name)) if other else None
         return other if own is None or own.generation == token else ""
 
@@ -170,13 +170,13 @@ class Machine(Queries):
         moved = batch.at_ms > state.clock_ms
         state.clock_ms = max(state.clock_ms, batch.at_ms)
         # The time of day is recorded before any other change, because it dates all events of this batch.
-        note_time_of_day(state, batch.unix_ms, moved=moved)
+        record_time_of_day(state, batch.unix_ms, moved=moved)
         requests.evict(state)
         is_sweep_behind = sweep.sweep(state)
         # Every member can read a feature level that is already in use, so such a batch needs no level check.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
-        state.digest.keep_up()
+        state.digest.flush_if_needed()
         endings = tuple(state.endings)
         state.endings = []
         return Applied(
@@ -209,7 +209,7 @@ class Machine(Queries):
         docs/operations/node-failures.md.
         """
         state = self._state
-        state.use_level(features.Features.skipped_entries.level)
+        state.raise_feature_level(features.Features.skipped_entries.level)
         state.skipped = (*state.skipped, (index, checksum))[-SKIPPED_MAX:]
         detail = sentences.entry_skipped(index, checksum)
         state.emit(EventType.ENTRY_SKIPPED, detail=detail)

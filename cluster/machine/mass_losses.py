@@ -291,7 +291,7 @@ def _sample_session_ids(state: State) -> Iterator[str]:
     """
     sessions = state.sessions
     if len(sessions) <= SESSIONS_SAMPLED_MAX or not state.features.even_samples:
-        return islice(sessions.every(1, 0), SESSIONS_SAMPLED_MAX)
+        return islice(sessions.every_nth_key(1, 0), SESSIONS_SAMPLED_MAX)
     step = ceil(len(sessions) / SESSIONS_SAMPLED_MAX)
     offset = xxhash.xxh3_64_intdigest(state.clock_ms.to_bytes(8, "big")) % step
-    return sessions.every(step, offset)
+    return sessions.every_nth_key(step, offset)

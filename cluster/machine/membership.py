@@ -274,7 +274,7 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
     last = noted_indexes[-1] if noted_indexes else 0
     if not last < index <= INDEX_MAX or not 0 <= operation.digest <= DIGEST_MASK:
         return Refused(Reason.INVALID_ARGUMENT, f"invalid digest for entry {index}; the last noted entry is {last}")
-    state.digest_notes.keep(index, DigestNote(index, operation.digest, state.leader), NOTES_MAX)
+    state.digest_notes.put_and_evict(index, DigestNote(index, operation.digest, state.leader), NOTES_MAX)
     return Acknowledged()
 
 

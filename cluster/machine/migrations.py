@@ -28,7 +28,7 @@ def migrate(state: State, level: int) -> None:
     Nothing changes if `level`, or a higher level, is already in use.
     """
     before = state.level_used
-    state.use_level(level)
+    state.raise_feature_level(level)
     for feature, step in _STEPS:
         if before < feature.level <= level:
             step(state)
@@ -37,9 +37,9 @@ def migrate(state: State, level: int) -> None:
 def _mark_holders_as_renewing(state: State) -> None:
     """Record every holder with a session or a lease as a holder that renews. Older levels did not record which do."""
     for session in state.sessions.values():
-        state.note_renewer(session.namespace, session.holder)
+        state.record_renewer(session.namespace, session.holder)
     for lease in state.leases.values():
-        state.note_renewer(lease.namespace, lease.holder)
+        state.record_renewer(lease.namespace, lease.holder)
 
 
 def _mark_resources_with_expired_leases(state: State) -> None:
@@ -57,7 +57,7 @@ def _mark_resources_with_expired_leases(state: State) -> None:
 
 def _start_brake_time_limits(state: State) -> None:
     """Start the time limit of each engaged brake now, and cap the wait that follows each brake's release."""
-    latest_ms = state.passed_ms(brakes.RETURN_MS_MAX)
+    latest_ms = state.time_after_ms(brakes.RETURN_MS_MAX)
     for each in list(state.namespaces.values()):
         since_ms = state.clock_ms if each.brake_engaged else 0
         wait_ms = min(each.cleanups_not_before_ms, latest_ms)

@@ -77,7 +77,7 @@ def renew_by_stream(state: State, session: Session) -> int:
 
 def _latest_deadline_ms(state: State, session: Session) -> int:
     """Return the latest deadline that renewals by its stream can give the session."""
-    return state.heard_ms(session) + session.ttl_ms + POSTPONED_MS_MAX
+    return state.last_heartbeat_ms(session) + session.ttl_ms + POSTPONED_MS_MAX
 
 
 def _mark_overdue(state: State, session: Session) -> bool:
@@ -88,7 +88,7 @@ def _mark_overdue(state: State, session: Session) -> bool:
     if session.id in state.overdue:
         return False
     is_idle = _is_idle(state, session)
-    record = Overdue(session.id, session.namespace, session.holder, state.heard_ms(session), is_idle=is_idle)
+    record = Overdue(session.id, session.namespace, session.holder, state.last_heartbeat_ms(session), is_idle=is_idle)
     state.overdue.put(session.id, record)
     if is_idle:
         return False
@@ -126,10 +126,10 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
     if departures.is_stream_closed(state, session) or lockouts.is_refused(state, session):
         return 0
     restore = state.restores.get(state.incarnation)
-    if restore and state.heard_ms(session) <= restore.clock_ms:
+    if restore and state.last_heartbeat_ms(session) <= restore.clock_ms:
         # The restore may have lost the holder's exit. The holder's resources are protected anyway: see `doubts`.
         return 0
-    return state.heard_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
+    return state.last_heartbeat_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
 
 
 def cap_deadlines_at_ttl(state: State, session_ids: Iterable[str]) -> None:
@@ -185,7 +185,7 @@ def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refus
     The holder's last renewal must have been at `since_ms`, and more than a TTL ago. Open streams are not checked here,
     because `api/silent_sessions.py` has already checked for them.
     """
-    heard_ms = state.heard_ms(session)
+    heard_ms = state.last_heartbeat_ms(session)
     is_within_ttl = state.clock_ms <= heard_ms + session.ttl_ms
     if is_within_ttl or heard_ms != since_ms:
         return close_refusal(
@@ -228,7 +228,7 @@ def find_silence(state: State, session_id: str) -> Silence | None:
     if session_id not in state.overdue.rows:
         return None
     session = state.sessions[session_id]
-    heard_ms = state.heard_ms(session)
+    heard_ms = state.last_heartbeat_ms(session)
     until_ms = _silence_wait_end_ms(state, session)
     is_waiting = session_id in state.leases_by_session and session.deadline_ms > state.clock_ms + session.ttl_ms
     if state.features.silence_waits and is_waiting and lockouts.is_refused(state, session):

@@ -58,9 +58,9 @@ def note_resume(state: State) -> None:
     cleanups.
     """
     if state.quarantine is not None and state.quarantine.until_ms is None:
-        state.quarantine = replace(state.quarantine, until_ms=state.passed_ms(state.quarantine.wait_ms))
+        state.quarantine = replace(state.quarantine, until_ms=state.time_after_ms(state.quarantine.wait_ms))
         for each in list(state.namespace_waits.values()):
-            state.namespace_waits.put(each.namespace, replace(each, until_ms=state.passed_ms(each.wait_ms)))
+            state.namespace_waits.put(each.namespace, replace(each, until_ms=state.time_after_ms(each.wait_ms)))
 
 
 def end_early(state: State, namespace: str) -> None:

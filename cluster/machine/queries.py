@@ -81,8 +81,8 @@ from garbagetruck.cluster.machine.operations import NoteRefusal, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, SessionView
 from garbagetruck.cluster.machine.resources import find_overlapping_owners
 from garbagetruck.cluster.machine.standings import Ownership, Standing, classify_targets, find_ownership
-from garbagetruck.cluster.machine.state import State, digest_of, needs_time_of_day, time_of_event, time_of_moment
-from garbagetruck.cluster.machine.tables import ITEM_BYTES, sampled_bytes
+from garbagetruck.cluster.machine.state import State, compute_digest, needs_time_of_day, time_of_event, to_wall_clock_ms
+from garbagetruck.cluster.machine.tables import ITEM_BYTES, estimate_table_bytes
 
 T = TypeVar("T")
 
@@ -407,7 +407,7 @@ class Queries:
         For a moment in the past, every later state returns the same value, or 0. `cleanup/root_watch.py` relies on
         that.
         """
-        return time_of_moment(self._state, at_ms)
+        return to_wall_clock_ms(self._state, at_ms)
 
     def time_of_event(self, event: Event) -> int:
         """Return the Unix time in ms at which the event happened, or 0 if it is unknown. Use this only for display."""
@@ -597,7 +597,7 @@ class Queries:
 
     def digest(self) -> int:
         """Return a 64-bit hash of the whole state. It is equal on all nodes that have the same applied index (I3)."""
-        return digest_of(self._state)
+        return compute_digest(self._state)
 
     # -- leases and sessions ----------------------------------------------------------------------------------
 
@@ -640,7 +640,7 @@ class Queries:
         elif wanted.holder and state.leases_by_holder.count(holder) <= SCANNED_ROWS_MAX:
             ids = state.leases_by_holder.values(holder)
         else:
-            return state.leases.at_each(state.lease_tokens.after(wanted.namespace, after))
+            return state.leases.iter_by_numbers(state.lease_tokens.after(wanted.namespace, after))
         leases = map(state.leases.rows.__getitem__, ids)
         return ((each.token, each) for each in leases if each.token > after)
 
@@ -728,7 +728,7 @@ class Queries:
     def session_heard_ms(self, session_id: str) -> int | None:
         """Return when the session's holder last renewed it, or None if the session is not open."""
         session = self._state.sessions.get(session_id)
-        return None if session is None else self._state.heard_ms(session)
+        return None if session is None else self._state.last_heartbeat_ms(session)
 
     def sessions(
         self,
@@ -749,7 +749,7 @@ class Queries:
             return view_session(self._state, session, clock_ms) if fits else None
 
         tokens = self._state.session_tokens.after(namespace, after)
-        return build_page(self._state.sessions.at_each(tokens), view_if_matching, after, limit)
+        return build_page(self._state.sessions.iter_by_numbers(tokens), view_if_matching, after, limit)
 
     # -- resources and cleanups -------------------------------------------------------------------------------
 
@@ -953,7 +953,7 @@ class Queries:
         The text is searched for in the name, the labels and the holders of each resource that satisfies `wanted` and
         `matches`.
         """
-        of_generation = self._state.resources.of_generation
+        get_by_generation = self._state.resources.get_by_generation
         leases = self._state.leases.rows
         text = normalise_for_search(text)
         states = set(wanted.states or ResourceState)
@@ -963,7 +963,7 @@ class Queries:
         for generation in self._resource_candidates(wanted.namespace, states, wanted.prefix, after):
             if parts_left <= 0:
                 return Page(tuple(found), after), compared
-            each = of_generation(generation)
+            each = get_by_generation(generation)
             parts_left -= PARTS_PER_ROW + len(each.leases) + len(each.labels)
             fits = each.state in states and each.name.startswith(wanted.prefix)
             if fits and _has_labels(each.labels, wanted.labels) and matches(each):
@@ -1011,7 +1011,7 @@ class Queries:
 
         candidates = self._resource_candidates(namespace, wanted, prefix, after)
         return build_page(
-            self._state.resources.of_generations(candidates, prefix, labels), resource_if_matching, after, limit
+            self._state.resources.iter_by_generations(candidates, prefix, labels), resource_if_matching, after, limit
         )
 
     def _resource_candidates(
@@ -1030,7 +1030,7 @@ class Queries:
             count_in_states = sum(index.counts.get(key, 0) for key in keys)
             if prefix:
                 count_max = min(SCANNED_ROWS_MAX, count_in_states)
-                matching = self._state.resources.with_prefix(namespace, prefix, count_max)
+                matching = self._state.resources.find_generations_by_prefix(namespace, prefix, count_max)
                 if matching is not None:
                     return sorted(each for each in matching if each > after)
         return heapq.merge(*(index.after(key, after) for key in keys))
@@ -1174,8 +1174,8 @@ class Queries:
         """Return an estimate of the memory that the large tables and their indexes use. It errs on the high side."""
         state = self._state
         sampled_tables = (state.leases, state.sessions, state.ended_sessions, state.lockouts)
-        objects_bytes = sum(sampled_bytes(each) for each in sampled_tables)
-        objects_bytes += 2 * sampled_bytes(state.absences)  # The factor accounts for the table's index.
+        objects_bytes = sum(estimate_table_bytes(each) for each in sampled_tables)
+        objects_bytes += 2 * estimate_table_bytes(state.absences)  # The factor accounts for the table's index.
         objects_bytes += sum(each.size_bytes for each in (state.resources, state.ended_leases, state.chronicles))
         # These two tables share their records, so only the larger one counts.
         objects_bytes += max(state.tombstones.size_bytes, state.deletions.size_bytes)

@@ -162,7 +162,7 @@ def _check_new_resource(state: State, operation: AcquireLease, *, is_back: bool)
     if state.embargoes.rows:
         if embargo := _check_name_embargo(state, operation.namespace, operation.resource):
             return embargo
-        resource_count += state.embargoes.outliving(operation.namespace)
+        resource_count += state.embargoes.count_without_resource(operation.namespace)
     limit = state.namespaces.rows[operation.namespace].limits.resources_max
     if resource_count >= limit and not is_back:
         return over_quota(f"namespace {operation.namespace!r}", "resources_max", limit, "raise it with `namespace set`")
@@ -195,7 +195,7 @@ def check_target_available(state: State, target: str) -> Refused | None:
     """Return a refusal if the target overlaps another resource's target or is under embargo, or else None."""
     generation = state.targets.owner(target)
     if generation is not None:
-        owner = state.resources.of_generation(generation)
+        owner = state.resources.get_by_generation(generation)
         return Refused(
             Reason.TARGET_IN_USE,
             f"the cleanup's target {target!r} belongs to resource {owner.name!r} (namespace {owner.namespace!r}); "
@@ -217,9 +217,9 @@ def find_overlapping_owners(state: State, target: str) -> list[Resource]:
     overlap = state.targets.overlap(target)
     owner = state.targets.owner(target) or (overlap and overlap.owner)
     if owner:
-        return [state.resources.of_generation(owner)]
+        return [state.resources.get_by_generation(owner)]
     folder = f"{target}/"
-    found = state.resources.mentioning(folder) if overlap else ()
+    found = state.resources.find_containing_text(folder) if overlap else ()
     return [each for each in found if any(cleanup.target.startswith(folder) for cleanup in each.cleanups)]
 
 
@@ -229,7 +229,7 @@ def _overlap_refusal(state: State, target: str, overlap: Overlap) -> Refused:
         what = f"it contains {counted(overlap.within, 'target')} of other resources"
         metadata.append(("within", str(overlap.within)))
     else:
-        owner = state.resources.of_generation(overlap.owner)
+        owner = state.resources.get_by_generation(overlap.owner)
         what = f"it lies within {overlap.container!r} of resource {owner.name!r} (namespace {owner.namespace!r})"
         metadata += [("container", overlap.container), ("owner", owner.name), ("owner_namespace", owner.namespace)]
     return Refused(
@@ -308,7 +308,9 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
             table.discard(key)
         if resource.claims:
             state.embargoes.discard(key)  # The resource is intact, so no delayed delete request can arrive.
-        state.chronicle(EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token)
+        state.emit_to_chronicle(
+            EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token
+        )
     return joined
 
 
@@ -358,7 +360,7 @@ def _mark_permanent(state: State, resource: Resource, lease: Lease) -> None:
         return
     state.kept.put(key, Kept(*key, lease.holder, state.clock_ms))
     doubts.update_index(state, resource)
-    state.chronicle(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
+    state.emit_to_chronicle(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
 
 
 def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
@@ -391,7 +393,7 @@ def make_orphan_due(state: State, orphan: Resource) -> None:
     """
     if keeps.blocks_cleanup(state, orphan):
         state.blocked.put(orphan.key, Marked(*orphan.key))
-        state.note_delay(orphan)
+        state.update_delay_index(orphan)
         return
     is_unrelated = orphan.lost_by is not None and scale_ins.is_unrelated_to_missing_holders(state, orphan)
     transitions.mark_due(state, orphan, is_unrelated=is_unrelated)
@@ -421,7 +423,7 @@ def forget(
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
         until_ms = max(trash or resource.trash, default=0)
-        state.chronicle(
+        state.emit_to_chronicle(
             EventType.RESOURCE_FORGOTTEN, resource, why, holder=actor, outcomes=outcomes, trash_until_ms=until_ms
         )
 
@@ -502,7 +504,9 @@ def _can_hold_stop_cleanup(state: State, resource: Resource) -> bool:
 def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged:
     """Extend an existing hold if the request would make it last longer. A hold is never shortened."""
     until_ms = dict(resource.hold_ends).get(operation.hold_id)
-    is_long_enough = until_ms is None or (operation.duration_ms and state.passed_ms(operation.duration_ms) <= until_ms)
+    is_long_enough = until_ms is None or (
+        operation.duration_ms and state.time_after_ms(operation.duration_ms) <= until_ms
+    )
     if is_long_enough:
         return ResourceChanged(resource.revision, resource.state)
     return _set_hold(state, operation, resource, resource.holds)
@@ -512,10 +516,10 @@ def _set_hold(state: State, operation: PlaceHold, resource: Resource, holds: tup
     """Store `holds` on the resource, set the end time of the requested hold, and emit the `HOLD_PLACED` event."""
     ends = {hold_id: until_ms for hold_id, until_ms in resource.hold_ends if hold_id != operation.hold_id}
     if operation.duration_ms:
-        ends[operation.hold_id] = state.passed_ms(operation.duration_ms)
+        ends[operation.hold_id] = state.time_after_ms(operation.duration_ms)
     changed = transitions.change_holds(state, resource, holds, ends)
     detail = sentences.hold_placed(operation.hold_id, operation.reason)
-    state.chronicle(EventType.HOLD_PLACED, resource, detail, holder=operation.actor)
+    state.emit_to_chronicle(EventType.HOLD_PLACED, resource, detail, holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -549,7 +553,9 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
         why = f'grant "{caller.grant}" may not remove hold "{placed.id}", which it did not place; ask an operator'
         return Refused(Reason.PERMISSION_DENIED, why, "hold_id", metadata=(("grant", caller.grant),))
     changed = transitions.change_holds(state, resource, left)
-    state.chronicle(EventType.HOLD_REMOVED, resource, sentences.given(operation.hold_id), holder=operation.actor)
+    state.emit_to_chronicle(
+        EventType.HOLD_REMOVED, resource, sentences.given(operation.hold_id), holder=operation.actor
+    )
     _forget_if_unheld(state, changed)
     return ResourceChanged(changed.revision, changed.state)
 
@@ -560,7 +566,7 @@ def remove_expired_holds(state: State, resource: Resource) -> None:
     left = tuple(each for each in resource.holds if each.id not in over)
     changed = transitions.change_holds(state, resource, left, ended_ms=max(over.values()))
     for hold_id in over:
-        state.chronicle(EventType.HOLD_REMOVED, resource, sentences.hold_ended(hold_id))
+        state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.hold_ended(hold_id))
     if changed.state not in (ORPHANED, DUE) or not state.will_be_cleaned(changed):
         _forget_if_unheld(state, changed)
         return
@@ -594,7 +600,7 @@ def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int
     """Return when a grace of `grace_ms` that begins at `since_ms` ends, allowing for the deadlines of revoked
     leases.
     """
-    due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # `State.passed_ms` explains the extra millisecond.
+    due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # `State.time_after_ms` explains the extra millisecond.
     # A revoked lease protects the resource until its original deadline, because its holder may still rely on it.
     if ends is not None and ends.relied_until_ms:
         return max(due_ms, ends.relied_until_ms + 1 + grace_ms)
@@ -639,7 +645,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     if resource.state is not ORPHANED:
         due_ms = min(due_ms, resource.due_ms)
     changed = transitions.end_grace(state, resource, due_ms, erased)
-    state.chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
+    state.emit_to_chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -653,7 +659,7 @@ def apply_new_minimum_grace(state: State, progress: Retiming) -> None:
     states = (ORPHANED, DUE)
     waiting = heapq.merge(*(state.generations.after((namespace, each), progress.after) for each in states))
     chosen = list(islice(waiting, most))
-    for orphan in map(state.resources.of_generation, chosen):
+    for orphan in map(state.resources.get_by_generation, chosen):
         if not orphan.claims and not orphan.grace_ended and state.will_be_cleaned(orphan):
             _recompute_due_time(state, orphan)
     state.retimings.discard(namespace)  # Reinserting the row moves it to the end, so namespaces take turns.

@@ -43,7 +43,7 @@ from garbagetruck.cluster.machine.model import (
     Succession,
 )
 from garbagetruck.cluster.machine.snapshot import ChunkKind, Header
-from garbagetruck.cluster.machine.state import State, lose_time_of_day
+from garbagetruck.cluster.machine.state import State, mark_time_of_day_unknown
 from garbagetruck.cluster.machine.tables import DeadlineTable
 
 TTL_RESTART_BATCH_SIZE = 10_000
@@ -60,7 +60,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     incarnation_id = succession.incarnation_id
     assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
     assert succession.members, "a restored cluster has at least one founding member"
-    state.use_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
+    state.raise_feature_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
     for feature in Features.namespace_waits, Features.doubts:
         if min(each.feature_level for each in succession.members) >= feature.level:
             migrations.migrate(state, feature.level)  # The first leader would adopt this level immediately anyway.
@@ -81,7 +81,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
         state.absent_hosts.pop(host)
     for member in succession.members:
         state.members.put(member.id, member)
-    lose_time_of_day(state)
+    mark_time_of_day_unknown(state)
     state.emit(EventType.CLUSTER_RESTORED, detail=sentences.restored(incarnation, succession.source))
     claimed = _list_claimed_resources(state)
     if state.features.lease_kinds:
@@ -100,7 +100,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
 def _list_claimed_resources(state: State) -> list[Resource]:
     """Return the claimed resources of all namespaces, in order of creation."""
     claimed = (state.generations.after((name, ResourceState.CLAIMED), 0) for name in state.namespaces)
-    return [state.resources.of_generation(each) for each in sorted(chain.from_iterable(claimed))]
+    return [state.resources.get_by_generation(each) for each in sorted(chain.from_iterable(claimed))]
 
 
 def _restart_all_ttls(state: State) -> None:
@@ -141,24 +141,24 @@ def _pause_cleanups(state: State, source: str) -> None:
 # 4. An end marker with the number of `LATER_ENTRIES` chunks.
 
 
-def opening(former: Header, index: int, term: int, succession: Succession) -> bytes:
+def encode_header(former: Header, index: int, term: int, succession: Succession) -> bytes:
     """Encode the header chunk of a restored snapshot, which precedes the chunks of the backup's snapshot.
 
     `former` is the header of the backup's snapshot. The restored state includes the log entries up to `index`.
     """
     written = succession.fields_to_write()
     header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=written)
-    return snapshot.frame(ChunkKind.HEADER, [header])
+    return snapshot.encode_chunk(ChunkKind.HEADER, [header])
 
 
-def later(entries: Sequence[LaterEntry]) -> bytes:
+def encode_later_entries(entries: Sequence[LaterEntry]) -> bytes:
     """Encode a chunk of log entries that follow the backup's snapshot. The entries must be sorted by index."""
-    return snapshot.frame(ChunkKind.LATER_ENTRIES, list(entries))
+    return snapshot.encode_chunk(ChunkKind.LATER_ENTRIES, list(entries))
 
 
-def closing(count: int) -> bytes:
+def encode_end_marker(count: int) -> bytes:
     """Encode the end marker of a restored snapshot. `count` is the number of chunks of log entries before it."""
-    return snapshot.frame(ChunkKind.END, [count])
+    return snapshot.encode_chunk(ChunkKind.END, [count])
 
 
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
@@ -166,13 +166,13 @@ def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
 
     Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if it needs a feature level above `level`.
     """
-    former, succession = read_former(chunks, level)
+    former, succession = read_without_succession(chunks, level)
     if succession is not None:
         _apply_succession(former, succession)
     return former
 
 
-def read_former(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[State, Succession | None]:
+def read_without_succession(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[State, Succession | None]:
     """Load a snapshot, and return its state without beginning the next incarnation.
 
     The second result describes the next incarnation, and is None unless a restore wrote the snapshot.
@@ -190,17 +190,17 @@ def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, 
     The chunks after the snapshot's end marker stay in the iterator.
     """
     first = next(chunks, b"")
-    succession = snapshot.header_in(first, level).succession
+    succession = snapshot.decode_header(first, level).succession
     if succession is None:
-        return snapshot.read_one(chain((first,), chunks), level)[1], None
+        return snapshot.read_until_end_marker(chain((first,), chunks), level)[1], None
     state, earlier_succession = _read_until_end_marker(chunks, level)
     if earlier_succession is not None:
         _apply_succession(state, earlier_succession)
     machine = Machine(state, level=level)
     for count, chunk in enumerate(chunks):
-        kind, rows = snapshot.open_chunk(chunk, level)
+        kind, rows = snapshot.decode_chunk(chunk, level)
         if kind == ChunkKind.END:
-            snapshot.require_all(rows, count)
+            snapshot.require_chunk_count(rows, count)
             return state, succession
         if kind != ChunkKind.LATER_ENTRIES:
             raise Unreadable(

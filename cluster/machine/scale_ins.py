@@ -259,7 +259,7 @@ def _sample_newly_silent_holders(state: State, name: str) -> Iterator[str]:
         if lost_ms > earliest_ms and not departures.has_exited(state, (name, holder)):
             yield holder
     for session in _sample_open_sessions(state, name):
-        overdue_since_ms = state.heard_ms(session) + session.ttl_ms // 2
+        overdue_since_ms = state.last_heartbeat_ms(session) + session.ttl_ms // 2
         if earliest_ms < overdue_since_ms < state.clock_ms:
             yield session.holder
 

@@ -47,7 +47,7 @@ from garbagetruck.cluster.machine.model import (
     Tombstone,
 )
 from garbagetruck.cluster.machine.queries import Holdings, Queries
-from garbagetruck.cluster.machine.state import State, digest_of
+from garbagetruck.cluster.machine.state import State, compute_digest
 from garbagetruck.cluster.machine.tables import DIGEST_MASK, PlainTable
 
 
@@ -140,7 +140,7 @@ _row_decoders: dict[int, msgspec.msgpack.Decoder[list[Row]]] = {
 }
 
 
-def frame(kind: int, rows: list[Row]) -> bytes:
+def encode_chunk(kind: int, rows: list[Row]) -> bytes:
     """Encode rows as one compressed chunk, prefixed with its length and checksum.
 
     An oversized chunk fails an assertion, because the log would otherwise be truncated in favour of an unreadable
@@ -159,29 +159,29 @@ def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, St
     `level`.
     """
     chunks = iter(chunks)
-    found = read_one(chunks, level)
+    found = read_until_end_marker(chunks, level)
     for _ in chunks:
         raise Unreadable("the snapshot has extra data after its end marker")
     return found
 
 
-def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, State]:
+def read_until_end_marker(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, State]:
     """Load one snapshot from the iterator, and return its header and state.
 
     Chunks after its end marker are not read.
     """
-    header = header_in(next(chunks, b""), level)
+    header = decode_header(next(chunks, b""), level)
     state = State()
     load_header(state, header)
     tables = Loader(state)
     count = 1
     for chunk in chunks:
-        kind, rows = open_chunk(chunk, level)
+        kind, rows = decode_chunk(chunk, level)
         if kind == ChunkKind.END:
-            require_all(rows, count)
+            require_chunk_count(rows, count)
             break
         tables.load(kind, rows)
-        state.digest.keep_up()
+        state.digest.flush_if_needed()
         count += 1
     else:
         raise Unreadable("the snapshot is truncated: its end marker is missing")
@@ -192,7 +192,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
     return header, state
 
 
-def require_all(end: list[Row], count: int) -> None:
+def require_chunk_count(end: list[Row], count: int) -> None:
     """Raise `Unreadable` unless the rows of the end marker, `end`, state that the snapshot has `count` chunks."""
     if end != [count]:
         raise Unreadable(f"the snapshot has {count} chunks, but its end marker expects {end}")
@@ -200,13 +200,13 @@ def require_all(end: list[Row], count: int) -> None:
 
 def require_digest(state: State, header: Header) -> None:
     """Raise `Unreadable` unless the state's digest matches the digest in the snapshot's header."""
-    if digest_of(state) != header.digest:
+    if compute_digest(state) != header.digest:
         raise Unreadable("the snapshot's content does not match the digest in its header")
 
 
-def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
+def decode_header(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
     """Decode the header from a snapshot's first chunk. Raises `Unreadable` or `FormatTooNew`."""
-    kind, rows = open_chunk(chunk, level)
+    kind, rows = decode_chunk(chunk, level)
     if kind != ChunkKind.HEADER:
         raise Unreadable("the snapshot does not begin with a header")
     if len(rows) != 1:
@@ -215,7 +215,7 @@ def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
     return header
 
 
-def open_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
+def decode_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
     """Verify, decompress and decode a chunk, and return its kind and rows. Raises `Unreadable` or `FormatTooNew`."""
     if len(chunk) < PREFIX.size:
         raise Unreadable("a snapshot chunk is too short to contain its length and checksum")
@@ -273,7 +273,7 @@ class Part(NamedTuple):
 
         A thousand rows take 1 to 2 ms. Most of that time is spent in compression, which releases the GIL.
         """
-        return frame(self.kind, self.rows)
+        return encode_chunk(self.kind, self.rows)
 
 
 class Capture:
@@ -287,7 +287,7 @@ class Capture:
         self._tables = list(state.tables().values())
         self._views = deque((table, table.view()) for table in self._tables)
         copied = (
-            Part(ChunkKind.HEADER, [header_of(state, applied_index, term)]),
+            Part(ChunkKind.HEADER, [build_header(state, applied_index, term)]),
             Part(
                 ChunkKind.EXPIRED_HOLDERS,
                 _split_holders_into_rows({name: each.items() for name, each in state.expired_holders.items()}),
@@ -324,7 +324,7 @@ class Capture:
         This must be called if the capture is abandoned, and is harmless after the last part.
         """
         while self._tables:
-            self._tables.pop().forget_view()
+            self._tables.pop().close_view()
         self._queued_parts.clear()
         self._views.clear()
 
@@ -383,10 +383,12 @@ def write(state: State, applied_index: int, term: int) -> Iterator[bytes]:
         capture.end()
 
 
-def header_of(state: State, applied_index: int, term: int) -> Header:
+def build_header(state: State, applied_index: int, term: int) -> Header:
     """Build the snapshot header for the current state."""
     scalars = {name: getattr(state, name) for name in SCALARS}
-    return Header(format=state.level_used, applied_index=applied_index, term=term, digest=digest_of(state), **scalars)
+    return Header(
+        format=state.level_used, applied_index=applied_index, term=term, digest=compute_digest(state), **scalars
+    )
 
 
 # -- Loading -----------------------------------------------------------------------------------------------------------
@@ -423,7 +425,7 @@ _decode_resource = msgspec.msgpack.Decoder(Resource).decode
 
 def load_header(state: State, header: Header) -> None:
     """Copy the feature level and the scalar fields from a snapshot's header into the state."""
-    state.use_level(header.format)
+    state.raise_feature_level(header.format)
     for name in SCALARS:
         setattr(state, name, getattr(header, name))
 
@@ -485,8 +487,8 @@ class Loader:
         """Complete the indexes after the last chunk. Raises `Unreadable` if a target or request appears twice."""
         try:
             self.state.targets.settle()
-            self.state.requests.settle()
-            self.state.resources.settle()
+            self.state.requests.finish_loading()
+            self.state.resources.finish_loading()
             self.state.keeps.settle()
         except ValueError as error:
             raise Unreadable(f"a snapshot contradicts itself: {error}") from error
@@ -586,7 +588,7 @@ class Loader:
             state.embargoes.put(key, row)
             state.timers.schedule(row.until_ms, TimerKind.EMBARGO, key, row.namespace)
             if key not in state.resources:
-                state.embargoes.outlive(*key)
+                state.embargoes.mark_resource_removed(*key)
 
     def _load_expired_holders(self, rows: list[tuple[str, list[tuple[str, int]]]]) -> None:
         for name, recent in rows:
@@ -637,7 +639,7 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
         if state.leases_by_holder.extend(key, ids):
             state.holders.add(*key)
         if renewed := len(ids) - unrenewed.get(key, 0):
-            state.count_renewed(*key, renewed)
+            state.update_renewed_count(*key, renewed)
     for namespace, tokens in by_namespace.items():
         state.lease_tokens.extend(namespace, tokens)
     for session_id, ids in by_session.items():
@@ -720,11 +722,11 @@ class Inspection:
         if self._is_over:
             raise Unreadable("the snapshot has extra data after its end marker")
         if self._header is None:
-            self._header = header_in(chunk, self._level)
+            self._header = decode_header(chunk, self._level)
             load_header(self._rest, self._header)
             _without_timers(self._rest)
         else:
-            self._inspect_rows(*open_chunk(chunk, self._level))
+            self._inspect_rows(*decode_chunk(chunk, self._level))
         self._seen += 1
 
     def finish(self) -> None:
@@ -736,7 +738,7 @@ class Inspection:
 
     def _inspect_rows(self, kind: int, rows: list[Row]) -> None:
         if kind == ChunkKind.END:
-            require_all(rows, self._seen)
+            require_chunk_count(rows, self._seen)
             self._is_over = True
         elif kind in NON_TABLE_KINDS:
             Loader(self._rest).load(kind, rows)

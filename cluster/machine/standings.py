@@ -72,7 +72,7 @@ def find_ownership(state: State, target: str) -> Ownership:
     target_and_parents = (target, *parent_paths(target))
     generation = state.targets.owner(owned_target)
     if generation is not None:
-        owner = state.resources.of_generation(generation)
+        owner = state.resources.get_by_generation(generation)
         if owned_target in keeps.kept_targets(state, owner):
             return Ownership(is_kept=True)
         below_owned = (each for each in target_and_parents if len(each) > len(owned_target))

@@ -160,12 +160,12 @@ class EmbargoTable(Table[ResourceKey, Embargo]):
         self._removed_names.get(record.namespace, set()).discard(record.name)
         return record
 
-    def outlive(self, namespace: str, name: str) -> None:
+    def mark_resource_removed(self, namespace: str, name: str) -> None:
         """Record that a resource was removed while its name is under embargo. Do nothing if the name has no embargo."""
         if (namespace, name) in self.rows:
             self._removed_names.setdefault(namespace, set()).add(name)
 
-    def outliving(self, namespace: str) -> int:
+    def count_without_resource(self, namespace: str) -> int:
         """Return the number of names in a namespace that are under embargo but no longer have a resource."""
         return len(self._removed_names.get(namespace, ()))
 
@@ -462,7 +462,7 @@ class State:
     def level_used(self) -> int:
         return self.features.level
 
-    def use_level(self, level: int) -> None:
+    def raise_feature_level(self, level: int) -> None:
         """Raise the state's feature level to `level`. A lower level is ignored."""
         before = self.features
         self.features = features.for_level(max(level, self.level_used))
@@ -521,7 +521,7 @@ class State:
         assert token < TOKEN_LIMIT, "fencing tokens are used up"
         return token
 
-    def passed_ms(self, span_ms: int) -> int:
+    def time_after_ms(self, span_ms: int) -> int:
         """Return the earliest cluster time at which `span_ms` have certainly elapsed from now (I1, I7).
 
         Timestamps are rounded down to whole milliseconds, so the true time may be almost 1 ms later than the clock
@@ -558,7 +558,7 @@ class State:
             events.popleft()
         return event
 
-    def chronicle(
+    def emit_to_chronicle(
         self,
         kind: EventType,
         resource: Resource,
@@ -595,7 +595,7 @@ class State:
             # With an age limit, the row is removed first, so that the table stays sorted by each row's latest event.
             known = self.chronicles.discard(key) if self.stories_ms_max else self.chronicles.rows.get(key)
             events = (*known.events, event)[-EVENTS_PER_CHRONICLE_MAX:] if known is not None else (event,)
-            self.chronicles.keep(key, Chronicle(namespace, name, events), self.bounds.tombstones_max)
+            self.chronicles.put_and_evict(key, Chronicle(namespace, name, events), self.bounds.tombstones_max)
         return event
 
     # -- leases -----------------------------------------------------------------------------------------------
@@ -607,7 +607,7 @@ class State:
         if self.leases_by_holder.add((namespace, lease.holder), lease.id):
             self.holders.add(namespace, lease.holder)
         if lease.renewal is not UNRENEWED:
-            self.count_renewed(namespace, lease.holder, 1)
+            self.update_renewed_count(namespace, lease.holder, 1)
         self.lease_tokens.add(namespace, lease.token)
         if lease.session_id:
             self.leases_by_session.add(lease.session_id, lease.id)
@@ -621,11 +621,11 @@ class State:
         self.leases.put(lease.id, lease)
         if is_renewed != was_renewed:
             change = 1 if is_renewed else -1
-            self.count_renewed(lease.namespace, lease.holder, change)
+            self.update_renewed_count(lease.namespace, lease.holder, change)
             # Invalidate the cached count, because it may have risen although the event index has not changed.
             self.lost_with_leases.pop(lease.namespace, None)
 
-    def count_renewed(self, namespace: str, holder: str, change: int) -> None:
+    def update_renewed_count(self, namespace: str, holder: str, change: int) -> None:
         """Add `change` to the holder's count in `renewed_leases`, and keep `renewers_with_leases` consistent with
         it.
         """
@@ -638,7 +638,7 @@ class State:
         if not (before and after) and holder in self.renewers.get(namespace, ()):
             self.renewers_with_leases[namespace] += 1 if after else -1
 
-    def note_renewer(self, namespace: str, holder: str) -> None:
+    def record_renewer(self, namespace: str, holder: str) -> None:
         """Record that a holder renews its leases, or has promised to."""
         known = self.renewers.setdefault(namespace, {})
         if holder in known:
@@ -651,7 +651,7 @@ class State:
         known[holder] = None
         if self.features.departures:
             self.arrivals.discard((namespace, holder))
-            self.arrivals.keep((namespace, holder), Arrival(namespace, holder, self.clock_ms), ARRIVALS_MAX)
+            self.arrivals.put_and_evict((namespace, holder), Arrival(namespace, holder, self.clock_ms), ARRIVALS_MAX)
         if holder in self.renewed_leases[namespace]:
             self.renewers_with_leases[namespace] += 1
 
@@ -661,7 +661,7 @@ class State:
         if self.leases_by_holder.discard((namespace, lease.holder), lease.id):
             self.holders.remove(namespace, lease.holder)
         if lease.renewal is not UNRENEWED:
-            self.count_renewed(namespace, lease.holder, -1)
+            self.update_renewed_count(namespace, lease.holder, -1)
         if self.admissions.rows:
             self.admissions.discard(lease.id)
         self.lease_tokens.remove(namespace, lease.token)
@@ -681,9 +681,9 @@ class State:
 
     def sessions_in(self, namespace: str) -> Iterator[Session]:
         """Iterate over the open sessions of a namespace, oldest first."""
-        return (session for _, session in self.sessions.at_each(self.session_tokens.after(namespace, 0)))
+        return (session for _, session in self.sessions.iter_by_numbers(self.session_tokens.after(namespace, 0)))
 
-    def heard_ms(self, session: Session) -> int:
+    def last_heartbeat_ms(self, session: Session) -> int:
         """Return when the holder itself last renewed the session.
 
         Renewals that a node made because the session's stream was still open do not count.
@@ -759,7 +759,7 @@ class State:
         if resource.hold_ends != old.hold_ends:
             self.schedule_hold(resource)
         if resource.holds or resource.generation in self.delays.rows:
-            self.note_delay(resource)
+            self.update_delay_index(resource)
 
     def schedule_hold(self, resource: Resource) -> None:
         """Schedule a timer for the earliest expiry among the resource's holds, if any of them expires."""
@@ -771,7 +771,7 @@ class State:
         key = (resource.namespace, resource.name)
         self.resources.pop(key)
         if self.embargoes.rows:
-            self.embargoes.outlive(*key)
+            self.embargoes.mark_resource_removed(*key)
         for related_table in (
             self.late_attempts,
             self.kept,
@@ -885,7 +885,7 @@ class State:
         ends_ms = began_ms + grace_ms + 1 if grace_ms else began_ms
         return min(ends_ms, due_ms or self.clock_ms)
 
-    def note_delay(self, resource: Resource) -> None:
+    def update_delay_index(self, resource: Resource) -> None:
         """Update the resource's entry in the index of delayed cleanups. Remove the entry if the resource is not due."""
         if resource.state is LIVE or (resource.state is ORPHANED and resource.key not in self.blocked.rows):
             self.delays.discard(resource.generation)
@@ -910,7 +910,7 @@ class State:
     def index_delays(self) -> None:
         """Rebuild the index of delayed cleanups after a snapshot has been loaded."""
         due = [self.generations.after(key, 0) for key in self.generations.counts if key[1] not in (LIVE, ORPHANED)]
-        due_resources = map(self.resources.of_generation, chain(*due))
+        due_resources = map(self.resources.get_by_generation, chain(*due))
         blocked_orphans = map(self.resources.__getitem__, self.blocked)
         for each in chain(due_resources, blocked_orphans):
             if each.claim is not None:
@@ -918,7 +918,7 @@ class State:
             else:
                 is_delayed = each.claims > 0 or self._get_wait_reason(each) is not Wait.DUE
             if is_delayed or each.first_due_ms:
-                self.note_delay(each)
+                self.update_delay_index(each)
 
     # -- timers -----------------------------------------------------------------------------------------------
 
@@ -938,7 +938,7 @@ class State:
         """Return the cluster time at which a timer should fire, or None if the timer is obsolete.
 
         A lease, session or claim ends only when the clock has *passed* its deadline, so its timer fires 1 ms later. See
-        `State.passed_ms`.
+        `State.time_after_ms`.
         """
         if isinstance(key, str):
             if kind is _LEASE:
@@ -963,7 +963,7 @@ class State:
         return None
 
 
-def digest_of(state: State) -> int:
+def compute_digest(state: State) -> int:
     """Return a 64-bit hash of the whole state, which nodes compare to detect divergence (I3).
 
     The tables are cheap to include, because they maintain a running sum of their rows' hashes. Fields of higher feature
@@ -1019,7 +1019,7 @@ def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
     return abs(unix_ms - known_ms) > OFF_MS_MAX
 
 
-def note_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
+def record_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
     """Record the wall-clock time of the batch that is being applied, if the extrapolated time has drifted from it.
 
     `moved` is True if the batch's timestamp advanced the cluster's clock.
@@ -1033,7 +1033,7 @@ def note_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
         _add_time_note(state, TimeNote(state.clock_ms + offset_ms, unix_ms + offset_ms, state.event_index))
 
 
-def lose_time_of_day(state: State) -> None:
+def mark_time_of_day_unknown(state: State) -> None:
     """Mark the wall-clock time as unknown from the current cluster time until the next time note."""
     if state.time_notes:
         _add_time_note(state, TimeNote(state.clock_ms + 1, 0, state.event_index))
@@ -1049,7 +1049,7 @@ def time_of_event(state: State, event: Event) -> int:
     return _extrapolate_unix_ms(state.time_notes[position - 1], event.at_ms) if position else 0
 
 
-def time_of_moment(state: State, at_ms: int) -> int:
+def to_wall_clock_ms(state: State, at_ms: int) -> int:
     """Convert a past or future cluster time to milliseconds since 1970. Return 0 if the wall-clock time is unknown."""
     position = bisect_right(state.time_notes, at_ms, key=_at_ms)
     return _extrapolate_unix_ms(state.time_notes[position - 1], at_ms) if position else 0

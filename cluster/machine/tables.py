@@ -97,7 +97,7 @@ class CreationOrder(Generic[K]):
         block, position = self._locate(number)
         return self._keys[block][position]
 
-    def at_each(self, wanted: Iterable[int]) -> Iterator[tuple[int, K]]:
+    def iter_by_numbers(self, wanted: Iterable[int]) -> Iterator[tuple[int, K]]:
         """Yield (number, key) for each of the wanted numbers, which must exist. Adjacent entries are found without a
         search.
         """
@@ -167,7 +167,7 @@ class CreationOrder(Generic[K]):
         """Return the highest number that was ever added, or 0 if there was none."""
         return self._last
 
-    def every(self, step: int, start: int) -> Iterator[K]:
+    def every_nth_key(self, step: int, start: int) -> Iterator[K]:
         """Yield every `step`-th key, beginning at position `start`, which must be less than `step`.
 
         The result does not depend on how the keys are divided into blocks.
@@ -235,7 +235,7 @@ class TableView(Generic[K, Row]):
     `order` is the table's live creation order, and `row_of` returns a key's current row.
     """
 
-    __slots__ = ("_aside", "_gone", "_last", "_order", "_read_up_to", "_row_of")
+    __slots__ = ("_gone", "_last", "_order", "_read_up_to", "_row_of", "_saved_rows")
 
     def __init__(self, order: Numbered[K], row_of: Callable[[K], Row]) -> None:
         self._order = order
@@ -243,7 +243,7 @@ class TableView(Generic[K, Row]):
         self._last = order.last()
         self._read_up_to = 0
         """The row number up to which the view has been read."""
-        self._aside: dict[int, Row] = {}
+        self._saved_rows: dict[int, Row] = {}
         """The saved original version of each unread row that has changed, by row number."""
         self._gone: list[int] = []
         """A heap of the numbers of the saved rows that have since been removed from the table."""
@@ -251,7 +251,7 @@ class TableView(Generic[K, Row]):
     def save_before_replace(self, number: int, row: Row) -> None:
         """Save a row that the table is about to replace, if the view still needs its original version."""
         if self._read_up_to < number <= self._last:
-            self._aside.setdefault(number, row)
+            self._saved_rows.setdefault(number, row)
 
     def save_before_remove(self, number: int, row: Row) -> None:
         """Save a row that the table is about to remove, if the view still needs it."""
@@ -273,7 +273,7 @@ class TableView(Generic[K, Row]):
         """
         part: list[Row] = []
         gone = self._gone
-        aside = self._aside
+        aside = self._saved_rows
         row_of = self._row_of
         current_rows = self._order.after(self._read_up_to)
         number, key = next(current_rows, NO_ROW)
@@ -324,16 +324,16 @@ class DigestSum:
     def value(self) -> int:
         """The up-to-date sum. Reading it processes the pending changes of all tables."""
         while self.lagging:
-            self.lagging.pop().catch_up()
+            self.lagging.pop().flush_pending()
         return self.total & DIGEST_MASK
 
-    def keep_up(self) -> None:
+    def flush_if_needed(self) -> None:
         """Process the pending changes of each table that has many of them. Call this after each log entry.
 
         This limits both the memory that pending changes use and the time that reading `value` takes.
         """
         for table in self.lagging:
-            table.keep_up()
+            table.flush_if_needed()
 
 
 class BaseTable(ABC):
@@ -360,24 +360,24 @@ class BaseTable(ABC):
         self._view: TableView[Any, Any] | None = None
 
     @abstractmethod
-    def catch_up(self) -> None:
+    def flush_pending(self) -> None:
         """Process all pending changes, so that the digest includes them."""
 
     @abstractmethod
-    def keep_up(self) -> None:
+    def flush_if_needed(self) -> None:
         """Process the pending changes if there are many of them."""
 
     @abstractmethod
     def view(self) -> View:
         """Return a view of the table's current rows, which stays the same while the table changes."""
 
-    def forget_view(self) -> None:
+    def close_view(self) -> None:
         """Close the table's view, so that changed rows are no longer saved for it."""
         self._view = None
 
     def _open_view(self, order: Numbered[K], row_of: Callable[[K], Row]) -> TableView[K, Row]:
         assert self._view is None, "one view of a table at a time"
-        self.catch_up()
+        self.flush_pending()
         self._view = TableView(order, row_of)
         return self._view
 
@@ -436,7 +436,7 @@ class PlainTable(BaseTable, Generic[K, R]):
     def discard(self, key: K) -> R | None:
         return self.pop(key) if key in self.rows else None
 
-    def every(self, step: int, start: int) -> Iterator[K]:
+    def every_nth_key(self, step: int, start: int) -> Iterator[K]:
         """Iterate over every `step`-th key, beginning at position `start`, which must be less than `step`.
 
         Do not modify the table while iterating.
@@ -444,15 +444,15 @@ class PlainTable(BaseTable, Generic[K, R]):
         return islice(self.rows, start, None, step)
 
     @override
-    def catch_up(self) -> None:
+    def flush_pending(self) -> None:
         self._digest.total += self._sum_record_hashes(self._added) - self._sum_record_hashes(self._removed)
         self._added = []
         self._removed = []
 
     @override
-    def keep_up(self) -> None:
+    def flush_if_needed(self) -> None:
         if len(self._added) + len(self._removed) >= BACKLOG_MAX:
-            self.catch_up()
+            self.flush_pending()
 
     @override
     def view(self) -> View:
@@ -507,23 +507,23 @@ class Table(PlainTable[K, R]):
         """
         return self._current_order().after(number)
 
-    def at_each(self, numbers: Iterable[int]) -> Iterator[tuple[int, R]]:
+    def iter_by_numbers(self, numbers: Iterable[int]) -> Iterator[tuple[int, R]]:
         """Iterate over (number, record) for the given row numbers, which must exist. Do not modify the table while
         iterating.
         """
         rows = self.rows
-        return ((number, rows[key]) for number, key in self._current_order().at_each(numbers))
+        return ((number, rows[key]) for number, key in self._current_order().iter_by_numbers(numbers))
 
     @override
-    def every(self, step: int, start: int) -> Iterator[K]:
-        return self._current_order().every(step, start)
+    def every_nth_key(self, step: int, start: int) -> Iterator[K]:
+        return self._current_order().every_nth_key(step, start)
 
     def first(self) -> tuple[K, R] | None:
         """Return the oldest (key, record) pair, or None if the table is empty."""
         first = self._order.first() or self._current_order().first()
         return None if first is None else (first[1], self.rows[first[1]])
 
-    def keep(self, key: K, record: R, most: int) -> None:
+    def put_and_evict(self, key: K, record: R, most: int) -> None:
         """Store a record, and then evict the oldest rows until the table has at most `most` rows."""
         self.put(key, record)
         while len(self.rows) > most and (first := self.first()):
@@ -566,15 +566,15 @@ class TallyTable(PlainTable[K, R]):
 
     @override
     def pop(self, key: K) -> R:
-        self.catch_up()
+        self.flush_pending()
         return super().pop(key)
 
     @override
-    def catch_up(self) -> None:
+    def flush_pending(self) -> None:
         self._removed += self._counted.values()
         self._added += map(self.rows.__getitem__, self._counted)
         self._counted.clear()
-        super().catch_up()
+        super().flush_pending()
 
 
 ROW_BYTES = 400
@@ -606,7 +606,7 @@ class HistoryTable(Table[K, R]):
     def size_bytes(self) -> int:
         """The estimated memory of all rows."""
         if self._new:
-            self.catch_up()
+            self.flush_pending()
         return self._size_bytes
 
     @override
@@ -620,7 +620,7 @@ class HistoryTable(Table[K, R]):
 
     @override
     def pop(self, key: K) -> R:
-        self.catch_up()
+        self.flush_pending()
         record = self.rows.pop(key)
         number = self._subtract_from_totals(key)
         if self._view is not None:
@@ -629,7 +629,7 @@ class HistoryTable(Table[K, R]):
         return record
 
     @override
-    def catch_up(self) -> None:
+    def flush_pending(self) -> None:
         if self._new:
             keys = self._new
             self._new = []
@@ -638,9 +638,9 @@ class HistoryTable(Table[K, R]):
             self._add_to_totals(numbers, keys)
 
     @override
-    def keep_up(self) -> None:
+    def flush_if_needed(self) -> None:
         if len(self._new) >= BACKLOG_MAX:
-            self.catch_up()
+            self.flush_pending()
 
     def shrink(self, bytes_max: int, rows_max: int) -> None:
         """Evict the oldest rows until the table's estimated size is at most `bytes_max`, but no more than `rows_max`
@@ -659,7 +659,7 @@ class HistoryTable(Table[K, R]):
 
     @override
     def _current_order(self) -> CreationOrder[K]:
-        self.catch_up()
+        self.flush_pending()
         return self._order
 
     def _numbers_for_new_rows(self, keys: Sequence[K]) -> Sequence[int]:
@@ -667,7 +667,7 @@ class HistoryTable(Table[K, R]):
         return range(first, first + len(keys))
 
     def _replace(self, key: K, record: R) -> None:
-        self.catch_up()
+        self.flush_pending()
         number = self._subtract_from_totals(key)
         if self._view is not None:
             self._view.save_before_replace(number, self.rows[key])
@@ -677,7 +677,7 @@ class HistoryTable(Table[K, R]):
     def _add_to_totals(self, numbers: Sequence[int], keys: Sequence[K]) -> None:
         """Add rows to the table's size and to the digest, and store each row's packed number, size and hash."""
         records = tuple(map(self.rows.__getitem__, keys))
-        rows, weights = _weigh_tombstones(records) if self.row_type is Tombstone else weigh(records)
+        rows, weights = _weigh_tombstones(records) if self.row_type is Tombstone else encode_and_estimate_sizes(records)
         hashes = list(map(_hash_bytes, rows, repeat(self._salt)))
         for key, number, weight, hashed in zip(keys, numbers, weights, hashes, strict=True):
             self._numbers[key] = (number << WEIGHT_BITS | weight) << HASH_BITS | hashed
@@ -693,7 +693,7 @@ class HistoryTable(Table[K, R]):
         return entry >> WEIGHT_BITS
 
 
-def weigh(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
+def encode_and_estimate_sizes(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
     """Encode records of one type, and return the encoded rows and the estimated memory of each.
 
     FORMAT: the estimates decide which rows are evicted, so all nodes must compute the same values.
@@ -712,7 +712,7 @@ def weigh(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
     return rows, [ROW_BYTES + len(row) + each for row, each in zip(rows, overheads, strict=True)]
 
 
-_weigh_tombstones = lru_cache(maxsize=1)(weigh)
+_weigh_tombstones = lru_cache(maxsize=1)(encode_and_estimate_sizes)
 """The cached function that encodes and measures tombstones. Two tables, `tombstones` and `deletions`, get the same
 ones.
 """
@@ -745,10 +745,10 @@ def _omitted_fields_bytes(kind: type[Record], written: int) -> int:
     return sum(len(_encode(each.default)) for each in msgspec.structs.fields(kind)[written : kind.FIELDS_WEIGHED])
 
 
-def sampled_bytes(table: PlainTable[Any, Any]) -> int:
+def estimate_table_bytes(table: PlainTable[Any, Any]) -> int:
     """Estimate a table's memory from an evenly spaced sample of its rows."""
     step = (len(table) // SAMPLED_ROWS) | 1  # The step is always odd, and so never 0.
-    _, sample = weigh([table.rows[key] for key in table.every(step, 0)])
+    _, sample = encode_and_estimate_sizes([table.rows[key] for key in table.every_nth_key(step, 0)])
     return len(table) * sum(sample) // max(1, len(sample))
 
 
@@ -821,7 +821,7 @@ class DeadlineTable(Table[K, D]):
 # would take three times the memory. The rows are keyed by generation. A separate map leads from each name to its
 # generation, so indexes need to store only that number.
 #
-# A resource's parameters and target often repeat its name, so `_packed` stores the name once per row. Rows from a
+# A resource's parameters and target often repeat its name, so `_pack_row` stores the name once per row. Rows from a
 # snapshot are instead stored unpacked in shared blocks, because packing them would take a tenth of a restart's time.
 # A block is split into separate rows once most of its rows are obsolete, so that a few rows never pin a whole block.
 
@@ -870,7 +870,7 @@ class ResourceRows:
 
     def extend(self, numbers: Sequence[int], names: Iterable[str], rows: Iterable[bytes]) -> None:
         """Pack and append rows. Their numbers must be increasing."""
-        self._order.extend(numbers, list(map(_packed, names, rows)))
+        self._order.extend(numbers, list(map(_pack_row, names, rows)))
 
     def fill(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
         """Append rows from a snapshot as one block, without packing them. Their numbers must be increasing."""
@@ -878,24 +878,24 @@ class ResourceRows:
 
     def at(self, number: int) -> bytes:
         """Return the encoded row with this number, which must exist."""
-        return _whole(number, self._order.at(number))
+        return _unpack_row(number, self._order.at(number))
 
-    def at_each(self, numbers: Iterable[int]) -> Iterator[tuple[int, bytes]]:
+    def iter_by_numbers(self, numbers: Iterable[int]) -> Iterator[tuple[int, bytes]]:
         """Iterate over (number, encoded row) for the given numbers. Do not modify the rows while iterating."""
-        return ((each, _whole(each, stored)) for each, stored in self._order.at_each(numbers))
+        return ((each, _unpack_row(each, stored)) for each, stored in self._order.iter_by_numbers(numbers))
 
     def replace(self, number: int, name: str, row: bytes) -> bytes:
         """Replace the row under an existing number, and return the old one."""
-        old = self._order.replace(number, _packed(name, row))
+        old = self._order.replace(number, _pack_row(name, row))
         if type(old) is _RowBlock:
             self._release_block_row(old)
-        return _whole(number, old)
+        return _unpack_row(number, old)
 
     def remove(self, number: int) -> bytes:
         old = self._order.remove(number)
         if type(old) is _RowBlock:
             self._release_block_row(old)
-        return _whole(number, old)
+        return _unpack_row(number, old)
 
     def last(self) -> int:
         """Return the highest number that was ever stored, or 0 if there was none."""
@@ -905,7 +905,7 @@ class ResourceRows:
         """Iterate over the (number, encoded row) pairs after `number`, in order. Do not modify the rows while
         iterating.
         """
-        return ((each, _whole(each, stored)) for each, stored in self._order.after(number))
+        return ((each, _unpack_row(each, stored)) for each, stored in self._order.after(number))
 
     def _release_block_row(self, block: _RowBlock) -> None:
         """Count one of a block's rows as obsolete. If most of them are, store the remaining rows separately."""
@@ -918,7 +918,7 @@ class ResourceRows:
                 self._order.replace(number, NO_NAME + block[number])
 
 
-def _packed(name: str, row: bytes) -> bytes:
+def _pack_row(name: str, row: bytes) -> bytes:
     """Compress an encoded resource by storing its name once, as a prefix, and replacing each occurrence with `MARK`.
 
     If that would save no space, or the row already contains `MARK`, return the unchanged row with the prefix `NO_NAME`.
@@ -930,7 +930,7 @@ def _packed(name: str, row: bytes) -> bytes:
     return len(text).to_bytes(NAME_LENGTH_BYTES) + text + rest
 
 
-def _whole(number: int, stored: bytes | _RowBlock) -> bytes:
+def _unpack_row(number: int, stored: bytes | _RowBlock) -> bytes:
     """Return the original encoded resource from its stored form, which is either a packed row or a block of rows."""
     if isinstance(stored, _RowBlock):
         return stored[number]
@@ -992,7 +992,7 @@ class ResourceTable(BaseTable):
     @property
     def size_bytes(self) -> int:
         """The estimated memory of the table."""
-        self.catch_up()
+        self.flush_pending()
         return self._size_bytes
 
     def __len__(self) -> int:
@@ -1027,16 +1027,16 @@ class ResourceTable(BaseTable):
         return resource
 
     def _clear_cache(self) -> None:
-        self.catch_up()
+        self.flush_pending()
         self._decoded = {}
         self._decoded_bytes = 0
 
-    def of_generation(self, generation: int) -> Resource:
+    def get_by_generation(self, generation: int) -> Resource:
         """Return the resource with this generation, which must exist."""
-        self.catch_up()
+        self.flush_pending()
         return _decode(self._rows.at(generation))
 
-    def of_generations(
+    def iter_by_generations(
         self, generations: Iterable[int], prefix: str = "", labels: Labels = ()
     ) -> Iterator[tuple[int, Resource | None]]:
         """Iterate over (generation, resource) for the given generations. Do not modify the table while iterating.
@@ -1044,20 +1044,20 @@ class ResourceTable(BaseTable):
         `prefix` and `labels` are a quick filter. If the encoded row cannot match them, it is not decoded, and the
         resource is None. A resource that is returned may still not match.
         """
-        self.catch_up()
+        self.flush_pending()
         part = _encode(labels[0]) if labels else prefix.encode()
-        return ((each, _decode(row) if part in row else None) for each, row in self._rows.at_each(generations))
+        return ((each, _decode(row) if part in row else None) for each, row in self._rows.iter_by_numbers(generations))
 
-    def mentioning(self, text: str) -> list[Resource]:
+    def find_containing_text(self, text: str) -> list[Resource]:
         """Return the resources whose encoded row contains this text, oldest first.
 
         Only the matching rows are decoded.
         """
-        self.catch_up()
+        self.flush_pending()
         part = text.encode()
         return [_decode(row) for _, row in self._rows.after(0) if part in row]
 
-    def with_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
+    def find_generations_by_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
         """Return the generations of the resources whose names begin with `prefix`, or None if there are more than
         `most`.
 
@@ -1070,7 +1070,7 @@ class ResourceTable(BaseTable):
         names += islice(longer, most + 1)
         return [generation_by_name[name] for name in names] if len(names) <= most else None
 
-    def lookalike(self, namespace: str, name: str) -> str:
+    def find_similar_name(self, namespace: str, name: str) -> str:
         """Return the name of another resource that is easily confused with `name`, or "" if there is none.
 
         The result is only a hint for users. `apply` must never use it, because it depends on the node's Unicode
@@ -1082,7 +1082,7 @@ class ResourceTable(BaseTable):
         generation = self._lookalikes.get(_hash_name(namespace, normalized))
         if generation is None or generation == self._find_generation((namespace, name)):
             return ""
-        other = self.of_generation(generation)
+        other = self.get_by_generation(generation)
         is_match = (other.namespace, _normalize_name(other.name)) == (namespace, normalized)
         return other.name if is_match else ""
 
@@ -1111,7 +1111,7 @@ class ResourceTable(BaseTable):
         self._digest.lagging.add(self)
 
     @override
-    def catch_up(self) -> None:
+    def flush_pending(self) -> None:
         self._flush_additions_and_removals()
         if self._changed:
             changed = self._changed
@@ -1121,9 +1121,9 @@ class ResourceTable(BaseTable):
             self._account_for_rows(changed, old_rows, rows)
 
     @override
-    def keep_up(self) -> None:
+    def flush_if_needed(self) -> None:
         if len(self._changed) >= UNWRITTEN_MAX:
-            self.catch_up()
+            self.flush_pending()
         elif len(self._new) + len(self._gone) >= BACKLOG_MAX:
             self._flush_additions_and_removals()
         if self._decoded_bytes > DECODED_BYTES_MAX:
@@ -1185,7 +1185,7 @@ class ResourceTable(BaseTable):
         self._length += len(rows)
         self._size_bytes += ROW_BYTES * len(rows) + sum(map(len, rows))
 
-    def settle(self) -> None:
+    def finish_loading(self) -> None:
         """Build the index of names. Call this after the last `fill`, and before any other change."""
         self._names = SortedSets()
         for namespace, generation_by_name in self._generations.items():
@@ -1217,7 +1217,7 @@ class ResourceTable(BaseTable):
         """Iterate over the (generation, resource) pairs after `generation`, in order. Do not modify the table
         meanwhile.
         """
-        self.catch_up()
+        self.flush_pending()
         return ((number, _decode(row)) for number, row in self._rows.after(generation))
 
     @override
@@ -1373,7 +1373,7 @@ class RequestTable(BaseTable):
         self._digest.total += _hash_bytes(encoded, self._salt)
 
     def fill(self, rows: Sequence[tuple[RequestKey, RequestRecord]]) -> None:
-        """Add many rows from a snapshot. After the last call, call `settle` before using any other method."""
+        """Add many rows from a snapshot. After the last call, call `finish_loading` before using any other method."""
         parts = [_encode(part) for row in rows for part in row]
         numbers = range(self._last + 1, self._last + 1 + len(rows))
         self._numbers.fill([_hash_bytes(encoded_key) for encoded_key in parts[::2]], numbers)
@@ -1386,7 +1386,7 @@ class RequestTable(BaseTable):
         self._last += len(rows)
         self._oldest_ms = None
 
-    def settle(self) -> None:
+    def finish_loading(self) -> None:
         """Complete the index of keys after the last `fill`. Raises ValueError if a request appears twice."""
         for number, other in self._numbers.settle():
             encoded_key = self._read_encoded_key(other)
@@ -1416,10 +1416,10 @@ class RequestTable(BaseTable):
                 del self._blocks[0]
 
     @override
-    def catch_up(self) -> None:
+    def flush_pending(self) -> None:
         """Do nothing: this table updates the digest immediately, and so has no pending changes."""
 
-    keep_up = catch_up
+    flush_if_needed = flush_pending
 
     @override
     def view(self) -> TableView[int, msgspec.Raw]:

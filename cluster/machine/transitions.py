@@ -172,7 +172,7 @@ def _apply_reschedule(
     if state.features.first_due_times:
         changed = replace(changed, first_due_ms=first_due_ms or state.first_due_ms(old))
     changed = _apply_transition(state, cause, old, changed)
-    state.note_delay(changed)
+    state.update_delay_index(changed)
     return changed
 
 
@@ -398,7 +398,7 @@ def claim(state: State, resource: Resource, new_claim: Claim, size_bytes: int | 
     )
     changed = _apply_transition(state, "claim", resource, changed)
     if new_claim.deadline_ms - state.clock_ms > SHORT_CLAIM_MS_MAX:
-        state.note_delay(changed)
+        state.update_delay_index(changed)
     return changed
 
 

@@ -131,7 +131,7 @@ def header_in(first_piece: bytes) -> Header:
     """A snapshot's header, from its first piece. Raises SnapshotUnfit."""
     with _as_log_errors():
         waiting = bytearray(first_piece)
-        return snapshot.header_in(bytes(waiting[: _whole(waiting)]))
+        return snapshot.decode_header(bytes(waiting[: _whole(waiting)]))
 
 
 def pieces(state: State, applied_index: int, term: int) -> Iterator[bytes]:

@@ -9,7 +9,7 @@ import pytest
 
 from garbagetruck.cluster.machine import codec, forms, migrations, sentences, snapshot, sweep, tables
 from garbagetruck.cluster.machine.model import EventType, KeepBlock, Reading
-from garbagetruck.cluster.machine.state import digest_of
+from garbagetruck.cluster.machine.state import compute_digest
 from tests.released.logs import LOGS, Replay, histories, write
 from tests.support.machine_driver import MachineDriver, file
 
@@ -52,8 +52,8 @@ def with_bytes(kind, rows):
 
 def check_snapshot(pinned, found, digest):
     """The pinned snapshot opens, and its release could open today's. A header may gain fields."""
-    _, state = snapshot.read(snapshot.frame(kind, with_bytes(kind, rows)) for kind, rows in pinned)
-    assert digest_of(state) == digest
+    _, state = snapshot.read(snapshot.encode_chunk(kind, with_bytes(kind, rows)) for kind, rows in pinned)
+    assert compute_digest(state) == digest
     (_, [old_header]), (_, [header]) = pinned[0], found[0]
     assert {name: header[name] for name in old_header} == old_header
     assert dict(found[1:]) == dict(pinned[1:]), f"A snapshot has other rows. {REMEDY}"

@@ -142,7 +142,7 @@ def check_delays(state: State) -> None:
             assert delay.since_ms == (resource.first_due_ms or delay.since_ms)
             assert delay.group.queue == indexes.queue_of(resource)
     unswept = (each for each in state.delays.rows if each not in due)
-    assert all(state.resources.of_generation(each).due_ms <= state.clock_ms for each in unswept)
+    assert all(state.resources.get_by_generation(each).due_ms <= state.clock_ms for each in unswept)
     groups = {each.group for each in state.delays.rows.values()}
     assert sorted(state.delays.oldest()) == sorted(
         min(each for each in state.delays.rows.values() if each.group == group) for group in groups
@@ -202,7 +202,11 @@ def check_resource_indexes(state: State) -> None:
     assert dict(state.embargoes.targets._owners.items()) == {indexes._hash(each): ms for each, ms in embargoed.items()}
     outliving = Counter(namespace for namespace, name in state.embargoes if (namespace, name) not in state.resources)
     assert outliving == Counter(
-        {name: count for name in (*state.namespaces, *outliving) if (count := state.embargoes.outliving(name))}
+        {
+            name: count
+            for name in (*state.namespaces, *outliving)
+            if (count := state.embargoes.count_without_resource(name))
+        }
     )
     lists = {
         (host, namespace, queue): names

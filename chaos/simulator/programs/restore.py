@@ -11,7 +11,7 @@ from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, FOLDER
 from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.restoring import read_former
+from garbagetruck.cluster.machine.restoring import read_without_succession
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.storage import Storage
@@ -62,7 +62,7 @@ class Disaster:
         founder.founders = founder.told
         record = replace(new_member(founder.name, founder.disk_id), feature_level=LEVEL_NEWEST)
         pieces = pieces_of(storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id))
-        self._check.began_again(read_former(framed(pieces))[0], source.last_index)
+        self._check.began_again(read_without_succession(framed(pieces))[0], source.last_index)
         self._write(founder, pieces, source.last_index + 1, source.term)
         for host in self._hosts:
             host.start()

@@ -51,7 +51,7 @@ from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import INCARNATION_MAX, LaterEntry, MemberRecord, Succession
 from garbagetruck.cluster.machine.queries import Holdings, Queries
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.snapshot import header_of
+from garbagetruck.cluster.machine.snapshot import build_header
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import (
     LOST_AND_FOUND,
@@ -278,8 +278,8 @@ async def first_snapshot_pieces(
 
     It wraps the stored snapshot and the later entries, in the format of `machine.restoring`.
     """
-    former = header_of(State(), 0, 0) if source.found is None else source.found.header
-    yield restoring.opening(former, index, source.term, succession)
+    former = build_header(State(), 0, 0) if source.found is None else source.found.header
+    yield restoring.encode_header(former, index, source.term, succession)
     if source.snapshot is None:
         for piece in pieces(State(), 0, 0):
             yield piece
@@ -293,7 +293,7 @@ async def first_snapshot_pieces(
         waiting += chunk
         for piece in cut(waiting):
             yield piece
-    yield bytes(waiting + restoring.closing(count))
+    yield bytes(waiting + restoring.encode_end_marker(count))
 
 
 async def _later_entries(storage: Storage, source: StoredSource, skips: Skips) -> AsyncIterator[bytes]:
@@ -312,13 +312,13 @@ async def _later_entries(storage: Storage, source: StoredSource, skips: Skips) -
         entries.append(LaterEntry(entry.index, entry.payload if checksum is None else b"", checksum))
         size_bytes += len(entry.payload)
         if size_bytes >= ENTRIES_BYTES:
-            yield restoring.later(entries)
+            yield restoring.encode_later_entries(entries)
             entries = []
             size_bytes = 0
     if count != source.later_entries:  # the database failed over to a replica that lags
         raise EntriesMissing(source.incarnation, source.last_index)
     if entries:
-        yield restoring.later(entries)
+        yield restoring.encode_later_entries(entries)
 
 
 def blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:

@@ -13,7 +13,7 @@ from garbagetruck.cluster.backup.archiving.archiver import NothingToCopy, Snapsh
 from garbagetruck.cluster.backup.recovery import restore
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.snapshot import header_of
+from garbagetruck.cluster.machine.snapshot import build_header
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
@@ -98,9 +98,9 @@ async def test_snapshot_written_by_restore_is_not_copied(
     tmp_path: Path, executor: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It holds only the inputs of the state, including entries of the previous incarnation."""
-    header = header_of(State(), 0, 0)
-    opening = restoring.opening(header, 41, 7, Succession(2, (), "a test"))
-    told = [opening, *pieces(State(), 0, 0), restoring.closing(0)]
+    header = build_header(State(), 0, 0)
+    opening = restoring.encode_header(header, 41, 7, Succession(2, (), "a test"))
+    told = [opening, *pieces(State(), 0, 0), restoring.encode_end_marker(0)]
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=2, has_journal=False)
     restore.write_folder(tmp_path / "n2", identity, restore.Beginning(told, "5nap", 41, 7))
     asked: list[Log] = []

@@ -48,7 +48,7 @@ async def test_i1_i3_rollback_report_survives_other_pauses(
         await before.until_archived()
     after.log.applied, after.log.history = 40, b" again"
     state = after.state
-    state.use_level(LEVEL_NEWEST)
+    state.raise_feature_level(LEVEL_NEWEST)
     async with running(after):
         after.archiver.started_leading(1)
         for reason in ("", "we look into it", "é" * 512):

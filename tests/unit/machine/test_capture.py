@@ -78,12 +78,12 @@ def test_view_copies_only_unread_changed_rows() -> None:
     log.renew(first.id, ttl_ms=20_000)
     log.at_ms += 1
     log.renew(first.id, ttl_ms=30_000)
-    assert len(view._aside) == 1
+    assert len(view._saved_rows) == 1
     assert [row.ttl_ms for row in view.read(10)] == [first.ttl_ms]
     log.renew(first.id, ttl_ms=40_000)
     log.release(log.lease("second").id)
     log.release(first.id)
-    assert (view._aside, view._gone) == ({}, [])
+    assert (view._saved_rows, view._gone) == ({}, [])
     assert view.read(10) == []
 
 

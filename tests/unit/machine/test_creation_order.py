@@ -46,10 +46,10 @@ def test_listing_resumes_after_any_number(leaving: str, seed: int) -> None:
         after = rng.randrange(number + 2)
         assert list(keys.after(after)) == [entry for entry in known.items() if entry[0] > after]
         some = [entry for entry in known.items() if rng.random() < 0.7]
-        assert list(keys.at_each(each for each, _ in some)) == some
+        assert list(keys.iter_by_numbers(each for each, _ in some)) == some
         step = rng.randrange(1, 20)
         start = rng.randrange(step)
-        assert list(keys.every(step, start)) == list(known.values())[start::step]
+        assert list(keys.every_nth_key(step, start)) == list(known.values())[start::step]
         assert keys.first() == next(iter(known.items()), None)
         assert keys.last() == number
 

@@ -168,7 +168,9 @@ def test_two_embargoes_on_one_target_are_damage(log: MachineDriver) -> None:
     cleaned(log)
     state = state_of(log.machine)
     chunks = list(snapshot.write(state, 7, log.epoch))
-    twice = snapshot.frame(state.embargoes.number, [replace(each, name="s") for each in state.embargoes.values()])
+    twice = snapshot.encode_chunk(
+        state.embargoes.number, [replace(each, name="s") for each in state.embargoes.values()]
+    )
     with pytest.raises(Unreadable, match="two embargoes"):
         snapshot.read([*chunks[:-1], twice, chunks[-1]])
 

@@ -425,7 +425,7 @@ def test_keep_size_estimate_matches_memory_use():
     tracemalloc.start()
     for _ in range(5_000):
         table.add("default", keep_table.Keep(rng.randbytes(8), rng.randbytes(8), folders[0], 1), folders)
-    table.catch_up()
+    table.flush_pending()
     traced_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     buckets_bytes = 8 * 65_536 + 33 * sum(map(bool, table._index._buckets))  # 2.7 MB at most

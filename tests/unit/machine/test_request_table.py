@@ -89,7 +89,7 @@ def test_bulk_fill_matches_single_puts(table: RequestTable) -> None:
         table.put(*row)
     for part in (rows[:3], rows[3:4], rows[4:39], rows[39:]):
         filled.fill(part)
-    filled.settle()
+    filled.finish_loading()
     for number in range(60, 80):
         for each in (table, filled):
             each.evict(NEVER_MS, 1)
@@ -103,4 +103,4 @@ def test_a_request_that_is_loaded_twice_is_noticed(table: RequestTable, again: i
     table.fill([(key_of(number), RequestRecord(number, number, "lease:x")) for number in range(30)])
     table.fill([(key_of(again), RequestRecord(1, 1, "lease:y"))])
     with pytest.raises(ValueError, match="twice"):
-        table.settle()
+        table.finish_loading()

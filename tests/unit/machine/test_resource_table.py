@@ -53,7 +53,7 @@ def test_rows_round_trip(name: str, number: int) -> None:
     table.put(("default", name), replace(put, generation=2, revision=1))
     table.put(("default", name), replace(put, generation=2, revision=2))
     table.put(("default", "other"), replace(RESOURCE, name="other", revision=7))  # so that it must be read anew
-    assert table["default", name] == table.of_generation(2) == replace(put, generation=2, revision=2)
+    assert table["default", name] == table.get_by_generation(2) == replace(put, generation=2, revision=2)
     assert list(table.values())[1] == replace(put, generation=2, revision=2)
     table.pop(("default", name))
     table.pop(("default", "other"))
@@ -74,7 +74,7 @@ def test_bulk_fill_matches_single_puts(seed: int) -> None:
             [each.generation for each in part],
             [msgspec.msgpack.encode(each.fields_to_write()) for each in part],
         )
-    filled.settle()
+    filled.finish_loading()
     present = [("default", each.name) for each in rows]
     while present:
         key = present.pop(rng.randrange(len(present)))
@@ -92,15 +92,15 @@ def test_name_repeated_in_cleanup_is_stored_once() -> None:
     row = msgspec.msgpack.encode(
         replace(RESOURCE, name=name, cleanup=CleanupSpec("file", (("path", name),), f"f:/{name}"))
     )
-    packed = tables._packed(name, row)
+    packed = tables._pack_row(name, row)
     assert packed.count(name.encode()) == 1
     assert len(packed) < len(row) - len(name)
-    assert tables._whole(1, packed) == row
+    assert tables._unpack_row(1, packed) == row
 
 
 READS = {
     "by name": lambda table, _: table[RESOURCE.key],
-    "by generation": lambda table, _: table.of_generation(1),
+    "by generation": lambda table, _: table.get_by_generation(1),
     "in a list": lambda table, _: next(table.values()),
     "in a view": lambda table, _: msgspec.msgpack.decode(table.view().read(1)[0], type=Resource),
     "in the digest": lambda _, digest: digest.value,
@@ -151,7 +151,7 @@ def test_decoded_resources_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatc
             leases, error = rng.choice([(), (), (), RESOURCE.leases]), rng.choice(["", "", "", "long" * 600])
             present[key] = replace(present[key], revision=number, state=state, leases=leases, last_error=error)
         table.put(key, present[key])
-        digest.keep_up()
+        digest.flush_if_needed()
         most = max(most, len(table._decoded))
         if rng.random() < 0.05:
             fresh = ResourceTable(expected := DigestSum(), 5)

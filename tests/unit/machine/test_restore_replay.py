@@ -54,14 +54,14 @@ def log() -> MachineDriver:
 
 def told(chunks: Sequence[bytes], later: Sequence[LaterEntry], succession: Succession = NEXT) -> list[bytes]:
     """What a restore writes."""
-    opening = restoring.opening(snapshot.header_in(chunks[0]), 99, 3, succession)
-    behind = [restoring.later([each]) for each in later]
-    return [opening, *chunks, *behind, restoring.closing(len(behind))]
+    opening = restoring.encode_header(snapshot.decode_header(chunks[0]), 99, 3, succession)
+    behind = [restoring.encode_later_entries([each]) for each in later]
+    return [opening, *chunks, *behind, restoring.encode_end_marker(len(behind))]
 
 
 def test_succession_has_only_the_fields_that_older_versions_read(log):
     chunks = list(snapshot.write(state_of(log.machine), 1, 1))
-    with patch.object(snapshot, "frame") as frame:
+    with patch.object(snapshot, "encode_chunk") as frame:
         told(chunks, [])
     (header,) = msgspec.to_builtins(frame.call_args_list[0].args[1])
     assert len(header["succession"]) == 5
@@ -87,7 +87,7 @@ def test_i3_i9_rebuilt_state_matches_direct_restore(histories, seed: int) -> Non
             walker.step()
         wanted = replace(NEXT, incarnation=replicas.leader.incarnation + 1)
         written = told(chunks, later(replicas.payloads[done:]), wanted)
-        former, succession = restoring.read_former(written)
+        former, succession = restoring.read_without_succession(written)
         assert succession == wanted
         assert Machine(former).digest() == replicas.leader.digest()
         begun = Machine(restoring.read(written))

@@ -295,6 +295,6 @@ def test_a_chunk_cannot_unpack_to_more_than_its_bound(log: MachineDriver, monkey
 def test_i2_oversized_chunk_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log is cut behind a snapshot that was written."""
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 100)
-    assert snapshot.frame(ChunkKind.END, [7])
+    assert snapshot.encode_chunk(ChunkKind.END, [7])
     with pytest.raises(AssertionError, match="nobody can read"):
-        snapshot.frame(RESOURCES, [b"x" * 100])
+        snapshot.encode_chunk(RESOURCES, [b"x" * 100])

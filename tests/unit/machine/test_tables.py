@@ -6,7 +6,7 @@ from operator import attrgetter
 import pytest
 
 from garbagetruck.cluster.machine.model import Cleaned
-from garbagetruck.cluster.machine.tables import DigestSum, HistoryTable, Table, TallyTable, weigh
+from garbagetruck.cluster.machine.tables import DigestSum, HistoryTable, Table, TallyTable, encode_and_estimate_sizes
 
 
 def empty(kind):
@@ -24,13 +24,13 @@ def test_i3_digest_and_view_match_plain_table(kind, seed: int) -> None:
             row, is_put = Cleaned(rng.choice("abcd"), rng.randrange(1_000)), rng.random() < 0.8
             for each in (plain, table):
                 if is_put and isinstance(table, Table):
-                    each.keep(row.namespace, row, 3)
+                    each.put_and_evict(row.namespace, row, 3)
                 elif is_put:
                     each.put(row.namespace, row)
                 else:
                     each.discard(row.namespace)
         assert view.read(10) == rows
-        table.forget_view()
+        table.close_view()
         assert (digest.value, list(table.items())) == (plain_digest.value, list(plain.items()))
         assert not isinstance(table, Table) or list(table.after(0)) == list(plain.after(0))
 
@@ -42,7 +42,7 @@ def test_history_drops_oldest_rows_to_fit(fitting: int, rows_max: int, left: str
         table.put(name, Cleaned(name))
     for name in left:
         plain.put(name, Cleaned(name))
-    view, (_, [weight]) = table.view(), weigh([Cleaned("a")])
+    view, (_, [weight]) = table.view(), encode_and_estimate_sizes([Cleaned("a")])
     table.shrink(fitting * weight, rows_max)
     assert [name for _, name in table.after(0)] == list(table) == list(left)
     assert (digest.value, table.size_bytes) == (plain_digest.value, len(left) * weight)

@@ -59,9 +59,11 @@ class BackedUp(Replicas):
         """A founder of `level` builds its state from the backup. The other machines must come to the same one."""
         founder = replace(member(1, disk_id="restored"), feature_level=self.level)
         succession = Succession(self.leader.incarnation + 1, (founder,), "a test", f"{self.sequence:032x}")
-        opening = restoring.opening(snapshot.header_in(self.backup[0]), 1 + len(self.archive), 1, succession)
-        later = restoring.later([LaterEntry(index, each) for index, each in enumerate(self.archive, start=2)])
-        self.backup, self.archive = [opening, *self.backup, later, restoring.closing(1)], []
+        opening = restoring.encode_header(snapshot.decode_header(self.backup[0]), 1 + len(self.archive), 1, succession)
+        later = restoring.encode_later_entries(
+            [LaterEntry(index, each) for index, each in enumerate(self.archive, start=2)]
+        )
+        self.backup, self.archive = [opening, *self.backup, later, restoring.encode_end_marker(1)], []
         built = Machine(restoring.read(self.backup, self.level))
         self.restore(succession)
         assert built.digest() == self.leader.digest(), "I3: the backup gives another state"
