@@ -367,7 +367,7 @@ def clock_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
 
 def _pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if machine.cleanups_paused:
-        reason = sentences.read_pause_reason(machine.cleanups_pause_reason)
+        reason = sentences.format_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
         yield Notice(Wait.PAUSED, text, f"{LIST} -A", f"{RESUME} -A")
     yield from _waits_after_restore(machine, clock_ms)
@@ -597,7 +597,7 @@ def _fleet_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, seve
 def _namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
     name = namespace.name
     ends_ms = machine.brake_ends_ms(namespace)
-    reason = sentences.read_brake_reason(namespace.brake_reason)
+    reason = sentences.format_brake_reason(namespace.brake_reason)
     text = f"the brake of namespace {name} is engaged: {reason}{machine.count_missing_holders(name).reason_suffix}"
     if machine.scaled_in_namespaces(name):
         text += f"; {SCALED_IN}"
@@ -678,7 +678,7 @@ def _dead_letter_notice(machine: Queries, name: str, number: int) -> Notice:
     advice = "fix the errors, then retry"
     flag = "--all"
     oldest = machine.cleanups(name, (ResourceState.DEAD_LETTER,), 0, DEAD_LETTERS_READ_MAX).items
-    if any(sentences.read_target_moved(each.last_error) for each in oldest):
+    if any(sentences.is_target_moved_error(each.last_error) for each in oldest):
         # A retry without --retarget would fail again.
         advice = "a target has moved; check that its data moved too, then retry"
         flag = "--retarget"

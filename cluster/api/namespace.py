@@ -83,7 +83,7 @@ def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
             since_ms=namespace.brake_since_ms,
             missing_holders=usage.brake_missing_holders,
             holders=namespace.brake_known_holders if namespace.brake_engaged else usage.holders,
-            reason=sentences.read_brake_reason(namespace.brake_reason),
+            reason=sentences.format_brake_reason(namespace.brake_reason),
         ),
         usage=namespace_pb2.NamespaceUsage(
             leases=usage.leases,

@@ -124,7 +124,7 @@ def event_message(event: Event, machine: Queries) -> event_pb2.Event:
         session_id=event.session_id,
         holder=event.holder,
         fencing_token=event.token,
-        detail=sentences.read_detail(event),
+        detail=sentences.format_event_detail(event),
         at_wall_ms=machine.time_of_event(event),
         cleanup_outcome=OUTCOMES[event.outcome],
         target=machine.cleanup_target_of_event(event) if event.outcome else "",
@@ -235,7 +235,7 @@ def _deleted_part(resource: Resource, machine: Queries) -> str:
         return "possibly partly deleted" if is_interrupted else ""
     if not progress.batches:
         return "possibly partly deleted: a batch of rows may have committed"
-    return f"partly deleted: {sentences.rows_in_batches(progress)} so far"
+    return f"partly deleted: {sentences.describe_deleted_rows(progress)} so far"
 
 
 def _last_answer(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None) -> str:

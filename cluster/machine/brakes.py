@@ -335,9 +335,11 @@ def _engage_namespace_brake(state: State, namespace: Namespace, loss: MassLoss) 
     name = namespace.name
     lost = len(loss.lost)
     if loss.unheard:
-        reason = sentences.brake_engaged_by_silence(lost, loss.known, namespace.brake.window_ms, len(loss.unheard))
+        reason = sentences.describe_brake_engaged_by_silence(
+            lost, loss.known, namespace.brake.window_ms, len(loss.unheard)
+        )
     else:
-        reason = sentences.brake_engaged(lost, loss.known, namespace.brake.window_ms)
+        reason = sentences.describe_brake_engaged(lost, loss.known, namespace.brake.window_ms)
     # If the brake is already engaged, `_record_missing_holder` has recorded the missing holders.
     if name not in state.brake_missing:
         state.brake_missing[name] = dict.fromkeys(holder for _, holder in loss.holders)
@@ -348,7 +350,7 @@ def _engage_namespace_brake(state: State, namespace: Namespace, loss: MassLoss) 
 
 def _engage_fleet_brake(state: State, loss: MassLoss) -> None:
     lost = len(loss.lost)
-    reason = sentences.fleet_brake_engaged(lost, loss.known, loss.missing - lost)
+    reason = sentences.describe_fleet_brake_engaged(lost, loss.known, loss.missing - lost)
     # If the brake is already engaged, `_record_missing_holder` has recorded the missing holders.
     if brake_scopes.engaged_since_ms(state, FLEET) is None:
         state.fleet_missing = dict.fromkeys(loss.holders)
@@ -393,7 +395,7 @@ def _engage_for_straggler(state: State, name: str) -> None:
     """
     if not brake_scopes.is_armed(state.namespaces[name]):
         return
-    reason = sentences.brake_engaged_again()
+    reason = sentences.describe_brake_engaged_again()
     state.brake_missing[name] = {}
     brake_scopes.mark_engaged(state, name, reason, known=0)
     state.emit(EventType.BRAKE_ENGAGED, name, detail=reason)
@@ -420,7 +422,12 @@ def release_if_timed_out_or_replaced(state: State, scope: str) -> None:
     if since_ms is None:
         return
     if 0 < timeout_at_ms(state, scope) <= state.clock_ms:
-        release(state, scope, sentences.brake_timed_out(brake_scopes.count_awaited_holders(state, scope)), waits=False)
+        release(
+            state,
+            scope,
+            sentences.describe_brake_timed_out(brake_scopes.count_awaited_holders(state, scope)),
+            waits=False,
+        )
     else:
         _release_if_replaced(state, scope, since_ms)
 
@@ -437,7 +444,7 @@ def _release_if_replaced(state: State, scope: str, since_ms: int) -> None:
     all_have_exited = all(departures.has_exited(state, key) for key in brake_scopes.awaited_holders(state, scope))
     if all_have_exited and departures.are_replaced(state, scope, since_ms):
         state.losses.put(scope, replace(losses, checked_ms=state.clock_ms, replaced_ms=state.clock_ms))
-        release(state, scope, sentences.holders_replaced(missing), returning=True)
+        release(state, scope, sentences.describe_holders_replaced(missing), returning=True)
     else:
         state.losses.put(scope, replace(losses, checked_ms=state.clock_ms))
 
@@ -449,7 +456,7 @@ def _release_if_returned(state: State, name: str) -> None:
     known = namespace.brake_known_holders
     is_needed = too_many_missing(namespace.brake, missing, known) if known else missing > 0
     if not is_needed:
-        release(state, name, sentences.holders_returned(missing, known), returning=True)
+        release(state, name, sentences.describe_holders_returned(missing, known), returning=True)
 
 
 def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
@@ -464,7 +471,7 @@ def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
     if too_many_missing(fleet.settings, missing + silent, fleet.known_holders):
         state.fleet = replace(fleet, checked_ms=state.clock_ms)
     else:
-        release(state, FLEET, sentences.fleet_returned(missing, fleet.known_holders, silent), returning=True)
+        release(state, FLEET, sentences.describe_fleet_returned(missing, fleet.known_holders, silent), returning=True)
 
 
 def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, returning: bool = False) -> None:
@@ -524,9 +531,9 @@ def set_fleet_brake(state: State, operation: SetFleetBrake) -> Acknowledged:
         return Acknowledged(current.revision)
     revision = 1 if current is None else current.revision + 1
     state.fleet = replace(fleet, settings=replace(fleet.settings, **given), revision=revision)
-    state.emit(EventType.FLEET_BRAKE_SET, holder=operation.actor, detail=sentences.revision(revision))
+    state.emit(EventType.FLEET_BRAKE_SET, holder=operation.actor, detail=sentences.describe_revision(revision))
     if state.fleet.engaged and not state.fleet.settings.enabled:
-        release(state, FLEET, sentences.brake_disabled(operation.actor))
+        release(state, FLEET, sentences.describe_brake_disabled(operation.actor))
     return Acknowledged(revision)
 
 

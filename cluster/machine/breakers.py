@@ -43,7 +43,7 @@ def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused
     reason = operation.reason.encode()[:REASON_BYTES_MAX].decode("utf-8", "ignore")
     breaker = Breaker(handler, reason, state.clock_ms, state.time_after_ms(pause_ms), pause_ms, pause_ms_max)
     state.breakers.put(handler, breaker)
-    state.emit(EventType.BREAKER_OPENED, detail=sentences.breaker_opened(handler, reason, pause_ms))
+    state.emit(EventType.BREAKER_OPENED, detail=sentences.describe_breaker_opened(handler, reason, pause_ms))
     return Acknowledged()
 
 
@@ -51,7 +51,7 @@ def close_breaker(state: State, operation: CloseBreaker) -> Acknowledged | Refus
     """Close a breaker at an operator's request."""
     if operation.handler not in state.breakers:
         return Refused(Reason.NOT_PAUSED, f"no breaker is open for handler {operation.handler!r}", "handler")
-    detail = sentences.breaker_closed(operation.handler, operation.actor, operation.reason)
+    detail = sentences.describe_breaker_closed(operation.handler, operation.actor, operation.reason)
     _close_breaker(state, operation.handler, detail, actor=operation.actor)
     return Acknowledged()
 
@@ -90,7 +90,7 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
     if breaker is None or breaker.trial_token != claimed.claim.token:
         return
     if result in SUCCESSFUL_RESULTS:
-        _close_breaker(state, handler, sentences.trial_succeeded(handler))
+        _close_breaker(state, handler, sentences.describe_trial_succeeded(handler))
     elif result is ReportResult.FAILED and not of_target:
         # Do not double the pause if this cleanup has failed before: the fault may lie with the cleanup and not with
         # the handler, and the cleanup has its own backoff.
@@ -104,7 +104,9 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
             failed_trials=breaker.failed_trials + 1,
         )
         state.breakers.put(handler, changed)
-        state.emit(EventType.BREAKER_OPENED, detail=sentences.trial_failed(handler, changed.failed_trials, pause_ms))
+        state.emit(
+            EventType.BREAKER_OPENED, detail=sentences.describe_trial_failed(handler, changed.failed_trials, pause_ms)
+        )
     else:
         # The trial was inconclusive, for example because the handler did not run, so allow another trial.
         state.breakers.put(handler, replace(breaker, trial_token=0))

@@ -139,7 +139,7 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         operation.namespace,
         operation.resource,
         token=current_claim.token,
-        detail=sentences.attempt(current_claim),
+        detail=sentences.describe_attempt(current_claim),
     )
     return CleanupClaimed(current_claim.token, current_claim.attempt, current_claim.deadline_ms)
 
@@ -182,7 +182,7 @@ def _apply_not_gone_report(
 ) -> CleanupReported:
     """Apply a report that does not confirm the deletion: a failure, partial progress, a skipped attempt, or a keep."""
     result = operation.result
-    error = sentences.given(_truncate_error(operation.error))
+    error = sentences.from_operation(_truncate_error(operation.error))
     again_in_ms = _clamp_delay_ms(operation.again_in_ms)
     untouched = state.features.untouched_claims and _attempt_deleted_nothing(operation)
     is_keep_without_batches = result is ReportResult.KEEP and operation.batches is None
@@ -231,7 +231,7 @@ def _apply_batch_report(
     if not goes_on or resource.key in state.pending_verdicts:
         return None
     if batches.batches:
-        rows = sentences.rows_in_batches(state.batch_progress[resource.key])
+        rows = sentences.describe_deleted_rows(state.batch_progress[resource.key])
         _emit_progress_event(state, resource, current_claim, EventType.CLEANUP_GOES_ON, rows, is_first=is_first)
     return _schedule_next_batch(state, resource, current_claim, batches)
 
@@ -327,7 +327,7 @@ def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) 
         state, resource, CleanupOutcome.DELETED, _trash_times(resource, until_ms)
     )
     return _schedule_continuation(
-        state, resource, ReportResult.GOES_ON, sentences.trashed_before_erasure(), 0, begun=True
+        state, resource, ReportResult.GOES_ON, sentences.describe_trashed_before_erasure(), 0, begun=True
     )
 
 
@@ -386,7 +386,7 @@ def _auto_retry_dead_letters(state: State, handler: str) -> None:
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_PER_SUCCESS_MAX]:
         dead = state.resources.get_by_generation(generation)
         _recheck_first_step_if_restored(state, transitions.retry_dead_letter(state, dead))
-        state.emit_to_chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
+        state.emit_to_chronicle(EventType.CLEANUP_RETRIED, dead, sentences.describe_automatic_retry())
 
 
 def _schedule_continuation(
@@ -418,7 +418,7 @@ def _emit_progress_event(
 
     Only the first of a series of such events is also stored with the resource, for `explain` to show.
     """
-    detail = sentences.reported(current_claim, text)
+    detail = sentences.describe_report(current_claim, text)
     if is_first:
         state.emit_to_chronicle(event, resource, detail, token=current_claim.token)
     else:
@@ -446,7 +446,7 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
         due_ms = max(due_ms, state.clock_ms + len(state.answers.locked) * PAUSE_MS_PER_LOCK)
     transitions.postpone(state, resource, due_ms)
     if is_first_answer:  # record only the first response, because the handler may repeat it for years
-        state.emit_to_chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))
+        state.emit_to_chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.from_operation(because))
     return CleanupReported(ResourceState.DUE, due_ms)
 
 
@@ -494,7 +494,7 @@ def expire_claim(state: State, resource: Resource) -> None:
     assert current_claim is not None, "only a claim lapses"
     # The timeout counts as a failure even if the leader has changed. Otherwise a cleanup that crashes its node on
     # every attempt would never become a dead letter.
-    error = sentences.lapsed(current_claim, still_leads=current_claim.epoch == state.epoch)
+    error = sentences.describe_expired_claim(current_claim, still_leads=current_claim.epoch == state.epoch)
     breakers.end_trial(state, resource, ReportResult.FAILED)
     row_batches.end_claim(state, resource, None)
     if pending := state.pending_verdicts.discard(resource.key):
@@ -519,10 +519,18 @@ def cancel_claim_after_restore(state: State, resource: Resource) -> None:
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
         _retry_or_dead_letter(
-            state, resource, current_claim, sentences.voided(current_claim), not_before_ms=current_claim.deadline_ms + 1
+            state,
+            resource,
+            current_claim,
+            sentences.describe_claim_cancelled_by_restore(current_claim),
+            not_before_ms=current_claim.deadline_ms + 1,
         )
     else:
-        _make_dead_letter(state, resource, sentences.voided_with_verdict(current_claim, pending.actor, pending.verdict))
+        _make_dead_letter(
+            state,
+            resource,
+            sentences.describe_cancelled_claim_with_verdict(current_claim, pending.actor, pending.verdict),
+        )
 
 
 def _record_target_gone(
@@ -541,9 +549,9 @@ def _record_target_gone(
     an earlier delete request.
     """
     key = resource.key
-    detail = sentences.reported(current_claim, because) if because else sentences.attempt(current_claim)
+    detail = sentences.describe_report(current_claim, because) if because else sentences.describe_attempt(current_claim)
     if key in state.batch_progress.rows:
-        detail = sentences.reported(current_claim, sentences.rows_in_batches(state.batch_progress[key]))
+        detail = sentences.describe_report(current_claim, sentences.describe_deleted_rows(state.batch_progress[key]))
     pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
     if outcome is ALREADY_GONE:
         answer = state.answers.rows.get(key)
@@ -552,7 +560,7 @@ def _record_target_gone(
     if outcome and resource.interrupted is None:
         _update_outcome_counters(state, resource, outcome)
         if outcome is ALREADY_GONE:
-            detail = sentences.found_nothing(current_claim)
+            detail = sentences.describe_found_nothing(current_claim)
     if trash_until_ms:
         previous = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
         state.cleaned.put(resource.namespace, replace(previous, trashed=previous.trashed + 1))
@@ -658,7 +666,7 @@ def _complete_current_cleanup(
         # Count at least one claim, even if the step was done by hand, so that the resource cannot be leased again.
         claims = max(1, resource.claims)
         steps = replace(steps, done=steps.done + 1, claims_before=claims if later else 0)
-        detail = sentences.with_step(detail, steps.done, len(steps.cleanups))
+        detail = sentences.append_step_number(detail, steps.done, len(steps.cleanups))
     is_cleaned = not later and KEPT not in outcomes
     if outcome is not KEPT:
         kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
@@ -684,7 +692,7 @@ def _complete_current_cleanup(
             state.tombstones.put_and_evict(resource.key, tombstone, tombstones_max)
             return None
     if steps is None or not later:
-        resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes, trash=trash)
+        resources.forget(state, resource, sentences.describe_target_kept(), outcomes=outcomes, trash=trash)
         return None
     state.answers.discard(resource.key)
     return transitions.advance_to_next_step(state, resource, steps, outcomes, trash)
@@ -728,7 +736,7 @@ def _record_report_with_pending_verdict(
     The claim stays in place until its deadline, because the attempt may still take effect.
     """
     state.emit_to_chronicle(
-        kind, resource, sentences.reported_under_verdict(current_claim, error), token=current_claim.token
+        kind, resource, sentences.describe_report_under_verdict(current_claim, error), token=current_claim.token
     )
     return CleanupReported(resource.state, current_claim.deadline_ms + 1)
 
@@ -751,7 +759,7 @@ def _schedule_retry(
     delay_ms = retry_delay_ms(state, resource.namespace, max(1, failures), current_claim.token)
     delay_ms = max(delay_ms, not_before_ms - state.clock_ms)
     changed = transitions.retry_later(state, resource, due_ms=state.clock_ms + delay_ms, failures=failures, error=error)
-    detail = sentences.reported_with_retry(current_claim, error, delay_ms)
+    detail = sentences.describe_report_with_retry(current_claim, error, delay_ms)
     state.emit_to_chronicle(EventType.CLEANUP_FAILED, resource, detail, token=current_claim.token)
     return changed
 
@@ -810,12 +818,12 @@ def _keep_whole_resource(state: State, resource: Resource, because: str) -> Clea
     answer = state.answers.get(resource.key)
     has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
     if has_begun or not set(resources.finished_step_outcomes(resource)) <= _DELETED_NOTHING:
-        dead_letter = _make_dead_letter(state, resource, sentences.kept_too_late(because))
+        dead_letter = _make_dead_letter(state, resource, sentences.describe_kept_too_late(because))
         return CleanupReported(dead_letter.state, 0)
     keeps.remember(state, resource)
     for _ in resource.cleanups_left:
         _update_outcome_counters(state, resource, KEPT)
-    detail = sentences.kept_by_handler(resource.cleanup.handler, because)
+    detail = sentences.describe_kept_by_handler(resource.cleanup.handler, because)
     resources.forget_kept_resource(state, resource, detail, Why(Cause.KEPT, reason=because))
     return _NO_CLEANUP_LEFT
 
@@ -892,10 +900,10 @@ def _discard_dead_letter(state: State, operation: SettleCleanup, resource: Resou
     if refusal := _check_removal(state, resource):
         return refusal
     state.emit_to_chronicle(
-        EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor
+        EventType.CLEANUP_DISCARDED, resource, sentences.from_operation(operation.reason), holder=operation.actor
     )
     resources.record_abandoned_cleanups(state, resource, Why(Cause.DISCARDED, operation.actor, operation.reason))
-    resources.forget(state, resource, sentences.discarded(operation.actor))
+    resources.forget(state, resource, sentences.describe_discarded(operation.actor))
     return ResourceChanged(resource.revision + 1, ResourceState.DEAD_LETTER)
 
 
@@ -920,7 +928,7 @@ def _retarget(state: State, operation: SettleCleanup, resource: Resource, target
         return Refused(Reason.CLEANUP_CONFLICT, why, "resource")
     moved = transitions.retarget(state, resource, replace(old, target=target))
     state.answers.discard(resource.key)
-    reason = _truncate_error(sentences.retargeted(old.target, target, operation.reason))
+    reason = _truncate_error(sentences.describe_retargeted(old.target, target, operation.reason))
     return _retry_now(state, moved, operation.actor, reason)
 
 
@@ -937,10 +945,10 @@ def _retry_now(state: State, resource: Resource, actor: str, reason: str) -> Res
     """
     if not _can_retry(state, resource):
         return _refuse_not_dead_letter(resource)
-    if resource.restored and sentences.read_made_again(resource.last_error):
+    if resource.restored and sentences.is_recreated_error(resource.last_error):
         resource = transitions.mark_restored(state, resource, restored=False)
     changed = _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
-    state.emit_to_chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
+    state.emit_to_chronicle(EventType.CLEANUP_RETRIED, resource, sentences.from_operation(reason), holder=actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -966,7 +974,7 @@ def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resour
         reported_state = ResourceState.CLEANED if pending.verdict is OperatorVerdict.DONE else resource.state
         if resources.late_attempts_end_ms(state, resource):
             reported_state = ResourceState.CLAIMED
-        detail = sentences.verdict_given(pending.verdict, pending.reason)
+        detail = sentences.describe_verdict_given(pending.verdict, pending.reason)
         state.emit_to_chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
         _apply_verdict(state, resource, pending)
         if resource.key in state.resources:  # the resource has a further cleanup, which is due now
@@ -977,7 +985,7 @@ def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resour
         return ResourceChanged(resource.revision, resource.state)  # a repeated verdict changes nothing
     changed = transitions.await_verdict(state, resource)
     state.pending_verdicts.put(key, pending)
-    detail = sentences.verdict_pending(pending.verdict, pending.reason, resource.claim)
+    detail = sentences.describe_verdict_pending(pending.verdict, pending.reason, resource.claim)
     state.emit_to_chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
     return ResourceChanged(changed.revision, changed.state)
 
@@ -1039,7 +1047,7 @@ def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Ref
 
 def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) -> None:
     """Apply an operator's verdict: forget the resource if it was abandoned, or else complete its current cleanup."""
-    detail = sentences.verdict_carried_out(pending.verdict, pending.reason, pending.actor)
+    detail = sentences.describe_verdict_carried_out(pending.verdict, pending.reason, pending.actor)
     why = Why(Cause.FINISHED, pending.actor, pending.reason)
     if pending.verdict is OperatorVerdict.ABANDONED:
         resources.record_abandoned_cleanups(state, resource, why)
@@ -1071,7 +1079,9 @@ def forget(state: State, operation: ForgetResource, resource: Resource) -> Resou
             leases.remove_lease(state, lease, ended.reason, ended_ms=ended.ended_ms)
         else:
             leases.remove_lease(state, lease, EndReason.RESOURCE_FORGOTTEN)
-    resources.forget(state, resource, sentences.forgotten(operation.actor, operation.reason), actor=operation.actor)
+    resources.forget(
+        state, resource, sentences.describe_forgotten(operation.actor, operation.reason), actor=operation.actor
+    )
     return ResourceChanged(resource.revision + 1, resource.state)
 
 

@@ -235,7 +235,7 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
                 continue
             for lease_id in other.leases:
                 remove_lease(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
-            resources.forget(state, other, sentences.outlived(generation))
+            resources.forget(state, other, sentences.describe_replaced_generation(generation))
         state.embargoes.discard(each_key)
 
 
@@ -422,7 +422,7 @@ def _end_as_released(
     if operation.on_behalf:
         is_ticket = state.features.lease_kinds and kinds.kind_of(state, lease) is TICKET
         relied_until_ms = state.clock_ms if is_ticket else _promised_deadline_ms(state, lease)
-        detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
+        detail = sentences.describe_released_on_behalf(reason, operation.actor, operation.reason)
         if not is_unanswered:
             why = Why(Cause.REVOKED, operation.actor, operation.reason)
     end_lease(state, lease, reason, why, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)

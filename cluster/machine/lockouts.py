@@ -105,7 +105,7 @@ def note_accepted_call(state: State, key: str, caller: Caller | None) -> None:
 
 def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
     """Record a refused call: mark the leases, sessions and holders that it names, and place any holds needed now."""
-    why = sentences.holder_refused(refusal.grant)
+    why = sentences.describe_holder_refused(refusal.grant)
     for key, subject in _find_unmarked_keys(state, refusal):
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
         event_type = EventType.HOLDER_REFUSED
@@ -174,7 +174,7 @@ def place_awaited_hold(state: State, key: ResourceKey) -> None:
     if resource is not None and resource.cleanup is not None:
         state.awaited_holds.pop(key)
         if _needs_hold(state, resource, awaited.hold_id):
-            _place_hold(state, resource, awaited.hold_id, sentences.lost_in_restore(), "")
+            _place_hold(state, resource, awaited.hold_id, sentences.describe_lost_in_restore(), "")
 
 
 def _cause_needs_mark(state: State, cause: LockoutCause) -> bool:
@@ -357,13 +357,13 @@ def hold_if_locked_out(state: State, lease: Lease) -> None:
     if mark is None:
         return
     if mark.cause is LockoutCause.API_CERTIFICATE:
-        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.api_certificate_invalid())
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_api_certificate_invalid())
     elif mark.cause or (mark.expires_unix_ms == AUTHORITY_MISSING and state.features.wide_lockouts):
-        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.authority_removed())
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_client_ca_removed())
     elif mark.refused_ms is not None:
-        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.holder_refused(mark.grant))
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_holder_refused(mark.grant))
     elif _may_certificate_have_expired(state, mark):
-        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.certificate_expired())
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_certificate_expired())
 
 
 def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
@@ -379,7 +379,7 @@ def hold_for_displaced_holder(state: State, resource: Resource) -> None:
     A restore has lost that holder's lease or keep, and the holder has returned to find the target taken.
     """
     if _needs_hold(state, resource, REFUSED_HOLD):
-        _place_hold(state, resource, REFUSED_HOLD, sentences.holder_displaced(), "")
+        _place_hold(state, resource, REFUSED_HOLD, sentences.describe_holder_displaced(), "")
 
 
 def _place_hold_for_lease(state: State, lease: Lease | EndedLease, hold_id: str, why: sentences.Sentence) -> None:
@@ -393,7 +393,7 @@ def _place_hold(
 ) -> None:
     """Add a hold to the resource, and record an event for it."""
     transitions.change_holds(state, resource, (*resource.holds, Hold(hold_id, why, holder, state.clock_ms)))
-    detail = sentences.hold_placed(hold_id, why)
+    detail = sentences.describe_hold_placed(hold_id, why)
     state.emit_to_chronicle(EventType.HOLD_PLACED, resource, detail, lease_id=lease_id, holder=holder)
 
 
@@ -417,5 +417,5 @@ def remove_keep_refused_hold(state: State, resource: Resource, holder: str) -> R
     other_holds = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
     if other_holds == resource.holds:
         return resource
-    state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.kept_after_refusal(), holder=holder)
+    state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.describe_kept_after_refusal(), holder=holder)
     return transitions.change_holds(state, resource, other_holds)

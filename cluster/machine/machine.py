@@ -211,7 +211,7 @@ class Machine(Queries):
         state = self._state
         state.raise_feature_level(features.Features.skipped_entries.level)
         state.skipped = (*state.skipped, (index, checksum))[-SKIPPED_MAX:]
-        detail = sentences.entry_skipped(index, checksum)
+        detail = sentences.describe_entry_skipped(index, checksum)
         state.emit(EventType.ENTRY_SKIPPED, detail=detail)
         return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, detail))
 

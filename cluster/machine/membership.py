@@ -94,7 +94,9 @@ def register_member(state: State, operation: RegisterMember) -> Acknowledged | R
     member = replace(member, role=existing.role, peer=member.peer or existing.peer)
     if existing != member:
         state.members.put(member.id, member)
-        state.emit(EventType.MEMBER_CHANGED, detail=sentences.member_registered(member.id, member.api, member.version))
+        state.emit(
+            EventType.MEMBER_CHANGED, detail=sentences.describe_member_registered(member.id, member.api, member.version)
+        )
     return Acknowledged()
 
 
@@ -115,7 +117,9 @@ def add_member(state: State, operation: AddMember) -> MemberChanged | Refused:
         return over_quota("the cluster", "members_max", maximum, "remove a member first")
     member = replace(wanted, version="", feature_level=0, role=MemberRole.LEARNER)
     state.members.put(member.id, member)
-    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_added(member.id, member.raft))
+    state.emit(
+        EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.describe_member_added(member.id, member.raft)
+    )
     return MemberChanged(member)
 
 
@@ -139,7 +143,9 @@ def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) 
     member = replace(existing, role=MemberRole.LEARNER, **addresses)
     state.members.put(member.id, member)
     state.emit(
-        EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_taken_back(member.id, member.raft)
+        EventType.MEMBER_CHANGED,
+        holder=operation.actor,
+        detail=sentences.describe_member_taken_back(member.id, member.raft),
     )
     return MemberChanged(member)
 
@@ -163,7 +169,7 @@ def remove_member(state: State, operation: RemoveMember) -> MemberChanged | Refu
         state.members.put(member.id, replace(member, role=MemberRole.LEAVING))
     else:
         state.members.pop(member.id)  # No node has registered under this id, so Raft's configuration cannot have it.
-    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_removed(member.id))
+    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.describe_member_removed(member.id))
     return MemberChanged(member)
 
 
@@ -178,13 +184,13 @@ def settle_member(state: State, operation: SettleMember) -> Acknowledged | Refus
             return Refused(Reason.MEMBER_UNKNOWN, f"{member.id} was not removed: it is a {member.role}")
         if member is not None:
             state.members.pop(member.id)
-            state.emit(EventType.MEMBER_CHANGED, detail=sentences.member_gone(member.id))
+            state.emit(EventType.MEMBER_CHANGED, detail=sentences.describe_member_gone(member.id))
         return Acknowledged()
     if member is None or member.role is MemberRole.LEAVING:
         return Refused(Reason.MEMBER_UNKNOWN, f"{operation.member_id!r} is not a member, or is leaving")
     if member.role is MemberRole.LEARNER:
         state.members.put(member.id, replace(member, role=MemberRole.VOTER))
-        state.emit(EventType.MEMBER_CHANGED, detail=sentences.member_votes(member.id))
+        state.emit(EventType.MEMBER_CHANGED, detail=sentences.describe_member_became_voter(member.id))
     return Acknowledged()
 
 
@@ -240,7 +246,7 @@ def _count_voters(state: State) -> int:
 def enter_epoch(state: State, operation: EnterEpoch) -> Acknowledged:
     """Record the leader of the epoch that this batch starts."""
     state.leader = operation.leader
-    state.emit(EventType.LEADER_CHANGED, detail=sentences.leader_changed(operation.leader, state.epoch))
+    state.emit(EventType.LEADER_CHANGED, detail=sentences.describe_leader_changed(operation.leader, state.epoch))
     return Acknowledged()
 
 
@@ -294,7 +300,7 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
     reports = tuple(sorted(digest_by_node.items()))
     state.digest_notes.put(noted.index, replace(noted, reports=reports))
     if digest != noted.digest:
-        detail = sentences.digests_differ(noted, node_id, digest)
+        detail = sentences.describe_digests_differ(noted, node_id, digest)
         state.emit(EventType.DIGESTS_DIFFER, holder=node_id, detail=detail)
         if not had_mismatch:
             _pause_for_mismatch(state, detail)
@@ -336,7 +342,7 @@ def majority_digest(noted: DigestNote, voters: frozenset[str]) -> int | None:
 def _pause_for_mismatch(state: State, detail: str) -> None:
     """Pause all cleanups of the cluster because of a digest mismatch, keeping the reason of any earlier pause."""
     earlier_reason = state.cleanups_pause_reason if state.cleanups_paused else ""
-    reason = sentences.paused(detail, earlier_reason)
+    reason = sentences.combine_pause_reasons(detail, earlier_reason)
     state.cleanups_pause_reason = reason
     state.cleanups_paused = True
     state.emit(EventType.CLEANUPS_PAUSED, detail=reason)

@@ -86,7 +86,10 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
         )
     state.namespaces.put(changed.name, changed)
     state.emit(
-        EventType.NAMESPACE_CHANGED, changed.name, holder=operation.actor, detail=sentences.revision(changed.revision)
+        EventType.NAMESPACE_CHANGED,
+        changed.name,
+        holder=operation.actor,
+        detail=sentences.describe_revision(changed.revision),
     )
     old_graces = (namespace.cleanup.grace_ms_min, namespace.scratch_grace_ms)
     new_graces = (changed.cleanup.grace_ms_min, changed.scratch_grace_ms)
@@ -97,7 +100,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
             state, (each.id for each in state.overdue.values() if each.namespace == changed.name)
         )
     if changed.brake_engaged and not changed.brake.enabled:
-        brakes.release(state, changed.name, sentences.brake_disabled(operation.actor))
+        brakes.release(state, changed.name, sentences.describe_brake_disabled(operation.actor))
     return Acknowledged(changed.revision)
 
 
@@ -153,7 +156,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
 def set_limits(state: State, operation: SetLimits) -> Acknowledged:
     """Change the cluster-wide limits that the operation sets, and leave the others as they are."""
     if given := operation.given_limits:
-        detail = sentences.settings(given)
+        detail = sentences.describe_settings(given)
         if history_mib := given.pop("history_mib_max", 0):
             sweep.set_history_size_limit(state, history_mib)
         if "keeps_mib_max" in given:
@@ -202,7 +205,7 @@ def pause_cleanups(state: State, operation: PauseCleanups) -> Acknowledged | Ref
     if not operation.namespace:
         state.cleanups_pause_reason = _combine_pause_reasons(state, operation.reason)
         state.cleanups_paused = True
-        state.emit(EventType.CLEANUPS_PAUSED, holder=operation.actor, detail=sentences.given(operation.reason))
+        state.emit(EventType.CLEANUPS_PAUSED, holder=operation.actor, detail=sentences.from_operation(operation.reason))
         return Acknowledged()
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
@@ -210,7 +213,10 @@ def pause_cleanups(state: State, operation: PauseCleanups) -> Acknowledged | Ref
     changed = replace(namespace, revision=namespace.revision + 1, paused=True, pause_reason=operation.reason)
     state.namespaces.put(changed.name, changed)
     state.emit(
-        EventType.CLEANUPS_PAUSED, changed.name, holder=operation.actor, detail=sentences.given(operation.reason)
+        EventType.CLEANUPS_PAUSED,
+        changed.name,
+        holder=operation.actor,
+        detail=sentences.from_operation(operation.reason),
     )
     return Acknowledged(changed.revision)
 
@@ -224,7 +230,7 @@ def _combine_pause_reasons(state: State, reason: str) -> str:
     earlier_reason = state.cleanups_pause_reason if keeps_earlier_reason else ""
     if reason in earlier_reason:
         return earlier_reason
-    return sentences.paused(reason, earlier_reason)
+    return sentences.combine_pause_reasons(reason, earlier_reason)
 
 
 def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
@@ -239,9 +245,11 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
         state.cleanups_pause_reason = ""
         quarantine.note_resume(state)
         membership.clear_digest_mismatches(state)
-        state.emit(EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.given(operation.reason))
+        state.emit(
+            EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.from_operation(operation.reason)
+        )
     if releases_brake:
-        brakes.release(state, brake_scopes.FLEET, sentences.brake_approved(operation.actor, operation.reason))
+        brakes.release(state, brake_scopes.FLEET, sentences.describe_brake_approved(operation.actor, operation.reason))
     return Acknowledged()
 
 
@@ -269,10 +277,13 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
     state.namespaces.put(changed.name, changed)
     if namespace.paused:
         state.emit(
-            EventType.CLEANUPS_RESUMED, changed.name, holder=operation.actor, detail=sentences.given(operation.reason)
+            EventType.CLEANUPS_RESUMED,
+            changed.name,
+            holder=operation.actor,
+            detail=sentences.from_operation(operation.reason),
         )
     if releases_brake:
-        brakes.release(state, changed.name, sentences.brake_approved(operation.actor, operation.reason))
+        brakes.release(state, changed.name, sentences.describe_brake_approved(operation.actor, operation.reason))
         brakes.skip_fleet_release_delay(state, changed.name)
     return Acknowledged(changed.revision)
 
@@ -286,5 +297,10 @@ def _end_restore_wait(state: State, operation: ResumeCleanups) -> Acknowledged |
     if not quarantine.may_end_early(state, name):
         return Refused(Reason.NOT_PAUSED, f"namespace {name!r} has no wait after a restore to end", "namespace")
     quarantine.end_early(state, name)
-    state.emit(EventType.CLEANUPS_RESUMED, name, holder=operation.actor, detail=sentences.wait_ended(operation.reason))
+    state.emit(
+        EventType.CLEANUPS_RESUMED,
+        name,
+        holder=operation.actor,
+        detail=sentences.describe_restore_wait_ended(operation.reason),
+    )
     return Acknowledged(state.namespaces[name].revision)

@@ -334,7 +334,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     own_brake = f"the brake of namespace {namespace.name!r}"
     released = "was released, and holders may still come back"
     if state.cleanups_paused:
-        reason = sentences.read_pause_reason(state.cleanups_pause_reason)
+        reason = sentences.format_pause_reason(state.cleanups_pause_reason)
         yield Obstacle(Wait.PAUSED, f"cleanups of the whole cluster are paused: {reason}")
     if namespace.paused:
         yield Obstacle(Wait.PAUSED, f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
@@ -345,7 +345,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
         why = "the cluster was restored, and waits for holders whose leases the backup may lack"
         yield Obstacle(Wait.RESTORED, why, ends_ms)
     if Wait.BRAKE in stops and namespace.brake_engaged:
-        reason = sentences.read_brake_reason(namespace.brake_reason)
+        reason = sentences.format_brake_reason(namespace.brake_reason)
         yield Obstacle(
             Wait.BRAKE,
             f"{own_brake} is engaged: {reason}",

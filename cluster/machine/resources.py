@@ -334,12 +334,12 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     if not is_last:
         transitions.end_lease(state, resource, lease.id, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
-        detail = sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
+        detail = sentences.describe_kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
         forget_kept_resource(
             state, resource, detail, replace(why, cause=Cause.KEPT) if keep else endings.KEPT, lease.holder
         )
     elif resource.cleanup is None and not resource.holds:
-        forget(state, resource, sentences.no_cleanup())
+        forget(state, resource, sentences.describe_no_cleanup())
     else:
         _make_orphan(state, resource, ends, why)
 
@@ -380,7 +380,9 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
         grace_ms=resource.grace_ms if state.features.retiming else grace_ms,
         due_ms=0 if resource.key in state.kept.rows else due_ms,
     )
-    state.emit(EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.orphaned(orphan.due_ms))
+    state.emit(
+        EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.describe_orphaned(orphan.due_ms)
+    )
     if orphan.due_ms <= state.clock_ms and state.will_be_cleaned(orphan):
         # If this were left to the sweep, the sweep would appear to have a backlog after every release.
         make_orphan_due(state, orphan)
@@ -418,7 +420,7 @@ def forget(
     transitions.remove(state, "forget", resource)
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
-        why = sentences.with_uncleaned(why, (each.target for each in kept or resource.cleanups_left))
+        why = sentences.append_uncleaned_targets(why, (each.target for each in kept or resource.cleanups_left))
     if resource.cleanup is None:  # This removal is routine, so it is not added to the resource's chronicle.
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
@@ -518,7 +520,7 @@ def _set_hold(state: State, operation: PlaceHold, resource: Resource, holds: tup
     if operation.duration_ms:
         ends[operation.hold_id] = state.time_after_ms(operation.duration_ms)
     changed = transitions.change_holds(state, resource, holds, ends)
-    detail = sentences.hold_placed(operation.hold_id, operation.reason)
+    detail = sentences.describe_hold_placed(operation.hold_id, operation.reason)
     state.emit_to_chronicle(EventType.HOLD_PLACED, resource, detail, holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
@@ -554,7 +556,7 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
         return Refused(Reason.PERMISSION_DENIED, why, "hold_id", metadata=(("grant", caller.grant),))
     changed = transitions.change_holds(state, resource, left)
     state.emit_to_chronicle(
-        EventType.HOLD_REMOVED, resource, sentences.given(operation.hold_id), holder=operation.actor
+        EventType.HOLD_REMOVED, resource, sentences.from_operation(operation.hold_id), holder=operation.actor
     )
     _forget_if_unheld(state, changed)
     return ResourceChanged(changed.revision, changed.state)
@@ -566,7 +568,7 @@ def remove_expired_holds(state: State, resource: Resource) -> None:
     left = tuple(each for each in resource.holds if each.id not in over)
     changed = transitions.change_holds(state, resource, left, ended_ms=max(over.values()))
     for hold_id in over:
-        state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.hold_ended(hold_id))
+        state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.describe_hold_ended(hold_id))
     if changed.state not in (ORPHANED, DUE) or not state.will_be_cleaned(changed):
         _forget_if_unheld(state, changed)
         return
@@ -583,7 +585,7 @@ def _forget_if_unheld(state: State, resource: Resource) -> None:
     if not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
         kept = state.kept.get(resource.key)
         kept_by = None if kept is None else kept.holder
-        forget_kept_resource(state, resource, sentences.last_hold_gone(kept_by), endings.KEPT)
+        forget_kept_resource(state, resource, sentences.describe_last_hold_gone(kept_by), endings.KEPT)
 
 
 def not_found_refusal(namespace: str, resource: str) -> Refused:
@@ -645,7 +647,9 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     if resource.state is not ORPHANED:
         due_ms = min(due_ms, resource.due_ms)
     changed = transitions.end_grace(state, resource, due_ms, erased)
-    state.emit_to_chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
+    state.emit_to_chronicle(
+        EventType.GRACE_ENDED, resource, sentences.from_operation(operation.reason), holder=operation.actor
+    )
     return ResourceChanged(changed.revision, changed.state)
 
 

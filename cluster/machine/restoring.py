@@ -82,7 +82,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     for member in succession.members:
         state.members.put(member.id, member)
     mark_time_of_day_unknown(state)
-    state.emit(EventType.CLUSTER_RESTORED, detail=sentences.restored(incarnation, succession.source))
+    state.emit(EventType.CLUSTER_RESTORED, detail=sentences.describe_restored(incarnation, succession.source))
     claimed = _list_claimed_resources(state)
     if state.features.lease_kinds:
         kinds.migrate_all(state)
@@ -125,7 +125,7 @@ def _pause_cleanups(state: State, source: str) -> None:
     """Pause all cleanups, with a reason that names the restore and includes the reason of any earlier pause."""
     assert state.quarantine is not None, "a restore begins a quarantine"
     before = state.cleanups_pause_reason if state.cleanups_paused else ""
-    reason = sentences.paused_by_restore(state.incarnation, source, state.quarantine.wait_ms, before)
+    reason = sentences.describe_paused_by_restore(state.incarnation, source, state.quarantine.wait_ms, before)
     state.cleanups_paused = True
     state.cleanups_pause_reason = reason
     state.emit(EventType.CLEANUPS_PAUSED, detail=reason)

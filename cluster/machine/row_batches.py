@@ -85,5 +85,5 @@ def with_row_count(state: State, resource: Resource, ending: Ending) -> Ending:
     step = resource.step if resource.interrupted is None else resource.interrupted.step
     if progress is None or ending.step != step:
         return ending
-    rows = sentences.rows_in_batches(progress)
+    rows = sentences.describe_deleted_rows(progress)
     return replace(ending, reason=f"{ending.reason}; {rows}" if ending.reason else rows)

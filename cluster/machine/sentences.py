@@ -35,7 +35,7 @@ PAUSE_REASON_MAX = 1_024
 """The number of characters to which a pause reason is truncated when earlier reasons are appended to it."""
 
 
-def given(text: str) -> Sentence:
+def from_operation(text: str) -> Sentence:
     """Wrap text that an operation supplied, such as an operator's reason or a handler's error, as a `Sentence`."""
     return Sentence(text)
 
@@ -49,94 +49,94 @@ def _actor_or_default(actor: str) -> str:
 END_REASONS = {each: Sentence(each.value) for each in EndReason}
 
 
-def released_on_behalf(end: EndReason, actor: str, reason: str) -> Sentence:
+def describe_released_on_behalf(end: EndReason, actor: str, reason: str) -> Sentence:
     """Describe a lease that was released on its holder's behalf, with the actor and the reason if they are given."""
     by_actor = f" by {actor}" if actor else ""
     because = f": {reason}" if reason else ""
     return Sentence(f"{end}{by_actor}{because}")
 
 
-def orphaned(due_ms: int) -> Sentence:
+def describe_orphaned(due_ms: int) -> Sentence:
     return Sentence(f"due_ms={due_ms}")
 
 
-def kept(holder: str) -> Sentence:
+def describe_kept(holder: str) -> Sentence:
     return Sentence(f"kept by {holder}")
 
 
-def target_kept() -> Sentence:
+def describe_target_kept() -> Sentence:
     return Sentence("its target is kept")
 
 
-def kept_by_handler(handler: str, because: str) -> Sentence:
+def describe_kept_by_handler(handler: str, because: str) -> Sentence:
     return Sentence(f"kept by handler {handler}: {because}")
 
 
-def kept_too_late(because: str) -> Sentence:
+def describe_kept_too_late(because: str) -> Sentence:
     return Sentence(f"the handler says to keep it, but a part is deleted already: {because}")
 
 
-def no_cleanup() -> Sentence:
+def describe_no_cleanup() -> Sentence:
     return Sentence("no cleanup is registered")
 
 
-def last_hold_gone(kept_by: str | None) -> Sentence:
-    why = no_cleanup() if kept_by is None else f"it was {kept(kept_by)}"
+def describe_last_hold_gone(kept_by: str | None) -> Sentence:
+    why = describe_no_cleanup() if kept_by is None else f"it was {describe_kept(kept_by)}"
     return Sentence(f"the last hold is gone and {why}")
 
 
-def forgotten(actor: str, reason: str) -> Sentence:
+def describe_forgotten(actor: str, reason: str) -> Sentence:
     because = f": {reason}" if reason else ""
     return Sentence(f"by {_actor_or_default(actor)}{because}")
 
 
-def outlived(generation: int) -> Sentence:
+def describe_replaced_generation(generation: int) -> Sentence:
     """Describe a restored resource that is forgotten because a later generation, lost in the restore, had replaced
     it.
     """
     return Sentence(f"it had ended before generation {generation}, which the restore lost")
 
 
-def with_uncleaned(why: Sentence, targets: Iterable[str]) -> Sentence:
+def append_uncleaned_targets(why: Sentence, targets: Iterable[str]) -> Sentence:
     """Append the list of targets that were not cleaned to the sentence `why`."""
     return Sentence(f"{why}; not cleaned: {', '.join(each[:NAMED_TARGET_MAX] for each in targets)}")
 
 
-def hold_placed(hold_id: str, reason: str) -> Sentence:
+def describe_hold_placed(hold_id: str, reason: str) -> Sentence:
     return Sentence(f"{hold_id}: {reason}")
 
 
-def hold_ended(hold_id: str) -> Sentence:
+def describe_hold_ended(hold_id: str) -> Sentence:
     return Sentence(f"{hold_id}: its time is over")
 
 
-def holder_refused(grant: str) -> Sentence:
+def describe_holder_refused(grant: str) -> Sentence:
     credentials = f"grant {grant}" if grant else "no valid credentials"
     return Sentence(f"its holder was refused: {credentials}")
 
 
-def holder_displaced() -> Sentence:
+def describe_holder_displaced() -> Sentence:
     """Describe the hold on a resource whose target belongs to another holder, whose lease a restore has lost."""
     return Sentence("its cleanup would delete the thing of a holder whose lease the restore lost")
 
 
-def lost_in_restore() -> Sentence:
+def describe_lost_in_restore() -> Sentence:
     return Sentence("a restore lost a lease or keep of it, and its holder's call to repeat that was refused")
 
 
-def certificate_expired() -> Sentence:
+def describe_certificate_expired() -> Sentence:
     return Sentence("its holder's certificate expired before the lease did")
 
 
-def api_certificate_invalid() -> Sentence:
+def describe_api_certificate_invalid() -> Sentence:
     return Sentence("its holder may have been unable to connect: the API's certificate was out of date")
 
 
-def authority_removed() -> Sentence:
+def describe_client_ca_removed() -> Sentence:
     return Sentence("its holder may be unable to connect: an authority of client certificates was removed")
 
 
-def kept_after_refusal() -> Sentence:
+def describe_kept_after_refusal() -> Sentence:
     """Describe the removal of the hold for a refused keep, once the resource has been kept after all."""
     return Sentence(f"{KEEP_REFUSED_HOLD}: it is kept now")
 
@@ -144,23 +144,23 @@ def kept_after_refusal() -> Sentence:
 # -- Attempts ----------------------------------------------------------------------------------------------------------
 
 
-def attempt(claim: Claim) -> Sentence:
+def describe_attempt(claim: Claim) -> Sentence:
     return Sentence(f"attempt {claim.attempt} by {claim.executor}")
 
 
-def found_nothing(claim: Claim) -> Sentence:
-    return Sentence(f"nothing was there: {attempt(claim)}")
+def describe_found_nothing(claim: Claim) -> Sentence:
+    return Sentence(f"nothing was there: {describe_attempt(claim)}")
 
 
-def with_step(detail: Sentence, done: int, steps: int) -> Sentence:
+def append_step_number(detail: Sentence, done: int, steps: int) -> Sentence:
     return Sentence(f"{detail} (step {done} of {steps})")
 
 
-def reported(claim: Claim, text: str) -> Sentence:
+def describe_report(claim: Claim, text: str) -> Sentence:
     return Sentence(f"attempt {claim.attempt}: {text}")
 
 
-def rows_in_batches(progress: BatchProgress) -> Sentence:
+def describe_deleted_rows(progress: BatchProgress) -> Sentence:
     if not progress.batches:
         return Sentence("an unknown number of rows")
     rows = "1 row" if progress.rows == 1 else f"{progress.rows:,} rows"
@@ -168,39 +168,39 @@ def rows_in_batches(progress: BatchProgress) -> Sentence:
     return Sentence(f"{rows} in {batches}" if progress.is_exact else f"at least {rows} in {batches}")
 
 
-def reported_with_retry(claim: Claim, text: str, delay_ms: int) -> Sentence:
-    return Sentence(f"{reported(claim, text)}; again in {delay_ms} ms")
+def describe_report_with_retry(claim: Claim, text: str, delay_ms: int) -> Sentence:
+    return Sentence(f"{describe_report(claim, text)}; again in {delay_ms} ms")
 
 
-def reported_under_verdict(claim: Claim, text: str) -> Sentence:
+def describe_report_under_verdict(claim: Claim, text: str) -> Sentence:
     """Describe an attempt's report when no retry follows, because an operator has already decided to end the
     cleanup.
     """
-    return Sentence(f"{reported(claim, text)}; no other follows")
+    return Sentence(f"{describe_report(claim, text)}; no other follows")
 
 
-def lapsed(claim: Claim, *, still_leads: bool) -> Sentence:
+def describe_expired_claim(claim: Claim, *, still_leads: bool) -> Sentence:
     """Describe a claim that reached its deadline without a report."""
     leadership = "" if still_leads else ", and no longer leads"
-    return Sentence(f"{attempt(claim)} did not report before its deadline{leadership}")
+    return Sentence(f"{describe_attempt(claim)} did not report before its deadline{leadership}")
 
 
-def voided(claim: Claim) -> Sentence:
+def describe_claim_cancelled_by_restore(claim: Claim) -> Sentence:
     """Describe a claim that a restore has cancelled."""
-    return Sentence(f"{attempt(claim)} was under way when the cluster was restored")
+    return Sentence(f"{describe_attempt(claim)} was under way when the cluster was restored")
 
 
-def voided_with_verdict(claim: Claim, actor: str, verdict: str) -> Sentence:
+def describe_cancelled_claim_with_verdict(claim: Claim, actor: str, verdict: str) -> Sentence:
     """Describe a claim that a restore has cancelled while an operator's decision on the cleanup was pending."""
-    cancelled = voided(claim)
+    cancelled = describe_claim_cancelled_by_restore(claim)
     return Sentence(f"{cancelled}; {actor} had said that it is {verdict}, which has to be said again")
 
 
-def trashed_before_erasure() -> Sentence:
+def describe_trashed_before_erasure() -> Sentence:
     return Sentence("it went to the trash, and is erased there next")
 
 
-def revived() -> Sentence:
+def describe_automatic_retry() -> Sentence:
     """Describe the automatic retry of a dead letter whose handler works again."""
     return Sentence("its handler works")
 
@@ -208,157 +208,157 @@ def revived() -> Sentence:
 # -- Verdicts ----------------------------------------------------------------------------------------------------------
 
 
-def discarded(actor: str) -> Sentence:
+def describe_discarded(actor: str) -> Sentence:
     return Sentence(f"discarded by {_actor_or_default(actor)}")
 
 
-def retargeted(old: str, new: str, reason: str) -> Sentence:
+def describe_retargeted(old: str, new: str, reason: str) -> Sentence:
     return Sentence(f"at {new} in place of {old}: {reason}".removesuffix(": "))
 
 
-def verdict_given(verdict: str, reason: str) -> Sentence:
+def describe_verdict_given(verdict: str, reason: str) -> Sentence:
     return Sentence(f"{verdict}: {reason}")
 
 
-def verdict_pending(verdict: str, reason: str, claim: Claim) -> Sentence:
+def describe_verdict_pending(verdict: str, reason: str, claim: Claim) -> Sentence:
     return Sentence(f"{verdict}, when attempt {claim.attempt} can land no more: {reason}")
 
 
-def verdict_carried_out(verdict: str, reason: str, actor: str) -> Sentence:
+def describe_verdict_carried_out(verdict: str, reason: str, actor: str) -> Sentence:
     return Sentence(f"{verdict}, says {actor}: {reason}")
 
 
 # -- Brakes and breakers -----------------------------------------------------------------------------------------------
 
 
-def brake_engaged(lost: int, known: int, window_ms: int) -> Sentence:
+def describe_brake_engaged(lost: int, known: int, window_ms: int) -> Sentence:
     return Sentence(f"{lost} of {known} holders lost leases by expiry within {window_ms} ms")
 
 
-def brake_engaged_by_silence(lost: int, known: int, window_ms: int, silent: int) -> Sentence:
-    return Sentence(f"{brake_engaged(lost, known, window_ms)}, and {silent} more are not heard")
+def describe_brake_engaged_by_silence(lost: int, known: int, window_ms: int, silent: int) -> Sentence:
+    return Sentence(f"{describe_brake_engaged(lost, known, window_ms)}, and {silent} more are not heard")
 
 
-def fleet_brake_engaged(lost: int, known: int, silent: int) -> Sentence:
+def describe_fleet_brake_engaged(lost: int, known: int, silent: int) -> Sentence:
     return Sentence(
         f"of {known} holders in all namespaces {lost} lost leases by expiry, and {silent} more are not heard"
     )
 
 
-def holders_returned(missing: int, known: int) -> Sentence:
+def describe_holders_returned(missing: int, known: int) -> Sentence:
     return Sentence(f"holders came back; {missing} of {known} still missing")
 
 
-def fleet_returned(missing: int, known: int, silent: int) -> Sentence:
-    return Sentence(f"{holders_returned(missing, known)}, {silent} not heard")
+def describe_fleet_returned(missing: int, known: int, silent: int) -> Sentence:
+    return Sentence(f"{describe_holders_returned(missing, known)}, {silent} not heard")
 
 
-def holders_replaced(missing: int) -> Sentence:
+def describe_holders_replaced(missing: int) -> Sentence:
     return Sentence(f"{missing} holders have exited, and others renew in their place")
 
 
-def brake_engaged_again() -> Sentence:
+def describe_brake_engaged_again() -> Sentence:
     return Sentence("a holder was silent while others exited and were replaced")
 
 
-def brake_timed_out(missing: int) -> Sentence:
+def describe_brake_timed_out(missing: int) -> Sentence:
     return Sentence(f"{missing} holders did not come back within its limit")
 
 
-def brake_disabled(actor: str) -> Sentence:
+def describe_brake_disabled(actor: str) -> Sentence:
     return Sentence(f"switched off by {_actor_or_default(actor)}")
 
 
-def brake_approved(actor: str, reason: str) -> Sentence:
+def describe_brake_approved(actor: str, reason: str) -> Sentence:
     return Sentence(f"approved by {_actor_or_default(actor)}: {reason}")
 
 
-def breaker_opened(handler: str, reason: str, pause_ms: int) -> Sentence:
+def describe_breaker_opened(handler: str, reason: str, pause_ms: int) -> Sentence:
     return Sentence(f"handler {handler}: {reason}; a trial in {pause_ms} ms")
 
 
-def trial_failed(handler: str, failed_trials: int, pause_ms: int) -> Sentence:
+def describe_trial_failed(handler: str, failed_trials: int, pause_ms: int) -> Sentence:
     return Sentence(f"handler {handler}: trial {failed_trials} failed; another in {pause_ms} ms")
 
 
-def trial_succeeded(handler: str) -> Sentence:
+def describe_trial_succeeded(handler: str) -> Sentence:
     return Sentence(f"handler {handler}: the trial was done")
 
 
-def breaker_closed(handler: str, actor: str, reason: str) -> Sentence:
+def describe_breaker_closed(handler: str, actor: str, reason: str) -> Sentence:
     return Sentence(f"handler {handler}: by {_actor_or_default(actor)}: {reason}")
 
 
 # -- Settings, members and restores ------------------------------------------------------------------------------------
 
 
-def revision(number: int) -> Sentence:
+def describe_revision(number: int) -> Sentence:
     return Sentence(f"revision {number}")
 
 
-def settings(values: Mapping[str, int]) -> Sentence:
+def describe_settings(values: Mapping[str, int]) -> Sentence:
     return Sentence(", ".join(f"{name}={value}" for name, value in values.items()))
 
 
-def stories_bounded(age_ms: int) -> Sentence:
+def describe_history_age_limit(age_ms: int) -> Sentence:
     return Sentence(f"age_ms={age_ms}")
 
 
-def paused(reason: str, before: str) -> Sentence:
+def combine_pause_reasons(reason: str, before: str) -> Sentence:
     """Return the new pause reason followed by the earlier reasons, if any, truncated to `PAUSE_REASON_MAX`."""
     if not before:
         return Sentence(reason)
     return Sentence(f"{reason}; paused before: {before}"[:PAUSE_REASON_MAX])
 
 
-def leader_changed(leader: str, epoch: int) -> Sentence:
+def describe_leader_changed(leader: str, epoch: int) -> Sentence:
     return Sentence(f"{leader} in epoch {epoch}")
 
 
-def member_registered(member_id: str, api: str, version: str) -> Sentence:
+def describe_member_registered(member_id: str, api: str, version: str) -> Sentence:
     return Sentence(f"{member_id} at {api}, version {version}")
 
 
-def member_added(member_id: str, raft: str) -> Sentence:
+def describe_member_added(member_id: str, raft: str) -> Sentence:
     return Sentence(f"{member_id} added, at {raft}")
 
 
-def member_taken_back(member_id: str, raft: str) -> Sentence:
+def describe_member_taken_back(member_id: str, raft: str) -> Sentence:
     return Sentence(f"{member_id} taken back, at {raft}")
 
 
-def member_votes(member_id: str) -> Sentence:
+def describe_member_became_voter(member_id: str) -> Sentence:
     return Sentence(f"{member_id} votes")
 
 
-def member_removed(member_id: str) -> Sentence:
+def describe_member_removed(member_id: str) -> Sentence:
     return Sentence(f"{member_id} removed")
 
 
-def member_gone(member_id: str) -> Sentence:
+def describe_member_gone(member_id: str) -> Sentence:
     return Sentence(f"{member_id} is gone")
 
 
-def digests_differ(noted: DigestNote, node_id: str, digest: int) -> Sentence:
+def describe_digests_differ(noted: DigestNote, node_id: str, digest: int) -> Sentence:
     return Sentence(
         f"digests differ at entry {noted.index}: {noted.noted_by}, which led, has {noted.digest:016x}, "
         f"{node_id} has {digest:016x}"
     )
 
 
-def entry_skipped(index: int, checksum: int) -> Sentence:
+def describe_entry_skipped(index: int, checksum: int) -> Sentence:
     return Sentence(f"entry {index}, checksum {checksum:08x}, was skipped by order of an operator")
 
 
-def restored(incarnation: int, source: str) -> Sentence:
+def describe_restored(incarnation: int, source: str) -> Sentence:
     return Sentence(f"incarnation {incarnation}, from {source}")
 
 
-def wait_ended(reason: str) -> Sentence:
+def describe_restore_wait_ended(reason: str) -> Sentence:
     return Sentence(f"its wait after the restore was ended: {reason}")
 
 
-def paused_by_restore(incarnation: int, source: str, wait_ms: int, before: str) -> Sentence:
+def describe_paused_by_restore(incarnation: int, source: str, wait_ms: int, before: str) -> Sentence:
     earlier_pause = f" (they were paused before: {before})" if before else ""
     return Sentence(
         f"restored from {source} as incarnation {incarnation}; resume for all namespaces when holders and handlers are "
@@ -378,24 +378,24 @@ MADE_AGAIN = "it may have been made again since the backup that was restored"
 _WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
 
 
-def read_target_moved(error: str) -> bool:
+def is_target_moved_error(error: str) -> bool:
     """Return True if an attempt failed because the cleanup's parameters resolve to a different target."""
     return error.startswith(TARGET_MOVED)
 
 
-def read_made_again(error: str) -> bool:
+def is_recreated_error(error: str) -> bool:
     """Return True if an attempt failed because the target may have been recreated since the restored backup."""
     return error.startswith(MADE_AGAIN)
 
 
-def read_detail(event: Event) -> str:
+def format_event_detail(event: Event) -> str:
     """Return an event's detail for display, with durations such as `1227966 ms` formatted as `20m27s`."""
     if event.type is EventType.CLEANUPS_PAUSED:
-        return read_pause_reason(event.detail)
+        return format_pause_reason(event.detail)
     return reword_duration(event.detail) if event.type in _WITH_DURATION else event.detail
 
 
-def read_pause_reason(reason: str) -> str:
+def format_pause_reason(reason: str) -> str:
     """Return a pause reason for display.
 
     The duration in a restore's reason is formatted; other reasons are unchanged.
@@ -407,7 +407,7 @@ def read_pause_reason(reason: str) -> str:
     return reason
 
 
-def read_brake_reason(reason: str) -> str:
+def format_brake_reason(reason: str) -> str:
     """Return the reason of a namespace's brake for display, with its duration in milliseconds formatted like
     `20m27s`.
     """

@@ -216,7 +216,9 @@ def set_history_age_limit(state: State, operation: BoundStories) -> Acknowledged
     if operation.first and state.stories_ms_max:
         return Acknowledged()
     state.stories_ms_max = operation.age_ms
-    state.emit(EventType.STORIES_BOUNDED, holder=operation.actor, detail=sentences.stories_bounded(operation.age_ms))
+    state.emit(
+        EventType.STORIES_BOUNDED, holder=operation.actor, detail=sentences.describe_history_age_limit(operation.age_ms)
+    )
     return Acknowledged()
 
 

@@ -45,7 +45,7 @@ def test_only_transitions_change_a_resource():
 def test_stored_text_is_built_in_sentences_module():
     def is_worded_here(call):
         is_text = any(isinstance(each, ast.Constant | ast.JoinedStr) for each in call.args)
-        return name_of(call.func) == "Sentence" or (ast.unparse(call.func) == "sentences.given" and is_text)
+        return name_of(call.func) == "Sentence" or (ast.unparse(call.func) == "sentences.from_operation" and is_text)
 
     found = [
         f"{path}:{node.lineno}"

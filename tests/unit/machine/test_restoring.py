@@ -19,7 +19,7 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import EnterEpoch, ResumeCleanups
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.sentences import read_pause_reason
+from garbagetruck.cluster.machine.sentences import format_pause_reason
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, file, refused
@@ -108,8 +108,8 @@ def test_restore_sets_members_and_pause_reason(log: MachineDriver) -> None:
     reason = log.machine.cleanups_pause_reason
     assert "restored from the disk of n1 as incarnation 2; resume for all namespaces" in reason
     assert f"{LONGEST_TTL_MS} ms after that" in reason
-    assert f"begin {format_remaining(LONGEST_TTL_MS)} after that" in read_pause_reason(reason)
-    assert read_pause_reason("wait 5000 ms") == "wait 5000 ms"
+    assert f"begin {format_remaining(LONGEST_TTL_MS)} after that" in format_pause_reason(reason)
+    assert format_pause_reason("wait 5000 ms") == "wait 5000 ms"
 
 
 def test_a_pause_from_before_is_still_reported(log: MachineDriver) -> None:

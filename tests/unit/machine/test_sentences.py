@@ -9,7 +9,7 @@ from garbagetruck.cluster.machine.model import Claim, Event, EventType
 
 @pytest.mark.parametrize("due_ms", [0, 17_624])
 def test_an_orphans_due_time_is_read_back(due_ms):
-    assert wording.read_ms(sentences.orphaned(due_ms), "due_ms") == due_ms
+    assert wording.read_ms(sentences.describe_orphaned(due_ms), "due_ms") == due_ms
 
 
 @pytest.mark.parametrize("other", ["", "12", "age_ms=12", "due_ms=", "due_ms=soon", "was due_ms=12"])
@@ -18,13 +18,13 @@ def test_no_due_time_is_read_from_other_text(other):
 
 
 def test_only_machine_written_durations_are_reworded():
-    detail = sentences.reported_with_retry(Claim(9, 2, 1, "n1", 0, ""), "no answer in 5000 ms", 90_000)
-    assert sentences.read_detail(Event(1, 0, EventType.CLEANUP_FAILED, detail=detail)) == (
+    detail = sentences.describe_report_with_retry(Claim(9, 2, 1, "n1", 0, ""), "no answer in 5000 ms", 90_000)
+    assert sentences.format_event_detail(Event(1, 0, EventType.CLEANUP_FAILED, detail=detail)) == (
         "attempt 2: no answer in 5000 ms; again in 1m30s"
     )
-    assert sentences.read_detail(Event(1, 0, EventType.HOLD_PLACED, detail=detail)) == detail
+    assert sentences.format_event_detail(Event(1, 0, EventType.HOLD_PLACED, detail=detail)) == detail
 
 
 def test_moved_target_is_read_from_version_0_2_error():
-    assert sentences.read_target_moved("the root is another folder now, or the handler is configured otherwise")
-    assert not sentences.read_target_moved("permission denied")
+    assert sentences.is_target_moved_error("the root is another folder now, or the handler is configured otherwise")
+    assert not sentences.is_target_moved_error("permission denied")
