@@ -71,7 +71,7 @@ OnFatal = Callable[[BaseException], None]
 """A callback that promptly exits the process with a failure status."""
 
 
-def or_die(callback: Callable[[], None], on_fatal: OnFatal) -> Callable[[], None]:
+def make_exceptions_fatal(callback: Callable[[], None], on_fatal: OnFatal) -> Callable[[], None]:
     """Wrap `callback` so that its exceptions are passed to `on_fatal`, and not just logged by asyncio."""
 
     def guarded_callback() -> None:

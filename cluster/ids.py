@@ -6,6 +6,6 @@ ID_LENGTH = 26
 _TO_CHARACTERS = CHARACTERS.encode() * 8
 
 
-def id_of(unguessable: bytes) -> str:
+def encode_id(unguessable: bytes) -> str:
     """Convert unpredictable bytes to an id, with one base-32 character for each byte."""
     return unguessable.translate(_TO_CHARACTERS).decode()

@@ -150,7 +150,7 @@ class Overdue(NamedTuple):
         return Severity.WARNING if self.stuck_ms > limit_ms else Severity.INFO
 
 
-def overdue(
+def list_overdue_cleanups(
     machine: Queries, clock_ms: int, leader: NodeStatus | None, sees: Callable[[str], bool] = bool
 ) -> list[Overdue]:
     """Return how long the oldest due cleanup has waited, for each namespace and reason. Warnings come first, then the
@@ -181,7 +181,7 @@ def _sort_key_worst_first(row: Overdue) -> tuple[bool, int, Overdue]:
     return row.severity is Severity.INFO, -row.age_ms, row
 
 
-def held_back(
+def held_back_notices(
     machine: Queries,
     clock_ms: int,
     unknown_handlers: Mapping[str, int],
@@ -222,7 +222,7 @@ def held_back(
     yield from _unfinished_cleanup_notices(machine)
 
 
-def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
+def nothing_found_notices(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
     """Yield a notice for each namespace in which most recent cleanups found nothing to delete.
 
     With `with_names`, the notice names one resource as an example.
@@ -283,7 +283,7 @@ def reused_root_warning(progress_file: str) -> str:
     )
 
 
-def alarms(statuses: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:
+def critical_warnings(statuses: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:
     """Yield a critical warning for each problem that keeps holders from renewing their leases or taking new ones."""
     if not leader_id:
         yield Critical("no leader is known")
@@ -302,7 +302,7 @@ def alarms(statuses: Collection[NodeStatus], leader_id: str) -> Iterator[Critica
             )
 
 
-def difference(noted: DigestNote | None, statuses: Mapping[str, NodeStatus]) -> dict[str, str]:
+def digest_mismatch_warnings(noted: DigestNote | None, statuses: Mapping[str, NodeStatus]) -> dict[str, str]:
     """Return warnings about nodes whose state digests differ (I3), each mapped to its suggested command or "".
 
     A mismatch that is not in the log yet also counts: the node that detected it starts no cleanup, although cleanups
@@ -370,14 +370,14 @@ def _pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         reason = sentences.format_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
         yield Notice(Wait.PAUSED, text, f"{LIST} -A", f"{RESUME} -A")
-    yield from _waits_after_restore(machine, clock_ms)
+    yield from _restore_wait_notices(machine, clock_ms)
     for each in machine.namespaces():
         if each.paused:
             text = f"cleanups are paused in namespace {each.name}: {each.pause_reason or 'no reason given'}"
             yield Notice(Wait.PAUSED, text, f"{LIST} -n {each.name}", f"{RESUME} -n {each.name}", each.name)
 
 
-def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     """Yield notices about cleanups that wait after a restore, because leases may have been lost.
 
     These waits end by themselves, so the notices are informational.

@@ -39,16 +39,16 @@ def reveal(value: object) -> object:
             return value
 
 
-def secrets_in(value: object) -> Iterator[Secret]:
+def iter_secrets(value: object) -> Iterator[Secret]:
     """Yield each `Secret` in a configuration value, at any depth."""
     match value:
         case Secret():
             yield value
         case Mapping():
             for each in value.values():
-                yield from secrets_in(each)
+                yield from iter_secrets(each)
         case list() | tuple():
             for each in value:
-                yield from secrets_in(each)
+                yield from iter_secrets(each)
         case _:
             pass

@@ -63,17 +63,17 @@ class Comparison:
         """(current prefix, prefix in the replicated state) for each store that has moved."""
         return [(each.prefix, each.spelling) for each in self.stores if each.prefix != each.spelling]
 
-    def spelled(self, target: str) -> str:
+    def to_stored_target(self, target: str) -> str:
         """Convert a target that the handler derived to the form in which the cluster stores it.
 
         The two forms differ only if the store has moved.
         """
         return _replace_prefix(target, self._moved_prefixes) if self._moved_prefixes else target
 
-    def own(self, target: str) -> str:
+    def to_handler_target(self, target: str) -> str:
         """Convert a target that the cluster has stored to the form that the handler derives now.
 
-        This reverses `spelled`.
+        This reverses `to_stored_target`.
         """
         return (
             _replace_prefix(target, ((new, old) for old, new in self._moved_prefixes))
@@ -102,7 +102,7 @@ def _replace_prefix(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
     return target
 
 
-def compare(handler: str, sights: Sights, records: Records) -> Comparison:
+def compare_with_record(handler: str, sights: Sights, records: Records) -> Comparison:
     """Compare one handler's stores on this node with the recorded ones.
 
     `sights` must contain all handlers of the node.
@@ -120,10 +120,10 @@ def compare(handler: str, sights: Sights, records: Records) -> Comparison:
         owner, twin = _find_same_recorded_store(configured, sights, records)
         is_second_name = known is None and twin is not None and twin.prefix != configured.prefix
         if is_second_name and is_used_but_unrecorded:
-            twin = None  # both handlers were in use before either store was recorded; see `second_names`
+            twin = None  # both handlers were in use before either store was recorded; see `find_duplicate_handlers`
         seen = replace(configured, spelling=_choose_stored_prefix(configured, known, twin))
         stores.append(seen)
-        if known is not None and (problem := difference(known, seen)):
+        if known is not None and (problem := describe_store_change(known, seen)):
             problems.append(problem)
         elif is_second_name and twin is not None:
             problems.append(f"{seen.place} is recorded for the handler {owner!r}, whose targets begin {twin.prefix}")
@@ -140,7 +140,7 @@ def compare(handler: str, sights: Sights, records: Records) -> Comparison:
     return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), is_refused, unidentified)
 
 
-def accepted(comparison: Comparison, row: HandlerStores | None) -> Stores:
+def get_accepted_stores(comparison: Comparison, row: HandlerStores | None) -> Stores:
     """Return the handler's stores on this node, but the recorded version of each while a change has not been
     accepted.
     """
@@ -162,7 +162,7 @@ def _recorded_stores_with_prefix(records: Records) -> Iterator[tuple[str, StoreR
     return ((row.handler, each) for row in records.values() for each in row.stores if each.prefix)
 
 
-def difference(known: StoreRecord, seen: StoreRecord) -> str:
+def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
     """Describe how the store `seen` differs from `known`, the earlier store of the same name.
 
     Return "" if they match.
@@ -221,7 +221,7 @@ def _choose_stored_prefix(seen: StoreRecord, known: StoreRecord | None, twin: St
     return seen.prefix
 
 
-def second_names(sights: Sights) -> Iterator[tuple[str, str, str]]:
+def find_duplicate_handlers(sights: Sights) -> Iterator[tuple[str, str, str]]:
     """Yield (location, first handler, second handler) wherever two handlers derive different targets for one store."""
     first: dict[tuple[str, str], tuple[str, str]] = {}
     for handler, stores in sights.items():
@@ -234,7 +234,7 @@ def second_names(sights: Sights) -> Iterator[tuple[str, str, str]]:
 # -- The voters --------------------------------------------------------------------------------------------------------
 
 
-def in_use(sights: Sights, records: Records) -> list[str]:
+def list_handlers_to_record(sights: Sights, records: Records) -> list[str]:
     """Return the handlers whose stores should be recorded: those in use, and those that share a store with one in
     use.
     """
@@ -243,7 +243,7 @@ def in_use(sights: Sights, records: Records) -> list[str]:
     return [name for name, stores in sights.items() if name in used or any(each.place in places for each in stores)]
 
 
-def dissent(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | None:
+def find_voter_disagreement(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | None:
     """Check a handler's unrecorded stores on this node against what the other voters report.
 
     Return "" if the node may clean in them, the reason if it may not, and None if more responses are needed. `voters`
@@ -274,13 +274,13 @@ def _format_store(store: StoreRecord) -> str:
     return f"{store.place} with the id {store.id}" if store.id else store.place
 
 
-def agreed(handler: str, voters: Collection[Sights]) -> Stores:
+def get_unanimous_stores(handler: str, voters: Collection[Sights]) -> Stores:
     """Return the handler's stores if all of these voters report the same ones, and otherwise an empty tuple."""
     seen = {sights.get(handler, ()) for sights in voters}
     return seen.pop() if len(seen) == 1 else ()
 
 
-def with_stores(handler: str, records: Records, stores: Stores, *, only: bool = False) -> HandlerStores:
+def build_updated_record(handler: str, records: Records, stores: Stores, *, only: bool = False) -> HandlerStores:
     """Return the handler's updated record, in which `stores` replace the recorded stores that have the same names.
 
     With `only`, they replace all recorded stores. If a store that had moved is displaced by a repointed symbolic link,

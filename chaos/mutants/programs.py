@@ -146,8 +146,8 @@ def a_comeback_is_a_new_request(patch: Patch) -> None:
 @mutant(guard="the record of stores", breaks="I16", catcher=in_programs("reconfigure", "scratch", names="I16: "))
 def stores_are_not_compared(patch: Patch) -> None:
     """A node that starts with another place cleans there."""
-    compare = vars(store_watch)["compare"]
-    patch.setattr(store_watch, "compare", lambda *given: replace(compare(*given), problem=""))
+    compare = vars(store_watch)["compare_with_record"]
+    patch.setattr(store_watch, "compare_with_record", lambda *given: replace(compare(*given), problem=""))
 
 
 @mutant(guard="keeps: other names", breaks="I14", catcher=in_programs("retract", "slow", names=DELETED_THOUGH_KEPT))

@@ -19,7 +19,7 @@ from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.api.rights import is_reserved
-from garbagetruck.cluster.ids import ID_LENGTH, id_of
+from garbagetruck.cluster.ids import ID_LENGTH, encode_id
 from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Namespace, Resource, Session
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -282,7 +282,7 @@ def _lease_id_of(session_id: str, request_id: str) -> str:
     So a caller that got no answer can release that lease, however much later. Without the session's id it is as
     unguessable as a drawn one, and nobody can make it equal another id.
     """
-    return id_of(hashlib.blake2b(f"{session_id}\n{request_id}".encode(), digest_size=ID_LENGTH).digest())
+    return encode_id(hashlib.blake2b(f"{session_id}\n{request_id}".encode(), digest_size=ID_LENGTH).digest())
 
 
 async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) -> LeasesReleased:

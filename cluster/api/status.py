@@ -42,7 +42,7 @@ def cluster_status(
     call: Call, view: ReadView, members: tuple[MemberRecord, ...], heard: dict[str, NodeStatus]
 ) -> cluster_pb2.ClusterStatus:
     where = call.node.gateway.header()
-    warnings: list[AnyWarning] = [*notices.alarms(heard.values(), where.leader_id)]
+    warnings: list[AnyWarning] = [*notices.critical_warnings(heard.values(), where.leader_id)]
     if not where.cluster_id:
         warnings.append(f"{where.node_id} {EMPTY_NODE}")
     warnings.extend(status_warnings(members, heard, where.leader_id))
@@ -51,7 +51,7 @@ def cluster_status(
     warnings.extend(disabled)
     warnings.extend(access_warnings(heard.values()))
     warnings.extend(levels(members, view.machine.feature_level))
-    differences = notices.difference(view.machine.latest_digest_mismatch(), heard)
+    differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), heard)
     warnings.extend(differences)
     keeps = dict(notices.keep_warnings(view.machine, view.clock_ms)) if where.cluster_id else {}
     advised = {each.warning: advice for each, advice in disabled.items()} | differences | keeps
@@ -224,7 +224,7 @@ def digest_bytes(digest: int) -> bytes:
 def status_warnings(
     members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str
 ) -> list[AnyWarning]:
-    """One sentence for each problem of the nodes, apart from `notices.alarms`."""
+    """One sentence for each problem of the nodes, apart from `notices.critical_warnings`."""
     found: list[AnyWarning] = [
         WarningDetail(member.id, WarningReason.NODE_UNREACHABLE, f"{member.id} ({member.api}) does not answer")
         for member in members
@@ -315,7 +315,7 @@ def add_notices(
     clock_ms = view.clock_ms
     unknown, absent = (leader.unknown_handlers, leader.absent_workers) if leader is not None else ((), ())
     disabled = [(name, reason, report.advice(name)) for name, reason in (leader.disabled_handlers if leader else ())]
-    held_back = notices.held_back(
+    held_back = notices.held_back_notices(
         machine,
         clock_ms,
         dict(unknown),
@@ -326,14 +326,14 @@ def add_notices(
     )
     for messages, found, sees in (
         (status.held_back, held_back, sight.enters),
-        (status.finds_nothing, notices.finds_nothing(machine, with_names=sight.can(READ)), sight.covers),
+        (status.finds_nothing, notices.nothing_found_notices(machine, with_names=sight.can(READ)), sight.covers),
     ):
         seen = [
             each for each in found if (sight.covers("") if each.handler else not each.namespace or sees(each.namespace))
         ]
         for each in sorted(seen, key=lambda each: each.severity.rank)[:NOTICES_MAX]:
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
-    for row in notices.overdue(machine, clock_ms, leader, sight.enters):
+    for row in notices.list_overdue_cleanups(machine, clock_ms, leader, sight.enters):
         status.overdue.add(namespace=row.namespace, reason=row.reason, age_ms=row.age_ms, severity=row.severity)
 
 

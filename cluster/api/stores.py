@@ -8,7 +8,13 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.status import NodeStatus
-from garbagetruck.cluster.store_comparison import Records, Stores, agreed, second_names, with_stores
+from garbagetruck.cluster.store_comparison import (
+    Records,
+    Stores,
+    build_updated_record,
+    find_duplicate_handlers,
+    get_unanimous_stores,
+)
 from garbagetruck.v1 import cleanup_pb2
 
 
@@ -52,7 +58,7 @@ class StoreReport:
         return f"leader transfer --to {min(able, key=lambda each: len(disabled[each]))}" if able else ""
 
     def second_names(self) -> Iterator[str]:
-        for place, one, other in second_names(dict(self._leader.stores) if self._leader else {}):
+        for place, one, other in find_duplicate_handlers(dict(self._leader.stores) if self._leader else {}):
             yield (
                 f"the handlers {one!r} and {other!r} both lead to {place}, and give one thing two targets, so neither"
                 " sees the other's leases and keeps; use only one of them for each thing"
@@ -68,7 +74,7 @@ class StoreReport:
         before = records[handler].stores if handler in records else ()
         changed = not {*stores} <= {*before}
         spellings = {each.spelling for each in stores}
-        return with_stores(handler, records, stores, only=changed), cleanup_pb2.AcceptedStores(
+        return build_updated_record(handler, records, stores, only=changed), cleanup_pb2.AcceptedStores(
             name=handler,
             changed=changed,
             places=_places(stores),
@@ -76,7 +82,7 @@ class StoreReport:
         )
 
     def _agreed(self, handler: str) -> Stores:
-        return agreed(handler, self._voters.values()) if self._has_majority else ()
+        return get_unanimous_stores(handler, self._voters.values()) if self._has_majority else ()
 
     def _has_moved(self, handler: str) -> bool:
         """Whether all voters reach the same stores, and none may clean them."""

@@ -14,7 +14,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.ids import ID_LENGTH, id_of
+from garbagetruck.cluster.ids import ID_LENGTH, encode_id
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.v1 import lease_pb2, temporary_pb2
@@ -61,7 +61,7 @@ def place_of(call: Call, text: str) -> temporary_pb2.Place:
 
 
 def lease_id_of(text: str) -> str:
-    return id_of(hashlib.blake2b(text.encode(), digest_size=ID_LENGTH, person=b"ticket").digest())
+    return encode_id(hashlib.blake2b(text.encode(), digest_size=ID_LENGTH, person=b"ticket").digest())
 
 
 def lease_of(call: Call, text: str) -> LeaseView | None:

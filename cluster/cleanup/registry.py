@@ -278,7 +278,7 @@ class HandlerRegistry:
             raise HandlerFaultError(name, f"canonical_target raised {error!r}") from error
         if name in self._unreachable and comparison.needs_id(target):
             raise HandlerDisabledError(name, self._unreachable[name])
-        target = comparison.spelled(target)
+        target = comparison.to_stored_target(target)
         _validate_target(name, registered.handler, target)
         return target
 
@@ -304,12 +304,12 @@ class HandlerRegistry:
             text = re.sub("//+", "/", text.replace("file://localhost/", "file:/", 1))
         scheme = "file:" if text.startswith("/") else ""
         within = f"{scheme}{text}/"  # the trailing slash lets the path of a root itself match the root's prefix
-        found = (each.spelled(within).removeprefix(scheme)[:-1] for each in self._comparisons.values())
+        found = (each.to_stored_target(within).removeprefix(scheme)[:-1] for each in self._comparisons.values())
         return next((each for each in found if each != text), text)
 
     def own_spelling(self, name: str, target: str) -> str:
         """Convert a stored target to the form that the handler derives now. The two differ after a store has moved."""
-        return self._comparisons.get(name, _NOT_COMPARED).own(target)
+        return self._comparisons.get(name, _NOT_COMPARED).to_handler_target(target)
 
     def own_target(self, cleanup: CleanupSpec) -> str:
         """Return the cleanup's target in the form that the handler derives now, which differs after a store has moved.
@@ -320,7 +320,7 @@ class HandlerRegistry:
         if comparison.is_ambiguous(cleanup.target):
             with suppress(Exception):  # a plug-in may raise; the handler checks the fallback target before it deletes
                 derived = self._handlers[cleanup.handler].handler.canonical_target(dict(cleanup.parameters))
-                if comparison.spelled(derived) == cleanup.target:
+                if comparison.to_stored_target(derived) == cleanup.target:
                     return derived
         return self.own_spelling(cleanup.handler, cleanup.target)
 

@@ -36,7 +36,7 @@ from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.machine.model import CleanupSpec, ResourceState
-from garbagetruck.cluster.store_comparison import difference
+from garbagetruck.cluster.store_comparison import describe_store_change
 from garbagetruck.cluster.turns import TurnBudget
 
 LOOK_EVERY_S = 0.5
@@ -268,7 +268,11 @@ def _find_risky_changes(registry: HandlerRegistry, wanted: HandlerRegistry) -> I
             yield name, (old, None, "")
         elif not new.has_same_options(old):
             before = {each.name: structs.replace(each, id="") for each in registry.stores_of(old)}
-            found = (difference(before[each.name], each) for each in registry.stores_of(new) if each.name in before)
+            found = (
+                describe_store_change(before[each.name], each)
+                for each in registry.stores_of(new)
+                if each.name in before
+            )
             moved = next(filter(None, found), "")
             if moved:
                 is_risky = not registry.is_recorded(name)

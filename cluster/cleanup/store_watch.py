@@ -31,12 +31,12 @@ from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Lead
 from garbagetruck.cluster.store_comparison import (
     Comparison,
     Sights,
-    accepted,
-    agreed,
-    compare,
-    dissent,
-    in_use,
-    with_stores,
+    build_updated_record,
+    compare_with_record,
+    find_voter_disagreement,
+    get_accepted_stores,
+    get_unanimous_stores,
+    list_handlers_to_record,
 )
 
 ASK_AGAIN_S_MIN = 0.05
@@ -104,11 +104,13 @@ class StoreWatch(ApplyListener):
         if not self._machine.features.stores:
             self._on_spelled(self._registry.with_unlisted(sights))
             return
-        found = {name: compare(name, sights, records) for name in sights}
+        found = {name: compare_with_record(name, sights, records) for name in sights}
         self._on_spelled(
-            self._registry.with_unlisted({name: accepted(found[name], records.get(name)) for name in found})
+            self._registry.with_unlisted({name: get_accepted_stores(found[name], records.get(name)) for name in found})
         )
-        wanted = (name for name in in_use(sights, records) if found[name].new and not found[name].problem)
+        wanted = (
+            name for name in list_handlers_to_record(sights, records) if found[name].new and not found[name].problem
+        )
         unrecorded = {name: found[name] for name in wanted if self._registry.stores_seen(name)}
         if unrecorded != self._unrecorded:
             self._unrecorded = unrecorded
@@ -118,7 +120,7 @@ class StoreWatch(ApplyListener):
         has_majority_answered = 2 * len(self._voter_stores) > len(self._voters())
         if has_majority_answered:
             for name in unrecorded:
-                if (problem := dissent(name, found[name].stores, self._voter_stores)) is not None:
+                if (problem := find_voter_disagreement(name, found[name].stores, self._voter_stores)) is not None:
                     found[name] = replace(found[name], problem=problem)
                     undecided.remove(name)
         self._registry.take_comparisons(
@@ -154,10 +156,10 @@ class StoreWatch(ApplyListener):
         records = self._machine.stores()
         rows = dict[str, HandlerStores]()
         if ANY_HANDLER in records:
-            rows = {name: with_stores(name, records, ()) for name in self._registry.names}
+            rows = {name: build_updated_record(name, records, ()) for name in self._registry.names}
         for name, each in self._unrecorded.items():
-            if agreed(name, voters) == each.stores:
-                rows[name] = with_stores(name, records, each.new)
+            if get_unanimous_stores(name, voters) == each.stores:
+                rows[name] = build_updated_record(name, records, each.new)
         if rows and self._leading.leading:
             operation = RecordStores(self._machine.clock_ms, "", "", tuple(rows.values()))
             try:

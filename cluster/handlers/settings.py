@@ -17,7 +17,7 @@ import msgspec
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.cluster.secret import Secret, reveal, secrets_in
+from garbagetruck.cluster.secret import Secret, iter_secrets, reveal
 
 SLOTS_MAX = 1_000
 ATTEMPT_TIMEOUT_MS_MIN = 100
@@ -102,7 +102,7 @@ class HandlerSettings:
 
     def secret_files(self) -> tuple[str, ...]:
         """Return the paths of the files from which secret options were read."""
-        return tuple(str(each.file) for each in secrets_in(self.options) if each.file is not None)
+        return tuple(str(each.file) for each in iter_secrets(self.options) if each.file is not None)
 
 
 class _Revealed(dict[str, object]):

@@ -33,7 +33,7 @@ from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.handlers.sql.warnings import warnings_of
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
-from garbagetruck.cluster.store_comparison import second_names
+from garbagetruck.cluster.store_comparison import find_duplicate_handlers
 
 MEMBER_TIMEOUT_S = 3.0
 
@@ -128,7 +128,7 @@ def check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
 def _second_name_warnings(settings: NodeSettings) -> Iterator[str]:
     """Warn of `sql` handlers that give one database two names in their targets."""
     stores = configured_stores({name: each for name, each in settings.handlers.items() if each.kind == "sql"})
-    for place, first, second in second_names(stores):
+    for place, first, second in find_duplicate_handlers(stores):
         yield (
             f"handlers.{second}.database: the handler {first!r} has another name for {place}, so the cluster refuses"
             f" the leases of whichever is used second; {SHARE_THE_NAME}"

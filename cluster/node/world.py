@@ -17,7 +17,7 @@ from garbagetruck.base.platforms import CLOCK_BOOTTIME, resource
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.ids import ID_LENGTH, id_of
+from garbagetruck.cluster.ids import ID_LENGTH, encode_id
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.raft.disk import Disk
@@ -125,7 +125,7 @@ def id_source(random: random.Random) -> Callable[[], str]:
 
     def ids() -> Iterator[str]:
         while True:
-            text = id_of(random.randbytes(ID_LENGTH * IDS_AT_ONCE))
+            text = encode_id(random.randbytes(ID_LENGTH * IDS_AT_ONCE))
             for start in range(0, len(text), ID_LENGTH):
                 yield text[start : start + ID_LENGTH]
 

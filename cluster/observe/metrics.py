@@ -176,7 +176,9 @@ def _of_overdue(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
         "As garbagetruck_overdue_seconds, without the waits that are intended or end by themselves.",
         labels=("namespace", "reason"),
     )
-    for each in notices.overdue(machine, status.clock_ms, status if status.role is NodeRole.LEADER else None):
+    for each in notices.list_overdue_cleanups(
+        machine, status.clock_ms, status if status.role is NodeRole.LEADER else None
+    ):
         overdue.add_metric((each.namespace, each.reason.value), each.age_ms / MS_PER_S)
         stuck.add_metric((each.namespace, each.reason.value), each.stuck_ms / MS_PER_S)
     yield overdue

@@ -37,7 +37,7 @@ from garbagetruck.cluster.errors import (
     Overloaded,
     StorageLow,
 )
-from garbagetruck.cluster.fatal import OnFatal, or_die
+from garbagetruck.cluster.fatal import OnFatal, make_exceptions_fatal
 from garbagetruck.cluster.machine.codec import encode_batch, encode_operations, size_bytes_max
 from garbagetruck.cluster.machine.comebacks import NO_ROOM
 from garbagetruck.cluster.machine.machine import Applied
@@ -185,7 +185,7 @@ class CommitQueue:
         self._small_batches = SMALL_BATCHES_MAX
         self._gathering: asyncio.TimerHandle | None = None
         self._pump_scheduled = False
-        self._pump_or_die = or_die(self._pump, on_fatal)
+        self._pump_or_die = make_exceptions_fatal(self._pump, on_fatal)
 
     @property
     def waiting_operations(self) -> int:

@@ -22,7 +22,7 @@ from typing_extensions import override
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.config.settings import ClockSection
 from garbagetruck.cluster.errors import NotLeader, OperatingError, TransferFailed
-from garbagetruck.cluster.fatal import OnFatal, Tasks, or_die
+from garbagetruck.cluster.fatal import OnFatal, Tasks, make_exceptions_fatal
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import FleetSettings
 from garbagetruck.cluster.machine.operations import (
@@ -372,7 +372,7 @@ class Ticker:
         self._queue = queue
         self._tick_ms = tick_ms
         self._running = False
-        self._plan_or_die = or_die(self.plan, on_fatal)
+        self._plan_or_die = make_exceptions_fatal(self.plan, on_fatal)
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:

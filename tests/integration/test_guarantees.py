@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import NoteRefusal, OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.store_comparison import compare, with_stores
+from garbagetruck.cluster.store_comparison import build_updated_record, compare_with_record
 from garbagetruck.v1 import lease_pb2
 from tests.support.integrity import check, restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
@@ -333,10 +333,10 @@ def test_i14_moved_root_keeps_its_keeps_through_a_rollback():
     records = {}
     for folder, store_id, is_accepted in (("a", "1", False), ("b", "1", True), ("c", "2", False), ("b", "1", False)):
         sights = {"h": (StoreRecord("files", "/link", f"file:/{folder}", "", store_id, f"file:/{folder}"),)}
-        found = compare("h", sights, records)
+        found = compare_with_record("h", sights, records)
         assert bool(found.problem) == is_accepted
-        records = {"h": with_stores("h", records, found.stores, only=is_accepted)}
-    assert compare("h", sights, records).spelled("file:/b/kept") == "file:/a/kept"
+        records = {"h": build_updated_record("h", records, found.stores, only=is_accepted)}
+    assert compare_with_record("h", sights, records).to_stored_target("file:/b/kept") == "file:/a/kept"
 
 
 @pytest.mark.parametrize("is_batch", [False, True])

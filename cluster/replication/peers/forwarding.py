@@ -30,7 +30,7 @@ from garbagetruck.cluster.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from garbagetruck.cluster.fatal import OnFatal, Tasks, or_die
+from garbagetruck.cluster.fatal import OnFatal, Tasks, make_exceptions_fatal
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
 from garbagetruck.cluster.machine.codec import (
     Unreadable,
@@ -270,7 +270,7 @@ class Forwarder:
     async def _send(self, leader_id: str, outbox: _Outbox) -> None:
         def answered(calls: list[_Call], response: asyncio.Future[Frame]) -> None:
             outbox.unanswered -= 1
-            or_die(partial(_deliver, leader_id, calls, response), self._on_fatal)()
+            make_exceptions_fatal(partial(_deliver, leader_id, calls, response), self._on_fatal)()
             outbox.unanswered_bulk -= calls[0].kind is ForwardKind.BULK
             if outbox.unsent[ForwardKind.BULK]:
                 self._start_sending(leader_id, outbox)

@@ -13,7 +13,13 @@ from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, StoreRecord
 from garbagetruck.cluster.secret import Secret
-from garbagetruck.cluster.store_comparison import compare, dissent, in_use, second_names, with_stores
+from garbagetruck.cluster.store_comparison import (
+    build_updated_record,
+    compare_with_record,
+    find_duplicate_handlers,
+    find_voter_disagreement,
+    list_handlers_to_record,
+)
 
 
 def root(path, store_id="one", *, name="files", real=None):
@@ -34,8 +40,8 @@ def settings(kind="mine", **options):
 
 
 def test_the_recorded_store_is_no_news():
-    found = compare("h", {"h": (root("/a"),)}, recorded(h=[root("/a")]))
-    assert (found.problem, found.new, found.spelled("file:/a/x")) == ("", (), "file:/a/x")
+    found = compare_with_record("h", {"h": (root("/a"),)}, recorded(h=[root("/a")]))
+    assert (found.problem, found.new, found.to_stored_target("file:/a/x")) == ("", (), "file:/a/x")
 
 
 @pytest.mark.parametrize(
@@ -50,24 +56,24 @@ def test_the_recorded_store_is_no_news():
     ],
 )
 def test_i16_another_store_stops_cleanups_and_keeps_the_targets(seen, told):
-    found = compare("h", {"h": (seen,)}, recorded(h=[root("/a")]))
+    found = compare_with_record("h", {"h": (seen,)}, recorded(h=[root("/a")]))
     assert (told in found.problem, found.is_refused) == (True, False)
-    assert found.spelled(f"{seen.prefix}/x") == "file:/a/x"
-    assert found.own("file:/a/x") == f"{seen.prefix}/x"
+    assert found.to_stored_target(f"{seen.prefix}/x") == "file:/a/x"
+    assert found.to_handler_target("file:/a/x") == f"{seen.prefix}/x"
 
 
 def test_i14_targets_keep_their_first_spelling_through_every_move():
     records = recorded(h=[root("/a")])
     for path, store_id in (("/b", "one"), ("/c", "two"), ("/a", "three"), ("/d", "three")):
         sights = {"h": (root(path, store_id),)}
-        records = {"h": with_stores("h", records, compare("h", sights, records).stores, only=True)}
-        found = compare("h", sights, records)
-        assert (found.problem, found.new, found.spelled(f"file:{path}/x")) == ("", (), "file:/a/x")
+        records = {"h": build_updated_record("h", records, compare_with_record("h", sights, records).stores, only=True)}
+        found = compare_with_record("h", sights, records)
+        assert (found.problem, found.new, found.to_stored_target(f"file:{path}/x")) == ("", (), "file:/a/x")
 
 
 def test_only_whole_segments_are_respelled():
-    found = compare("h", {"h": (root("/b"), root("/b2", "two", name="other"))}, recorded(h=[root("/a")]))
-    assert found.spelled("file:/b2/x") == "file:/b2/x"
+    found = compare_with_record("h", {"h": (root("/b"), root("/b2", "two", name="other"))}, recorded(h=[root("/a")]))
+    assert found.to_stored_target("file:/b2/x") == "file:/b2/x"
 
 
 @pytest.mark.parametrize(
@@ -76,21 +82,23 @@ def test_only_whole_segments_are_respelled():
     ids=["further root", "copy beside its original", "swapped link"],
 )
 def test_a_store_with_targets_of_its_own_is_new(seen):
-    found = compare("h", {"h": tuple({"files": root("/a"), seen.name: seen}.values())}, recorded(h=[root("/a")]))
+    found = compare_with_record(
+        "h", {"h": tuple({"files": root("/a"), seen.name: seen}.values())}, recorded(h=[root("/a")])
+    )
     assert (found.problem, found.new) == ("", (seen,))
 
 
 def test_an_id_that_appears_is_recorded():
-    assert compare("h", {"h": (root("/a"),)}, recorded(h=[root("/a", "")])).new == (root("/a"),)
+    assert compare_with_record("h", {"h": (root("/a"),)}, recorded(h=[root("/a", "")])).new == (root("/a"),)
 
 
 def test_i14_second_name_is_refused_until_it_shares_the_targets():
     records, sights = recorded(old=[bucket("old")]), {"new": (bucket("new"),)}
-    found = compare("new", sights, records)
+    found = compare_with_record("new", sights, records)
     assert (found.is_refused, "recorded for the handler 'old'" in found.problem) == (True, True)
-    records["new"] = with_stores("new", records, found.stores)
-    found = compare("new", sights, records)
-    assert (found.problem, found.spelled("s3:/new/media/x")) == ("", "s3:/old/media/x")
+    records["new"] = build_updated_record("new", records, found.stores)
+    found = compare_with_record("new", sights, records)
+    assert (found.problem, found.to_stored_target("s3:/new/media/x")) == ("", "s3:/old/media/x")
 
 
 @pytest.mark.parametrize("handler", ["h", "renamed"])
@@ -102,7 +110,7 @@ async def test_i14_store_that_may_have_moved_has_no_targets_until_it_is_identifi
     try:
         assert handler in registry.disabled
         for records, waits in (({"h": [root("/a")]}, True), ({"h": [root("/a", "")]}, False)):
-            found = compare(handler, registry.sights, recorded(**records))
+            found = compare_with_record(handler, registry.sights, recorded(**records))
             registry.take_comparisons({handler: found}, (), recorded={handler})
             with pytest.raises(HandlerDisabledError) if waits else nullcontext():
                 registry.canonical_target(handler, {"path": "x"})
@@ -112,17 +120,17 @@ async def test_i14_store_that_may_have_moved_has_no_targets_until_it_is_identifi
 
 def test_second_handler_of_a_moved_root_shares_its_spelling():
     moved = replace(root("/b"), spelling="file:/a")
-    found = compare("dirs", {"file": (root("/b"),), "dirs": (root("/b"),)}, recorded(file=[moved]))
+    found = compare_with_record("dirs", {"file": (root("/b"),), "dirs": (root("/b"),)}, recorded(file=[moved]))
     assert (found.problem, found.new) == ("", (moved,))
 
 
 def test_two_names_of_an_existing_configuration_are_recorded_with_a_warning():
     sights = {"one": (bucket("one"),), "two": (bucket("two"),), "idle": (bucket("idle", "s3.example/other"),)}
-    assert in_use(sights, {"one": HandlerStores("one")}) == ["one", "two"]
-    assert in_use(sights, {ANY_HANDLER: HandlerStores(ANY_HANDLER)}) == [*sights]
-    found = compare("two", sights, recorded(one=[bucket("one")]) | {"two": HandlerStores("two")})
+    assert list_handlers_to_record(sights, {"one": HandlerStores("one")}) == ["one", "two"]
+    assert list_handlers_to_record(sights, {ANY_HANDLER: HandlerStores(ANY_HANDLER)}) == [*sights]
+    found = compare_with_record("two", sights, recorded(one=[bucket("one")]) | {"two": HandlerStores("two")})
     assert (found.problem, found.new) == ("", (bucket("two"),))
-    assert [*second_names(sights)] == [("s3.example/media", "one", "two")]
+    assert [*find_duplicate_handlers(sights)] == [("s3.example/media", "one", "two")]
 
 
 A, B, C = ((root("/a", each),) for each in "abc")
@@ -147,7 +155,7 @@ X, Y, Z = ((bucket("h", each),) for each in "xyz")
 def test_i16_an_unrecorded_store_is_cleaned_by_the_majority(own, others, may_clean):
     """`()`: a voter cannot reach it. None: a voter lacks the handler."""
     voters = {f"n{number}": {} if each is None else {"h": each} for number, each in enumerate([own, *others])}
-    problem = dissent("h", own, voters)
+    problem = find_voter_disagreement("h", own, voters)
     assert (None if problem is None else not problem) is may_clean
 
 
@@ -195,5 +203,7 @@ def test_digest_covers_places_and_the_trash():
 def test_search_takes_the_usual_spellings_of_a_path(tmp_path, typed, searched):
     settings = HandlerSettings(name="h", kind="file", options={"roots": [str(tmp_path)]})
     registry = build_registry([settings], run_blocking=run_directly)
-    registry.take_comparisons({"h": compare("h", {"h": (root("/b"),)}, recorded(h=[root("/a")]))}, (), recorded={"h"})
+    registry.take_comparisons(
+        {"h": compare_with_record("h", {"h": (root("/b"),)}, recorded(h=[root("/a")]))}, (), recorded={"h"}
+    )
     assert registry.search_spelling(typed) == searched

@@ -192,6 +192,6 @@ async def test_both_remedies_for_a_folder_around_a_keep_work(media, line, remedy
 
 async def test_status_prints_a_notice_without_description(api, monkeypatch):
     monkeypatch.setattr(
-        notices, "held_back", lambda *_, **__: [notices.Notice("paused", "", "garbagetruck cleanup list -A")]
+        notices, "held_back_notices", lambda *_, **__: [notices.Notice("paused", "", "garbagetruck cleanup list -A")]
     )
     assert "held back: \n  look:  garbagetruck cleanup list -A" in await output_of(api, "status")

@@ -159,8 +159,10 @@ class Hosts(Pods):
 
     def notices(self):
         return [
-            each for each in notices.held_back(self.log.machine, self.log.at_ms, {}, ()) if each.kind is Wait.SILENT
+            each
+            for each in notices.held_back_notices(self.log.machine, self.log.at_ms, {}, ())
+            if each.kind is Wait.SILENT
         ]
 
     def severities(self):
-        return {each.severity for each in notices.held_back(self.log.machine, self.log.at_ms, {}, ())}
+        return {each.severity for each in notices.held_back_notices(self.log.machine, self.log.at_ms, {}, ())}

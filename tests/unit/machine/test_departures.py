@@ -151,7 +151,9 @@ def test_a_brake_is_critical_only_after_minutes_of_silence(how, first, later):
     getattr(pods, how)(0, 1, 2)
     for span_ms, severity in (MINUTE_MS, first), (5 * MINUTE_MS, later):
         pods.run(span_ms)
-        assert [each.severity for each in notices.held_back(pods.log.machine, pods.log.at_ms, {}, {})] == [severity]
+        assert [each.severity for each in notices.held_back_notices(pods.log.machine, pods.log.at_ms, {}, {})] == [
+            severity
+        ]
 
 
 def test_missing_holders_are_counted_by_their_fate():

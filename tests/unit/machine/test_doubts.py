@@ -99,7 +99,7 @@ def test_kept_thing_is_not_counted_while_others_hold_it(log):
     log.lease("old", "reader")
     log.release(log.lease("old").id, keep=True)
     assert (ready(log), log.machine.count_in_doubt()) == (set(), {"default": 0})
-    assert not list(notices.held_back(log.machine, log.at_ms, {}, ()))
+    assert not list(notices.held_back_notices(log.machine, log.at_ms, {}, ()))
 
 
 def test_end_of_the_wait_is_offered_only_after_lost_tickets(log):
@@ -107,7 +107,7 @@ def test_end_of_the_wait_is_offered_only_after_lost_tickets(log):
     restore(log)
     for offered in ("", "garbagetruck cleanup resume -n default --end-wait --reason 'not needed'"):
         log.advance(4 * DAY_MS)
-        found = list(notices.held_back(log.machine, log.at_ms, {}, ()))
+        found = list(notices.held_back_notices(log.machine, log.at_ms, {}, ()))
         assert ({each.go_on for each in found}, "1 thing in doubt" in found[-1].description) == ({offered}, True)
 
 

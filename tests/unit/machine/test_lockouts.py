@@ -69,7 +69,7 @@ def test_refused_renewal_turns_expiry_into_hold(log, refusal):
     log.outlast(TTL_MS)
 
     assert "its holder was refused: grant resizer" in refused(log.one(log.claiming()), Reason.HOLD_CONFLICT).message
-    assert [each.kind for each in notices.held_back(log.machine, log.at_ms, {}, {})] == ["holder_refused"]
+    assert [each.kind for each in notices.held_back_notices(log.machine, log.at_ms, {}, {})] == ["holder_refused"]
     log.one(log.unholding(hold_id=REFUSED_HOLD))
     log.claim()
 

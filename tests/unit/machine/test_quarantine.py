@@ -128,7 +128,7 @@ def test_operator_ends_the_wait_for_a_long_heartbeat(log):
     accepted(ending(log, "team"), Acknowledged)
     log.advance(RETURN_MS + 1)
     assert ready(log) == {"theirs"}
-    assert [each.namespace for each in notices._waits_after_restore(log.machine, log.machine.clock_ms)] == ["default"]
+    assert [each.namespace for each in notices._restore_wait_notices(log.machine, log.machine.clock_ms)] == ["default"]
 
 
 def test_neither_resume_nor_end_of_wait_does_the_other(log):
@@ -193,6 +193,6 @@ def test_i9_status_tells_only_of_the_namespace_if_only_timers_are_waited_for():
     log.lease(ttl_ms=40_000, cleanup=file("r"))
     restore(log, resume=False)
     assert log.machine.quarantine_left_ms == 0
-    (wait,) = (each for each in notices.held_back(log.machine, log.at_ms, {}, ()) if each.kind == "restored")
+    (wait,) = (each for each in notices.held_back_notices(log.machine, log.at_ms, {}, ()) if each.kind == "restored")
     assert wait.namespace == "default"
     assert "for up to 40s after cleanups are resumed; ending the wait deletes" in wait.description

@@ -59,7 +59,7 @@ def test_thing_in_use_does_not_end_with_the_brake():
 def test_notices_say_what_a_release_deletes():
     log = scaled_in(9, 6, namespaces=3).log
     other = scaled_in().log
-    found = [each for one in (log, other) for each in notices.held_back(one.machine, one.at_ms, {}, ())]
+    found = [each for one in (log, other) for each in notices.held_back_notices(one.machine, one.at_ms, {}, ())]
     assert [each.kind for each in found if RELEASE_BRAKE_RISK in each.description] == [Wait.FLEET_BRAKE, Wait.BRAKE]
 
 

@@ -125,7 +125,7 @@ def test_i18_operators_release_says_nothing_of_a_holder_whose_lease_expired():
 
 def test_i18_status_names_a_lock_after_ten_minutes():
     def commands(*, may_name=True):
-        found = notices.held_back(log.machine, log.at_ms, {}, (), may_name=lambda _: may_name)
+        found = notices.held_back_notices(log.machine, log.at_ms, {}, (), may_name=lambda _: may_name)
         return [(DRAWN in each.description, each.go_on) for each in found if "still locked" in each.description]
 
     log = orphaned()

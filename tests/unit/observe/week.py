@@ -179,10 +179,10 @@ class Site:
     def _read_status(self):
         leader = self._status(self.leader)
         at_ms = self.log.at_ms
-        found = notices.held_back(
+        found = notices.held_back_notices(
             self.machine, at_ms, {}, (), leader.absent_workers, discarding=leader.discarding_handlers
         )
-        for each in (*found, *notices.overdue(self.machine, at_ms, leader)):
+        for each in (*found, *notices.list_overdue_cleanups(self.machine, at_ms, leader)):
             kind = getattr(each, "kind", "overdue")
             if each.severity == "info":
                 self.information.add(kind)
