@@ -107,18 +107,18 @@ class Gateway(Protocol):
 class CleanupResolver(Protocol):
     """The API's view of the registered handlers."""
 
-    def complete(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
+    def resolve_cleanup(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
         """Validate the handler and parameters that a client gave, and return the cleanup with its canonical target.
 
         Performs no I/O. Raises the `CallError` of `errors.unknown_handler`, `handler_disabled` or `invalid_parameters`.
         """
         ...
 
-    def search_spelling(self, text: str) -> str:
+    def normalize_search_target(self, text: str) -> str:
         """Convert a target or file path from a search request to the form in which the cluster stores targets."""
         ...
 
-    def own_spelling(self, cleanup: CleanupSpec) -> str:
+    def to_current_target(self, cleanup: CleanupSpec) -> str:
         """Return the cleanup's target with the current location of its store, which may have moved.
 
         See `store_comparison`.
@@ -128,11 +128,11 @@ class CleanupResolver(Protocol):
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
         """Return True if the handler may decide to keep the resource, so that it is not deleted.
 
-        `complete` must have accepted the cleanup.
+        `resolve_cleanup` must have accepted the cleanup.
         """
         ...
 
-    def knows(self, handler: str) -> bool:
+    def has_handler(self, handler: str) -> bool:
         """Return True if the handler is registered on this node."""
         ...
 
@@ -156,7 +156,7 @@ class CleanupResolver(Protocol):
         """Return the names of the `per_host` handlers, whose workers each clean a root on their own host."""
         return ()
 
-    async def is_there(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
+    async def target_exists(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
         """Return whether the target exists in the handler's store, or None if the handler cannot determine that."""
         del handler, parameters
         return None
@@ -203,11 +203,11 @@ class PeerUnreachable(Exception):
 class PeerStatus(Protocol):
     """Provides the status of this node and of its peers."""
 
-    def own(self) -> NodeStatus:
+    def local_status(self) -> NodeStatus:
         """Return this node's current status."""
         ...
 
-    async def ask(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
+    async def fetch_status(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
         """Request a member's status. With `check_s`, the member first runs a health check of at most that many seconds.
 
         The result of the check is in `NodeStatus.failures`. The caller must set a timeout. Raises `PeerUnreachable`.

@@ -53,11 +53,11 @@ class OpenStreams:
             if not self._open_by_session[session_id]:
                 del self._open_by_session[session_id]
 
-    def note_end(self, stream_id: str) -> None:
+    def record_stream_end(self, stream_id: str) -> None:
         """Record that this stream was ended from the client's side."""
         self._ended_ids.append(stream_id)
 
-    def sighting(self, session_id: str, latest_stream_id: str) -> Sighting:
+    def get_stream_state(self, session_id: str, latest_stream_id: str) -> Sighting:
         """Return the state of the session's stream on this node."""
         if session_id in self._open_by_session:
             return Sighting.OPEN
@@ -72,7 +72,7 @@ class MemberStreams(Protocol):
 
     own_streams: OpenStreams
 
-    async def ask_stream(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
+    async def query_stream_state(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
         """Query a member for the state of a session's stream. The member must support feature level 12.
 
         The caller must set a timeout. Raises `PeerUnreachable`.

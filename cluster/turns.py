@@ -50,7 +50,7 @@ class TurnBudget:
         """
         self._quiet_steps = 0
 
-    def after_rest(self, resume: Callable[[], None]) -> None:
+    def call_after_pause(self, resume: Callable[[], None]) -> None:
         """Pause bulk work so that the loop can accept new calls, or join the current pause.
 
         Call `resume` when it ends.

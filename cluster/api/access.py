@@ -223,7 +223,7 @@ def completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
     parameters = spec.parameters
     check_count("cleanup.parameters", parameters, PARAMETERS_MAX)
     try:
-        return call.node.cleanups.complete(handler, {key: parameters[key] for key in parameters})
+        return call.node.cleanups.resolve_cleanup(handler, {key: parameters[key] for key in parameters})
     except CallError as error:
         sight, unknown = call.rights.sight, error.answer.reason == "UNKNOWN_HANDLER"
         is_own = handler in sight.handlers and not unknown

@@ -432,7 +432,7 @@ def _chooser(
     name = request.resource
     prefix = request.name_prefix
     handler = request.handler
-    target = searchable(call.node.cleanups.search_spelling(request.target))
+    target = searchable(call.node.cleanups.normalize_search_target(request.target))
     outcomes = frozenset(request.outcomes)
 
     def chosen(each: Resource | Tombstone) -> bool:
@@ -474,6 +474,6 @@ def _verdict(number: int) -> OperatorVerdict:
 def _present_target(call: Call, cleanup: CleanupSpec) -> str:
     """The target that an acquire with this handler and these parameters would get now; empty: none."""
     try:
-        return call.node.cleanups.complete(cleanup.handler, dict(cleanup.parameters)).target
+        return call.node.cleanups.resolve_cleanup(cleanup.handler, dict(cleanup.parameters)).target
     except errors.CallError:
         return ""

@@ -207,7 +207,7 @@ async def _check_quorum_without(call: Call, member_id: str, members: tuple[Membe
 
 async def _ask_all(call: Call, members: tuple[MemberRecord, ...], *, check: bool = False) -> dict[str, NodeStatus]:
     """The current status of each member that answers in time."""
-    own = call.node.peers.own()
+    own = call.node.peers.local_status()
     answers = await asyncio.gather(*(_ask(call, member, check=check) for member in members))
     heard = {own.node_id: own}
     heard.update((answer.node_id, answer) for answer in answers if answer is not None)
@@ -222,7 +222,7 @@ async def _ask(call: Call, member: MemberRecord, *, check: bool) -> NodeStatus |
     timeout_s = min(0.85 * call.timeout_s, PEER_TIMEOUT_S)
     try:
         async with asyncio.timeout(None if is_own else timeout_s):
-            status = await call.node.peers.ask(member, check_s=timeout_s / 2 if check else 0.0)
+            status = await call.node.peers.fetch_status(member, check_s=timeout_s / 2 if check else 0.0)
     except (PeerUnreachable, TimeoutError):
         return None
     return status if status.node_id == member.id else None

@@ -31,7 +31,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     size = pages.page_size(request.page_size)
     until_ms, after = _place(request)
     wanted = _checked(request)
-    wanted.target = call.node.cleanups.search_spelling(wanted.target)
+    wanted.target = call.node.cleanups.normalize_search_target(wanted.target)
     if (history := call.node.history) is None:
         raise StorageAbsent(NO_STORAGE, advice="cleanup list --state done")
     await _require_namespace(call)

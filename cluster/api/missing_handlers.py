@@ -34,7 +34,7 @@ class MissingHandlers:
             return None
         handler = resource.cleanup.handler
         host = resource.cleanup.host
-        if not self._own.knows(handler):
+        if not self._own.has_handler(handler):
             return Obstacle(Wait.UNKNOWN_HANDLER, f"this node has no handler {handler!r}: is it configured?")
         if (reason := self._own.disabled().get(handler)) is not None:
             return Obstacle(Wait.HANDLER_DISABLED, f"the handler {handler!r} is disabled on this node: {reason}")

@@ -144,7 +144,7 @@ def taken_roots(call: Call) -> dict[str, str]:
 def rival_in(call: Call, cleanups: Sequence[CleanupSpec]) -> str:
     """Why these targets lie in one of the `taken_roots`. A repeated keep has no cleanups, so it may be in any."""
     for start, why in taken_roots(call).items():
-        if not cleanups or any(call.node.cleanups.own_spelling(each).startswith(start) for each in cleanups):
+        if not cleanups or any(call.node.cleanups.to_current_target(each).startswith(start) for each in cleanups):
             return f"this cluster cannot protect anything in {start}: {why}"
     return ""
 
@@ -163,7 +163,7 @@ def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
     location = location_of(place)
     for handler, row in call.node.machine.stores().items():
         is_meant = handler == place.handler or any(each.id and each.id == place.root_id for each in row.stores)
-        if is_meant and not call.node.cleanups.knows(handler):
+        if is_meant and not call.node.cleanups.has_handler(handler):
             raise lacking(handler)
     if place.host:
         raise refusal(call, f"{place.root} is a worker's root, but the cluster has no handler for it")
@@ -209,7 +209,7 @@ async def require_bucket_known(call: Call, place: temporary_pb2.Place, *, to_kee
         return doubt
     for handler, row in [*call.node.machine.stores().items()]:
         buckets = {BUCKET_SCHEME + each.name for each in row.stores if each.prefix.startswith(BUCKET_TARGETS)}
-        is_lacking = handler != ANY_HANDLER and not call.node.cleanups.knows(handler)
+        is_lacking = handler != ANY_HANDLER and not call.node.cleanups.has_handler(handler)
         if is_lacking and (place.root in buckets or not row.stores):
             is_at_risk = DRAWN_NAME.search(place.path) or (to_keep and place.root in buckets)
             if is_at_risk or any(each is None or handler in each for each in await _ask_voters(call)):
@@ -224,7 +224,7 @@ async def _ask_voters(call: Call) -> list[Sights | None]:
     async def ask(voter: MemberRecord) -> Sights | None:
         with suppress(PeerUnreachable, TimeoutError):
             async with asyncio.timeout(min(ASK_VOTER_S_MAX, call.timeout_s / 2)):
-                return dict((await call.node.peers.ask(voter)).stores)
+                return dict((await call.node.peers.fetch_status(voter)).stores)
         return None
 
     return await asyncio.gather(*(ask(each) for each in call.node.machine.members() if each.role is MemberRole.VOTER))

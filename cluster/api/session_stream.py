@@ -61,7 +61,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
                     yield response
         except (asyncio.CancelledError, GeneratorExit):
             if not call.node.stream_closes.is_stopped:
-                own_streams.note_end(stream_id)
+                own_streams.record_stream_end(stream_id)
             if not call.has_deadline:  # that would end the stream of a program that runs on
                 call.node.stream_closes.add(stream)
             raise

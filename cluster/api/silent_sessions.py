@@ -40,7 +40,7 @@ async def _ask(call: Call, node_id: str, session_id: str, stream_id: str) -> Sig
     """Return the node's answer, or None if it gives none in time."""
     try:
         async with asyncio.timeout(min(ASK_S_MAX, call.timeout_s / 2)):
-            return await call.node.streams.ask_stream(node_id, session_id, stream_id)
+            return await call.node.streams.query_stream_state(node_id, session_id, stream_id)
     except (PeerUnreachable, TimeoutError):
         return None
 

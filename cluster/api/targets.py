@@ -38,7 +38,7 @@ async def inspect_targets(
         else:
             _need_targets(call.rights, valid)
             standings = map(STANDINGS.__getitem__, machine.classify_targets(valid))
-        targets = ["" if isinstance(each, str) else call.node.cleanups.own_spelling(each) for each in found]
+        targets = ["" if isinstance(each, str) else call.node.cleanups.to_current_target(each) for each in found]
         problems = [each if isinstance(each, str) else "" for each in found]
         response.targets.extend(targets)
         response.problems.extend(problems)

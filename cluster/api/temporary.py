@@ -218,7 +218,7 @@ async def _require_in_bucket(call: Call, place: temporary_pb2.Place, cleanup: Cl
 async def _is_there(call: Call, cleanup: CleanupSpec) -> bool | None:
     with suppress(TimeoutError):
         async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
-            return await call.node.cleanups.is_there(cleanup.handler, dict(cleanup.parameters))
+            return await call.node.cleanups.target_exists(cleanup.handler, dict(cleanup.parameters))
     return None
 
 

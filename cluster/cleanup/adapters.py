@@ -91,9 +91,9 @@ class RegistryResolver(CleanupResolver):
         self._registry = registry
 
     @override
-    def complete(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
+    def resolve_cleanup(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
         try:
-            return self._registry.complete(handler, parameters)
+            return self._registry.resolve_cleanup(handler, parameters)
         except UnknownHandlerError as error:
             raise unknown_handler(error.handler, error.known) from error
         except HandlerDisabledError as error:
@@ -105,19 +105,19 @@ class RegistryResolver(CleanupResolver):
             raise invalid_parameters("", str(error), "ask the operator; nothing was done") from error
 
     @override
-    def search_spelling(self, text: str) -> str:
-        return self._registry.search_spelling(text)
+    def normalize_search_target(self, text: str) -> str:
+        return self._registry.normalize_search_target(text)
 
     @override
-    def own_spelling(self, cleanup: CleanupSpec) -> str:
-        return self._registry.own_target(cleanup)
+    def to_current_target(self, cleanup: CleanupSpec) -> str:
+        return self._registry.get_current_target(cleanup)
 
     @override
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
         return self._registry.may_keep(handler, parameters)
 
     @override
-    def knows(self, handler: str) -> bool:
+    def has_handler(self, handler: str) -> bool:
         return self._registry.find(handler) is not None
 
     @override
@@ -148,7 +148,7 @@ class RegistryResolver(CleanupResolver):
         ]
 
     @override
-    async def is_there(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
+    async def target_exists(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
         registered = self._registry.find(handler)
         if registered is not None and handler not in self._registry.disabled:
             with suppress(ObservationError, InvalidParametersError, NotYet, Keep, WrongStore):

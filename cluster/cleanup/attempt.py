@@ -419,7 +419,7 @@ class Attempt:
         spec = self._spec
         assert isinstance(self._observation, str), "it needs cleaning"
         kept = nearest_kept(spec.target.rpartition("/")[0])
-        target = self._context.registry.own_target(spec)
+        target = self._context.registry.get_current_target(spec)
         within_kept = target.removesuffix(spec.target.removeprefix(kept)) if kept else ""
         make_call = CleanupCall if self._tally is None else partial(BatchedCall, tally=self._tally)
         return make_call(

@@ -298,7 +298,7 @@ class HandlerRegistry:
             self._record_reachability(name, reason)
             raise HandlerDisabledError(name, reason)
 
-    def search_spelling(self, text: str) -> str:
+    def normalize_search_target(self, text: str) -> str:
         """Convert a target or file path from a search request to the form in which the cluster stores targets."""
         if text.startswith(("/", "file:")):
             text = re.sub("//+", "/", text.replace("file://localhost/", "file:/", 1))
@@ -307,11 +307,11 @@ class HandlerRegistry:
         found = (each.to_stored_target(within).removeprefix(scheme)[:-1] for each in self._comparisons.values())
         return next((each for each in found if each != text), text)
 
-    def own_spelling(self, name: str, target: str) -> str:
+    def to_current_target(self, name: str, target: str) -> str:
         """Convert a stored target to the form that the handler derives now. The two differ after a store has moved."""
         return self._comparisons.get(name, _NOT_COMPARED).to_handler_target(target)
 
-    def own_target(self, cleanup: CleanupSpec) -> str:
+    def get_current_target(self, cleanup: CleanupSpec) -> str:
         """Return the cleanup's target in the form that the handler derives now, which differs after a store has moved.
 
         If two stores share the stored prefix, the cleanup's parameters decide which store is meant.
@@ -322,9 +322,9 @@ class HandlerRegistry:
                 derived = self._handlers[cleanup.handler].handler.canonical_target(dict(cleanup.parameters))
                 if comparison.to_stored_target(derived) == cleanup.target:
                     return derived
-        return self.own_spelling(cleanup.handler, cleanup.target)
+        return self.to_current_target(cleanup.handler, cleanup.target)
 
-    def complete(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
+    def resolve_cleanup(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
         """Return the cleanup with its canonical target, as the state machine stores it.
 
         Raises like `canonical_target`.

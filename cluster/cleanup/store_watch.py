@@ -141,7 +141,7 @@ class StoreWatch(ApplyListener):
         async def query_voter(voter: MemberRecord) -> Sights | None:
             with contextlib.suppress(PeerUnreachable, TimeoutError):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
-                    voter_stores[voter.id] = dict((await self._peers.ask(voter)).stores)
+                    voter_stores[voter.id] = dict((await self._peers.fetch_status(voter)).stores)
                 return voter_stores[voter.id]
             return None
 

@@ -135,7 +135,7 @@ class Core:
             monotonic_ns=world.clocks.monotonic_ns,
             random=world.random,
             snapshots=Snapshots(
-                MachineSnapshots(self.machine, self.applier, world.threads.snapshots, self.budget.after_rest),
+                MachineSnapshots(self.machine, self.applier, world.threads.snapshots, self.budget.call_after_pause),
                 world.threads.snapshots,
             ),
             disk=world.disk,
@@ -170,7 +170,7 @@ class Core:
             low_on_space=lambda: self.log.status.low_on_space,
             low_on_memory=self._low_on_memory,
             not_enabled=self.machine.check_feature_level,
-            after_rest=self.budget.after_rest,
+            call_after_pause=self.budget.call_after_pause,
         )
         self.leadership = Leadership(
             node_id=identity.node_id,
@@ -419,7 +419,7 @@ class NodeParts:
             on_spelled=core.access.take_stores,
         )
         self.mesh.serve(
-            self.forward_handler.handle, board.own, lambda: known_places(core.directory.places), board.checked
+            self.forward_handler.handle, board.local_status, lambda: known_places(core.directory.places), board.checked
         )
 
 

@@ -105,7 +105,7 @@ class NodeStatusBoard(PeerStatus):
     _synced: int = field(default=0, init=False)
 
     @override
-    def own(self) -> NodeStatus:
+    def local_status(self) -> NodeStatus:
         status = self.status()
         return replace(
             status,
@@ -116,11 +116,11 @@ class NodeStatusBoard(PeerStatus):
         )
 
     @override
-    async def ask(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
+    async def fetch_status(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
         nodes = (self.node_id, *self.peers.connected) if check_s else ()
         if member.id != self.node_id:
             return (await self.peers.ask_status(member.id, nodes, check_s)).status(member.id)
-        return await self.checked(self.own(), nodes, check_s) if check_s else self.own()
+        return await self.checked(self.local_status(), nodes, check_s) if check_s else self.local_status()
 
     async def checked(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
         """Add to the status what fails now, and what would fail at a restart."""

@@ -146,7 +146,7 @@ class CommitQueue:
 
     A bug while sealing goes to `on_fatal`. `low_on_space` and `low_on_memory` name the nodes that are almost full.
     `not_enabled` refuses operations above the cluster's feature level. `meter` is called when a batch is sealed, and
-    its result when that batch is applied. `after_rest` is that of `TurnBudget`.
+    its result when that batch is applied. `call_after_pause` is that of `TurnBudget`.
     """
 
     def __init__(
@@ -160,11 +160,11 @@ class CommitQueue:
         low_on_space: Callable[[], frozenset[str]],
         low_on_memory: Callable[[], frozenset[str]],
         not_enabled: Callable[[Sequence[Operation]], Refused | None],
-        after_rest: Callable[[Callable[[], None]], None],
+        call_after_pause: Callable[[Callable[[], None]], None],
     ) -> None:
         self.called_ms = -math.inf
         """The stamp of the latest batch with one of the `CALLS`."""
-        self._after_rest = after_rest
+        self._after_rest = call_after_pause
         self._is_resting = False
         self._not_enabled = not_enabled
         self._meter = meter

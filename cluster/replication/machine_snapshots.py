@@ -39,10 +39,10 @@ class MachineSnapshots(StateMachine):
         machine: Machine,
         applier: Applier,
         executor: Executor,
-        after_rest: Callable[[Callable[[], None]], None],
+        call_after_pause: Callable[[Callable[[], None]], None],
     ) -> None:
-        """`executor` encodes what was captured. `after_rest` is that of `TurnBudget`."""
-        self._after_rest = after_rest
+        """`executor` encodes what was captured. `call_after_pause` is that of `TurnBudget`."""
+        self._after_rest = call_after_pause
         self._machine = machine
         self._applier = applier
         self._executor = executor

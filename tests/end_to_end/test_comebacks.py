@@ -70,7 +70,7 @@ class Cluster:
             low_on_space=lambda: self.low_on_space,
             low_on_memory=lambda: self.low_on_memory,
             not_enabled=self.machine.check_feature_level,
-            after_rest=lambda go_on: go_on(),
+            call_after_pause=lambda go_on: go_on(),
         )
         queue.open(1)
         if self.refusals and isinstance(operations[0], AcquireLease):

@@ -343,9 +343,9 @@ def test_i14_moved_root_keeps_its_keeps_through_a_rollback():
 async def test_i14_starting_node_knows_of_the_move(is_batch):
     """Its state has the namespace, and gets the record of stores only by catching up."""
     async with stand() as api:
-        derive = api.backend.cleanups.complete
+        derive = api.backend.cleanups.resolve_cleanup
         api.backend.has_caught_up = lambda: False
-        api.backend.cleanups.complete = lambda *asked: file("old/a") if api.gateway.reads else derive(*asked)
+        api.backend.cleanups.resolve_cleanup = lambda *asked: file("old/a") if api.gateway.reads else derive(*asked)
         asked = {"resource": "r", "holder": "h", "ttl_ms": TTL_MS}
         asked["cleanup"] = {"handler": "file", "parameters": {"path": "new/a"}}
         if is_batch:

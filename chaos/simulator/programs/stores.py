@@ -41,9 +41,9 @@ class BucketRegistry(HandlerRegistry):
     """Gives each cleanup in the bucket the `path` by which simulated handlers and workers know a thing."""
 
     @override
-    def complete(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
+    def resolve_cleanup(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
         key = parameters.get("key") or parameters.get("prefix", "").removesuffix("/")
-        return super().complete(name, {"path": key, **parameters})
+        return super().resolve_cleanup(name, {"path": key, **parameters})
 
 
 class Stores:

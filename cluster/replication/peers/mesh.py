@@ -238,10 +238,10 @@ class PeerMesh(ConnectionListener):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
         return response
 
-    async def ask_stream(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
+    async def query_stream_state(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
         """See `MemberStreams`."""
         if node_id == self._node_id:
-            return self.own_streams.sighting(session_id, latest_stream_id)
+            return self.own_streams.get_stream_state(session_id, latest_stream_id)
         response = await self.request(node_id, lambda number: StreamRequest(number, session_id, latest_stream_id))
         if not isinstance(response, StreamResponse):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
@@ -285,7 +285,7 @@ class PeerMesh(ConnectionListener):
             status = StatusResponse.of(message.id, self._status(), self._places(), is_second=is_second)
             self._connections.send(connection, status)
         elif isinstance(message, StreamRequest):
-            sighting = self.own_streams.sighting(message.session_id, message.latest_stream_id)
+            sighting = self.own_streams.get_stream_state(message.session_id, message.latest_stream_id)
             self._connections.send(connection, StreamResponse(message.id, sighting))
         else:
             assert isinstance(message, PeerResponse | StatusResponse | StreamResponse)

@@ -24,7 +24,7 @@ class Cluster:
 
     def lease(self, resource: str, **parameters: str) -> tuple[str, int]:
         """Its id and its token."""
-        spec = self.registry.complete("store", parameters)
+        spec = self.registry.resolve_cleanup("store", parameters)
         lease = self.ledger.driver.lease(resource, cleanup=spec)
         return lease.id, lease.fencing_token
 

@@ -29,7 +29,7 @@ class Leader:
         self.meter = CountingMeter()
 
     def acquiring(self, *cleanups, resource="r", grace_ms=0):
-        first, *later = (self.registry.complete(*each) for each in cleanups)
+        first, *later = (self.registry.resolve_cleanup(*each) for each in cleanups)
         return replace(self.driver.acquiring(resource, cleanup=first, grace_ms=grace_ms), later=tuple(later))
 
     def use(self, *cleanups, resource="r", grace_ms=0, keep=False):

@@ -123,7 +123,7 @@ async def leader(node_id: str, ledger: MachineLedger, settings: HandlerSettings)
 
 def lease(ledger: MachineLedger, settings: HandlerSettings) -> LeaseGranted:
     registry: HandlerRegistry = build_registry([settings], run_blocking=run_directly)
-    spec = registry.complete("rows", {"path": NAME})
+    spec = registry.resolve_cleanup("rows", {"path": NAME})
     (outcome,) = ledger.apply(ledger.driver.acquiring(NAME, "h", 10_000, cleanup=spec))
     return accepted(outcome, LeaseGranted)
 

@@ -130,10 +130,12 @@ async def test_missing_database_fails_and_is_not_created(plug_in: ModuleType, ha
 
 def test_key_is_escaped_into_one_target_segment(plug_in: ModuleType, database: Path) -> None:
     registry = registry_of(plug_in, database)
-    assert registry.complete("uploads-index", {"id": "a/b ü"}).target == f"sqlite:{database}/uploads/a%2Fb%20%C3%BC"
+    assert (
+        registry.resolve_cleanup("uploads-index", {"id": "a/b ü"}).target == f"sqlite:{database}/uploads/a%2Fb%20%C3%BC"
+    )
     for parameters in ({}, {"id": ""}, {"id": "a\nb"}, {"id": "x" * 600}, {"id": "1", "table": "users"}):
         with pytest.raises(InvalidParametersError):
-            registry.complete("uploads-index", parameters)
+            registry.resolve_cleanup("uploads-index", parameters)
 
 
 @pytest.mark.parametrize(

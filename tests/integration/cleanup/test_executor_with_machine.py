@@ -74,7 +74,7 @@ async def executor(
 def acquire(
     ledger: MachineLedger, registry: HandlerRegistry, path: str, holder: str = "h", ttl_ms: int = 10_000
 ) -> str:
-    spec = registry.complete("file", {"path": path})
+    spec = registry.resolve_cleanup("file", {"path": path})
     operation = ledger.driver.acquiring(path, holder, ttl_ms, cleanup=spec)
     (outcome,) = ledger.apply(operation)
     return accepted(outcome, LeaseGranted).lease.id
@@ -174,7 +174,7 @@ async def test_i1_claimed_resource_cannot_be_acquired(
 ) -> None:
     """The refusal tells when the claim is over: the attempt has stopped by then, since it counts from proposing."""
     (root / "42").write_text("x")
-    spec = registry.complete("file", {"path": "42"})
+    spec = registry.resolve_cleanup("file", {"path": "42"})
     lease = acquire(ledger, registry, "42")
     registered = registry.find("file")
     assert registered is not None

@@ -58,7 +58,7 @@ async def test_i1_row_has_one_owner_across_statements(database: Database) -> Non
     ]
     async with cluster_with("sql", **of_database(database, *statements)) as cluster:
         cluster.lease("one", statement="s0", id="42")
-        spec = cluster.registry.complete("store", {"statement": "s1", "id": "042"})
+        spec = cluster.registry.resolve_cleanup("store", {"statement": "s1", "id": "042"})
         (outcome,) = cluster.ledger.apply(cluster.ledger.driver.acquiring("two", cleanup=spec))
         refused(outcome, Reason.TARGET_IN_USE)
 

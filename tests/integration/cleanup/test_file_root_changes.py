@@ -75,7 +75,7 @@ async def test_retargeted_cleanup_runs_in_new_root(tmp_path, current):
     log, bugs = MachineDriver().begin(), []
     ledger = MachineLedger(log)
     async with node(tmp_path / "n1", current / "uploads") as registry:
-        log.release(log.lease(cleanup=registry.complete("file", HERE)).id)
+        log.release(log.lease(cleanup=registry.resolve_cleanup("file", HERE)).id)
     point(current, "new")
     async with node(tmp_path / "n1", current / "uploads") as registry:
         executor = CleanupExecutor(

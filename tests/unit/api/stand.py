@@ -142,7 +142,7 @@ class NoWorkers:
 class OnlyFiles(CleanupResolver):
     """Knows one handler, `file`, with one parameter, `path`."""
 
-    def complete(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
+    def resolve_cleanup(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
         if handler != "file":
             raise unknown_handler(handler, ("file",))
         for key in parameters:
@@ -152,16 +152,16 @@ class OnlyFiles(CleanupResolver):
             raise invalid_parameters("path", "is missing", "name the file")
         return CleanupSpec(handler, tuple(sorted(parameters.items())), f"file:/{parameters['path']}")
 
-    def search_spelling(self, text: str) -> str:
+    def normalize_search_target(self, text: str) -> str:
         return text
 
-    def own_spelling(self, cleanup: CleanupSpec) -> str:
+    def to_current_target(self, cleanup: CleanupSpec) -> str:
         return cleanup.target
 
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
         return parameters["path"].startswith("decides")
 
-    def knows(self, handler: str) -> bool:
+    def has_handler(self, handler: str) -> bool:
         return handler == "file"
 
     def has_workers(self, handler: str) -> bool:
@@ -179,9 +179,9 @@ class Streams:
         self.own_streams = OpenStreams(lambda: self.now_ns)
         self.answers = {}
 
-    async def ask_stream(self, node_id, session_id, latest_stream_id):
+    async def query_stream_state(self, node_id, session_id, latest_stream_id):
         if node_id == "n1":
-            return self.own_streams.sighting(session_id, latest_stream_id)
+            return self.own_streams.get_stream_state(session_id, latest_stream_id)
         if (answer := self.answers.get(node_id, Sighting.NONE)) is None:
             raise PeerUnreachable(node_id)
         return answer
@@ -208,15 +208,15 @@ class Peers:
         """Asked, they never answer."""
         self.unreachable: set[str] = set()
 
-    def own(self) -> NodeStatus:
+    def local_status(self) -> NodeStatus:
         return self.statuses["n1"]
 
-    async def ask(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
+    async def fetch_status(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
         if member.id in self.unreachable or member.id not in self.statuses:
             raise PeerUnreachable(member.id)
         if member.id in self.silent:
             await asyncio.Event().wait()
-        return self.own() if member.id == "n1" else self.statuses[member.id]
+        return self.local_status() if member.id == "n1" else self.statuses[member.id]
 
 
 class Tally:

@@ -59,7 +59,7 @@ async def test_pause_for_incoming_calls_is_bounded(calls_arrive, steps):
     shared, rested, now_s = TurnBudget(), asyncio.Event(), asyncio.get_running_loop().time
     began_s = now_s()
 
-    shared.after_rest(rested.set)
+    shared.call_after_pause(rested.set)
     while not rested.is_set():
         if calls_arrive:
             shared.note_call()

@@ -74,7 +74,9 @@ async def test_cleanup_refused_by_acquire_is_invalid(api, parameters):
 
 async def test_long_parameters_and_targets_fit_the_messages(api):
     assert len(await inspect(api, *["p" * 4_096] * 1_000)) == 1_000
-    api.backend.cleanups.complete = lambda handler, given: CleanupSpec(handler, (), f"file:/{given['path']:x>4090}")
+    api.backend.cleanups.resolve_cleanup = lambda handler, given: CleanupSpec(
+        handler, (), f"file:/{given['path']:x>4090}"
+    )
     assert 0 < len((await Caller(api.channel)("InspectTargets", items=[file("a")] * 1_000)).targets) < 1_000
 
     found = await inspect(api, *map(str, range(1_000)))
@@ -94,7 +96,7 @@ async def test_call_level_error_fails_whole_call(api):
     assert [each.field for each in unsent.value.violations] == ["cleanup.parameters"]
     api.gateway.failure = NoLeader("no leader")
     assert await Caller(api.channel).reason("InspectTargets", items=[file("a")]) == "NO_LEADER"
-    api.gateway.failure, api.backend.cleanups.complete = None, disabled
+    api.gateway.failure, api.backend.cleanups.resolve_cleanup = None, disabled
     assert await Caller(api.channel).reason("InspectTargets", items=[file("a")]) == "HANDLER_DISABLED"
 
 

@@ -44,21 +44,21 @@ class Bucket(OnlyFiles):
     def __init__(self):
         self.prefixes, self.objects = ["ours/", "theirs/", "secret/"], set()
 
-    def complete(self, handler, parameters):
+    def resolve_cleanup(self, handler, parameters):
         try:
             target = locate(parameters, {"media": self.prefixes}).target(handler)
         except InvalidParametersError as error:
             raise invalid_parameters(error.parameter, error.problem, error.remedy) from error
         return CleanupSpec(handler, tuple(sorted(parameters.items())), target)
 
-    def knows(self, handler):
+    def has_handler(self, handler):
         return bool(self.prefixes)
 
     def temporary_roots(self):
         roots = (TemporaryRoot(location="s3://media", parameters={}, prefix=each) for each in self.prefixes)
         return [("media", each) for each in roots]
 
-    async def is_there(self, handler, parameters):
+    async def target_exists(self, handler, parameters):
         return parameters.get("key") in self.objects
 
 

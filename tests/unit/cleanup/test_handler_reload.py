@@ -89,7 +89,7 @@ class Node:
         await self.settle()
 
     def lease(self, handler, parameters, name="thing"):
-        self.log.lease(name, cleanup=self.registry.complete(handler, parameters))
+        self.log.lease(name, cleanup=self.registry.resolve_cleanup(handler, parameters))
 
     def options(self, name):
         return self.registry.find(name).settings.options_with_secrets()
@@ -204,7 +204,7 @@ async def test_unrecorded_handler_in_use_is_neither_moved_nor_removed(node, tabl
 
 async def test_later_step_counts_as_use(node):
     async with node.running(MINE + INDEX) as registry:
-        steps = {"cleanup": registry.complete("mine", NAMED), "later": (registry.complete("index", ROW),)}
+        steps = {"cleanup": registry.resolve_cleanup("mine", NAMED), "later": (registry.resolve_cleanup("index", ROW),)}
         node.log.one(replace(node.log.acquiring(), **steps))
         await node.save(MINE + MOVED)
         assert "handlers.index" in registry.problem

@@ -45,7 +45,7 @@ def make_probe(_options: Mapping[str, object], name: str) -> Handler:
 
 def test_complete_adds_target_and_sorts_parameters() -> None:
     registry = build(settings(), factory=make_probe)
-    spec = registry.complete("probe", {"name": "x", "also": "y"})
+    spec = registry.resolve_cleanup("probe", {"name": "x", "also": "y"})
     assert spec == CleanupSpec("probe", (("also", "y"), ("name", "x")), "probe:/x")
 
 
@@ -57,14 +57,14 @@ def test_plug_in_overrides_newer_built_in_kind(kind: str) -> None:
 def test_unknown_handler_error_lists_known_ones() -> None:
     registry = build(settings("one"), settings("two"), factory=make_probe)
     with pytest.raises(UnknownHandlerError, match="registered are one, two") as caught:
-        registry.complete("three", {})
+        registry.resolve_cleanup("three", {})
     assert (caught.value.handler, caught.value.known) == ("three", ("one", "two"))
     assert registry.find("three") is None
 
 
 def test_bad_parameters_are_the_clients_fault() -> None:
     with pytest.raises(InvalidParametersError):
-        build(settings(), factory=make_probe).complete("probe", {})
+        build(settings(), factory=make_probe).resolve_cleanup("probe", {})
 
 
 class CrookedHandler(ProbeHandler):
@@ -86,7 +86,7 @@ def test_non_canonical_target_is_handler_fault(target: str, monkeypatch: pytest.
     monkeypatch.setattr(CrookedHandler, "target", target)
     registry = build(settings(), factory=lambda _options, name: CrookedHandler(name))
     with pytest.raises(HandlerFaultError, match="broke its contract"):
-        registry.complete("probe", {"name": "x"})
+        registry.resolve_cleanup("probe", {"name": "x"})
 
 
 @pytest.mark.parametrize("target", ["probe:/" + "a" * 5_000, "probe:/" + "/".join("a" * 200)])
@@ -94,7 +94,7 @@ def test_overlong_target_is_client_error(target: str, monkeypatch: pytest.Monkey
     monkeypatch.setattr(CrookedHandler, "target", target)
     registry = build(settings(), factory=lambda _options, name: CrookedHandler(name))
     with pytest.raises(InvalidParametersError, match="too long"):
-        registry.complete("probe", {"name": "x"})
+        registry.resolve_cleanup("probe", {"name": "x"})
 
 
 # -- settings ---------------------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ def offer(monkeypatch: pytest.MonkeyPatch, *values: str) -> None:
 def test_a_kind_is_found_by_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch, f"{__name__}:make_probe")
     registry = build_registry([settings()], run_blocking=run_directly)
-    assert registry.complete("probe", {"name": "x"}).target == "probe:/x"
+    assert registry.resolve_cleanup("probe", {"name": "x"}).target == "probe:/x"
 
 
 def test_uninstalled_kind_has_no_factory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,8 +247,8 @@ async def test_broken_handler_is_disabled_until_fixed(
     await registry.start()
     assert registry.disabled == {"a": "no disk", "b": "no fence"}
     with pytest.raises(HandlerDisabledError, match="'a' is disabled on this node: no disk"):
-        registry.complete("a", {"name": "x"})
-    assert registry.complete("b", {"name": "x"}), "it has started, so it can name its targets"
+        registry.resolve_cleanup("a", {"name": "x"})
+    assert registry.resolve_cleanup("b", {"name": "x"}), "it has started, so it can name its targets"
     for name in ("a", "b"):
         found = registry.find(name)
         assert found is not None

@@ -89,7 +89,7 @@ async def test_call_has_the_nodes_own_spelling(stage):
     stage.ledger.due.clear()
     stage.ledger.add(due("d/a"))
     async with leading(stage):
-        stage.registry.own_spelling = lambda _, target: target.replace("/d", "/moved")
+        stage.registry.to_current_target = lambda _, target: target.replace("/d", "/moved")
         await stage.ledger.reports_reach(1)
     (call,) = stage.handlers["probe"].calls
     assert (call.target, call.within_kept) == ("probe:/moved/a", "probe:/moved")

@@ -206,4 +206,4 @@ def test_search_takes_the_usual_spellings_of_a_path(tmp_path, typed, searched):
     registry.take_comparisons(
         {"h": compare_with_record("h", {"h": (root("/b"),)}, recorded(h=[root("/a")]))}, (), recorded={"h"}
     )
-    assert registry.search_spelling(typed) == searched
+    assert registry.normalize_search_target(typed) == searched

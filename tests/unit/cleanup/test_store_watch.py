@@ -56,7 +56,7 @@ async def test_i14_call_that_waited_for_the_record_knows_of_the_move(source):
 
     async def call():
         await applier.wait_applied(len(log.payloads))
-        return registry.complete("probe", {"name": "kept"}).target
+        return registry.resolve_cleanup("probe", {"name": "kept"}).target
 
     waiting = asyncio.create_task(call())
     await asyncio.sleep(0)

@@ -127,7 +127,7 @@ async def test_status_shows_denials_grants_and_expiries(api, tmp_path):
     await output_of(api, "cleanup pause --token-file resizer")
     (tmp_path / "grants.toml").write_text("[")
     api.backend.access.refresh()
-    api.peers.statuses["n1"] = replace(api.peers.own(), access=api.backend.access.status())
+    api.peers.statuses["n1"] = replace(api.peers.local_status(), access=api.backend.access.status())
     shown = await output_of(api, "status --token-file oncall", 1)
     assert "would be refused: grant resizer, CleanupService.Pause, 1 time," in shown
     assert f"{digest} (bad file)" in shown

@@ -39,7 +39,7 @@ async def test_i18_holder_that_connects_while_the_nodes_are_asked_is_spared(api,
         api.gateway.apply(at_ms=api.gateway.clock_ms + 2_000)
         return Sighting.ENDED
 
-    monkeypatch.setattr(api.streams, "ask_stream", answer_late)
+    monkeypatch.setattr(api.streams, "query_stream_state", answer_late)
     assert (await fields(api, f"{CLOSE} {session}"))["spared"] == "heard"
 
 

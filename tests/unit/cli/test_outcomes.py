@@ -271,7 +271,7 @@ def move_root(monkeypatch, folder):
         path = parameters["path"]
         return CleanupSpec(handler, (("path", path),), f"file:{'' if path == 'stays' else folder}/{path}")
 
-    monkeypatch.setattr(OnlyFiles, "complete", complete)
+    monkeypatch.setattr(OnlyFiles, "resolve_cleanup", complete)
 
 
 async def with_dead_letters(api, *resources):

@@ -29,7 +29,7 @@ def with_upload(**changes: object) -> HandlerRegistry:
 
 
 def target(registry: HandlerRegistry, **parameters: str) -> str:
-    return registry.complete("orders", parameters).target
+    return registry.resolve_cleanup("orders", parameters).target
 
 
 # -- targets ----------------------------------------------------------------------------------------------------
@@ -81,7 +81,7 @@ def test_sole_statement_may_be_omitted() -> None:
     assert target(registry, id="7") == target(registry, id="7", statement="upload")
     several = registry_of(statements={"a": UPLOAD, "b": UPLOAD})
     with pytest.raises(InvalidParametersError, match="statement: is missing; name one of a, b"):
-        several.complete("orders", {"id": "7"})
+        several.resolve_cleanup("orders", {"id": "7"})
 
 
 # -- clients ----------------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ def test_sole_statement_may_be_omitted() -> None:
 )
 def test_mismatched_parameters_are_refused(kind: str, parameters: dict[str, str], problem: str) -> None:
     with pytest.raises(InvalidParametersError, match=problem) as caught:
-        with_upload(parameters={"id": kind}).complete("orders", parameters)
+        with_upload(parameters={"id": kind}).resolve_cleanup("orders", parameters)
     assert caught.value.remedy
 
 

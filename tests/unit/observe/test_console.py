@@ -93,7 +93,7 @@ async def test_curves_start_when_node_is_ready(site, monkeypatch):
 
 async def test_certificates_are_sorted_by_expiry(site):
     access = AccessFacts("off", "", "", (), (("the authority", 2**48), ("the API", 1_000)), "")
-    site.api.peers.own = lambda: a_node(access=access)
+    site.api.peers.local_status = lambda: a_node(access=access)
     assert "00:00:01 expired the authority" in (await site.get("/cluster")).text
 
 
@@ -303,7 +303,7 @@ async def test_page_at_500k_leases_costs_less_than_taking_5k(site):
     while site.machine.summary().orphaned:
         site.wait(100)
     assert site.machine.summary().leases == leases
-    site.api.peers.own = lambda: a_node(digest=site.machine.digest())  # as a real node does for a status
+    site.api.peers.local_status = lambda: a_node(digest=site.machine.digest())  # as a real node does for a status
     spent_ms = {}
     for path in *PAGES, "/r/default/r7", "/holders?holder=h7", "/events?actor=x", "/do/resume":
         began_s = time.process_time()

@@ -144,13 +144,13 @@ async def test_i13_freed_bytes_leave_out_trash_and_admit_unknowns(site, monkeypa
 
 
 async def test_first_page_shows_a_shared_root_once(site):
-    status_of = site.api.peers.ask
+    status_of = site.api.peers.fetch_status
     site.facts = {"spaces": (Space("blobs", "fast", 1 << 30, 4 << 30, trash_entries=1, trash_bytes=2_048),)}
 
     async def ask(member, **_):
         return replace(await status_of(member), **site.facts)
 
-    site.api.peers.ask, site.api.peers.own = ask, site.status
+    site.api.peers.fetch_status, site.api.peers.local_status = ask, site.status
     assert (await site.get("/")).text.count("fast 1.0 GiB of 4.0 GiB 2.0 KiB") == 1
 
 

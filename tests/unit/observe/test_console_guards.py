@@ -145,7 +145,7 @@ async def test_page_of_an_ended_resource_asks_only_within_grant(guarded):
 
 async def test_observe_mode_blocks_anonymous_remote_actions(tmp_path, monkeypatch):
     async with served(closed(tmp_path, GRANTS, mode=Mode.OBSERVE)) as site:
-        site.api.peers.own = site.status
+        site.api.peers.local_status = site.status
         await site.lease("a", token=TOKENS["viewer"])
         come_from_the_network(monkeypatch)
         assert "LeaseService.Acquire" in (await site.get("/")).text.partition("Who would be refused")[2]

@@ -61,14 +61,14 @@ async def test_truncated_worker_list_shows_contested_first(site):
 
 
 async def test_absent_worker_notice_links_to_handler(site):
-    site.api.peers.own, site.facts = site.status, {"absent_workers": (("scratch", 7),)}
+    site.api.peers.local_status, site.facts = site.status, {"absent_workers": (("scratch", 7),)}
     leader_has(site, scratch(absent=["h1"]))
     assert (await site.get("/")).text.startswith("Cleanups wait for a worker")
     assert "Absent hosts of scratch" in (await site.follow("/", "/handlers?name=scratch")).text
 
 
 async def test_refused_reload_is_shown_on_handlers_page(site):
-    site.api.peers.own, site.facts = site.status, {"handlers_problem": "line 3 is no TOML"}
+    site.api.peers.local_status, site.facts = site.status, {"handlers_problem": "line 3 is no TOML"}
     leader_has(site, scratch())
     assert "n1: line 3 is no TOML" in (await site.get("/handlers")).text
     assert "no handler of this name." in (await site.get("/handlers?name=new")).text

@@ -76,7 +76,7 @@ async def test_the_api_ranks_the_notices_and_the_headline(site, monkeypatch, sev
 @pytest.mark.parametrize("path", ["/", "/cluster"])
 async def test_full_disk_is_critical_and_comes_first(site, path):
     site.api.peers.unreachable = {"n3"}
-    site.api.peers.own = lambda: a_node(storage_low=True)
+    site.api.peers.local_status = lambda: a_node(storage_low=True)
     page = await site.get(path)
     assert re.search("critical the disk of n1 is almost full.* warning n3 .* does not answer", page.text)
 
@@ -102,14 +102,14 @@ async def test_first_page_says_nothing_twice(site):
 
 async def test_first_page_tells_of_early_purges(site):
     space = Space("file", "up", 50, 100, 5, purged_early=11, purged_early_wall_ms=1_800_000_000_000)
-    site.api.peers.own = lambda: a_node(spaces=(space,))
+    site.api.peers.local_status = lambda: a_node(spaces=(space,))
     page = await site.get("/")
     assert "11 things purged early for lack of space (last at 2027-01-15 08:00:00)" in page.text
     assert (ranks(page), headline(page)[0]) == (["info"], "note")
 
 
 async def test_disabled_handler_has_one_notice(site):
-    site.api.peers.own = lambda: a_node(disabled_handlers=(("file", "its root is read-only"),))
+    site.api.peers.local_status = lambda: a_node(disabled_handlers=(("file", "its root is read-only"),))
     assert (await site.get("/")).text.count("its root is read-only") == 1
     assert "its root is read-only" in (await site.get("/cleanups")).text
 

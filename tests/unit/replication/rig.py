@@ -186,7 +186,7 @@ class Rig:
         self.log = HandLog(automatic=automatic)
         self.fatal: list[BaseException] = []
         self.low_on_space = frozenset()
-        self.after_rest = lambda go_on: go_on()
+        self.call_after_pause = lambda go_on: go_on()
         self.machine = Machine()
         self.clock_settings = clock or ClockSection()
         self.clock = ClusterClock(
@@ -206,7 +206,7 @@ class Rig:
             low_on_space=lambda: self.low_on_space,
             low_on_memory=frozenset,
             not_enabled=self.machine.check_feature_level,
-            after_rest=lambda go_on: self.after_rest(go_on),  # noqa: PLW0108 - a test replaces it
+            call_after_pause=lambda go_on: self.call_after_pause(go_on),  # noqa: PLW0108 - a test replaces it
         )
         self.applier = Applier(
             machine=self.machine,

@@ -204,7 +204,7 @@ async def test_lone_caller_beside_bulk_calls_does_not_wait(rig, monkeypatch) -> 
 
 async def test_bulk_work_pauses_only_if_renewals_arrive(rig):
     resting = []
-    rig.after_rest = resting.append
+    rig.call_after_pause = resting.append
     await rig.lead()
     await submit(rig, *range(600))
     await rig.queue.submit((renew(["lease-1"]),), timeout_s=20)
