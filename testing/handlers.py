@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from garbagetruck.base.roots import ANY_BUCKET, ID_FILE, TemporaryRoot
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.workers.assignment import result_of
+from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
@@ -115,7 +115,7 @@ class FunctionHandler(Recorder):
         answer = worker_pb2.TaskAnswer.FromString(await self._call_test(Call(self.name, fields)))
         if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
             raise Keep(answer.reason)
-        result = result_of(answer, answer.reason)
+        result = convert_worker_answer(answer, answer.reason)
         if result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             self._gone.add(call.target)
         return result

@@ -188,7 +188,9 @@ class Skip:
         stops = [end_ms]
         if deadline_ms is not None and deadline_ms <= end_ms + ROUNDING_MS:
             stops.append(max(deadline_ms, now_ms + 1))
-        stops += [each for each in self._node.executor.absences.deadlines_ms() if each <= end_ms + ROUNDING_MS]
+        stops += [
+            each for each in self._node.executor.absences.list_discard_deadlines_ms() if each <= end_ms + ROUNDING_MS
+        ]
         if self._machine.ready_counts():
             stops += [min(now_ms + wait_ms, end_ms), end_ms - LAST_CHECK_MS]
         return min((each for each in stops if each > now_ms), default=None)
@@ -210,10 +212,10 @@ class Skip:
     async def _wait_for_workers(self) -> None:
         executor = self._node.executor
         waiting = self._machine.ready_counts()
-        needed = {*waiting, *filter(executor.absences.discards, self._own_workers)}
+        needed = {*waiting, *filter(executor.absences.discards_when_absent, self._own_workers)}
 
         def handlers_without_worker() -> set[str]:
-            return {each.name for each in executor.listing.facts() if each.waiting_for_worker}
+            return {each.name for each in executor.listing.list_statuses() if each.waiting_for_worker}
 
         def unconnected_own_workers() -> list[str]:
             return [each for each in self._own_workers if each in needed and not executor.roster.hosts(each)]

@@ -236,7 +236,7 @@ def a_denied_holder_counts_as_dead(patch: Patch) -> None:
 )
 def breaker_never_opens(patch: Patch) -> None:
     """While the service behind a handler is down, all due cleanups keep calling it."""
-    patch.setattr(FailureWatch, "verdict", lambda self, handler: None)
+    patch.setattr(FailureWatch, "get_reason_to_open", lambda self, handler: None)
 
 
 @mutant(guard="fencing at the object store", breaks="I5", catcher=in_cluster("rerun", "renew", "pause", "kill"))

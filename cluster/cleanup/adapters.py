@@ -156,7 +156,7 @@ class RegistryResolver(CleanupResolver):
         return None
 
 
-def spaces_of(registry: HandlerRegistry) -> tuple[Space, ...]:
+def collect_disk_usage(registry: HandlerRegistry) -> tuple[Space, ...]:
     """Return the disk usage of each handler's stores, without duplicates. Invalid reports are skipped."""
     found: dict[tuple[str, str], Space] = {}
     for registered in registry.handlers:
@@ -169,7 +169,7 @@ def spaces_of(registry: HandlerRegistry) -> tuple[Space, ...]:
     return tuple(found.values())[:SPACES_MAX]
 
 
-def registry_of(
+def build_node_registry(
     settings: NodeSettings, *, run_blocking: RunBlocking, make_thread: MakeThread, joined: bool = False
 ) -> HandlerRegistry:
     """Build the registry of a node's handlers from its settings, without any I/O.
@@ -194,7 +194,7 @@ def check_handlers(
     remedy = "correct it, or the handler's table"
     found = registry.check() if look else ()
     environment_problems = [Problem(f"handlers.{name}", problem, remedy) for name, problem in found]
-    return (*map(problem_of, faults), *environment_problems)
+    return (*map(to_config_problem, faults), *environment_problems)
 
 
 def configured_stores(handlers: Mapping[str, HandlerSettings]) -> Sights:
@@ -209,12 +209,12 @@ def configured_stores(handlers: Mapping[str, HandlerSettings]) -> Sights:
         return msgspec.structs.replace(store, prefix=prefix, spelling=prefix)
 
     registry = build_registry(handlers.values(), run_blocking=run_directly, faults=[])
-    return registry.with_unlisted(
-        {name: tuple(map(resolve_symlinks, stores)) for name, stores in registry.sights.items()}
+    return registry.add_placeholder_stores(
+        {name: tuple(map(resolve_symlinks, stores)) for name, stores in registry.stores_by_handler.items()}
     )
 
 
-def problem_of(error: HandlerSettingsError) -> Problem:
+def to_config_problem(error: HandlerSettingsError) -> Problem:
     """Convert an error in a handler's settings to a configuration `Problem`."""
     return Problem(error.key, error.problem, error.remedy)
 
@@ -286,7 +286,7 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.features
 
     @override
-    def readable(self) -> Features:
+    def readable_features(self) -> Features:
         return features.for_level(min(self._machine.feature_level, self._machine.level))
 
     @override
@@ -339,7 +339,7 @@ class NodeLedger(Ledger, ApplyListener):
             raise NotProposedError(str(error)) from error
 
     @override
-    def has_callers(self) -> bool:
+    def has_recent_client_writes(self) -> bool:
         return self.clock_ms() - self._queue.called_ms < CALLED_WITHIN_MS
 
     @override

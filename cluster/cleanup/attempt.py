@@ -51,16 +51,16 @@ from garbagetruck.cluster.cleanup.reports import (
     build_keep_report,
     build_not_attempted_report,
     build_postponement,
+    build_report,
     describe_unsupported_keep,
     downgrade_to_basic_report,
     exempt_from_breaker,
     is_valid_result,
     make_failure_permanent,
-    report_of,
     strip_trash_expiry,
     valid_size_or_none,
 )
-from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, add_batch_counts, to_reserve
+from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, add_batch_counts, count_batches_to_reserve
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
 from garbagetruck.cluster.handlers.interface import (
@@ -187,7 +187,7 @@ class Attempt:
         self._spec = resource.cleanup
         self._registered = registered
         self._context = context
-        self._stores_seen = context.registry.stores_seen(self._spec.handler)
+        self._stores_seen = context.registry.get_usable_stores(self._spec.handler)
         self._is_kept = False
         self._observation: str | CleanupResult = ABSENT
         """The result of observing: the target's identity, or a failure that is reported without cleaning."""
@@ -209,7 +209,7 @@ class Attempt:
         """
         registry = self._context.registry
         name = self._spec.handler
-        return name not in registry.disabled and registry.stores_seen(name) == self._stores_seen
+        return name not in registry.disabled and registry.get_usable_stores(name) == self._stores_seen
 
     # -- before the claim -------------------------------------------------------------------------------------
 
@@ -243,7 +243,7 @@ class Attempt:
             case NotStarted():
                 return False
             case WrongStore():
-                self._context.registry.look_again(self._spec.handler)
+                self._context.registry.poll_now(self._spec.handler)
                 return False
             case Keep() if ledger.features().remembered_keeps:
                 self.operation = build_keep_operation(self._resource, error)
@@ -266,7 +266,9 @@ class Attempt:
             self._postpone(NotYet(BEFORE_BATCHES))
             return
         has_rate = self._registered.settings.rate is not None
-        reserved = to_reserve(identity.batches_max, ledger.batch_progress(self._resource), has_rate=has_rate)
+        reserved = count_batches_to_reserve(
+            identity.batches_max, ledger.batch_progress(self._resource), has_rate=has_rate
+        )
         self._tally = Tally(reserved, self._is_held_back)
         self._choose_operation(str(identity))
 
@@ -342,7 +344,7 @@ class Attempt:
         embargo_ms = self._registered.embargo_ms(self.parameters, found)
         if self._is_cached and self._registered.settings.embargo_ms is None:
             embargo_ms = max(embargo_ms, CACHED_MS_MAX)
-        is_embargoed = embargo_ms and self._context.ledger.readable().embargoes
+        is_embargoed = embargo_ms and self._context.ledger.readable_features().embargoes
         claimed_embargo_ms = embargo_ms if is_embargoed else None
         batches = () if self._tally is None else self._tally.reserved
         return ClaimCleanup(*common, duration_ms, found, claimed_embargo_ms, self._size_bytes, batches)
@@ -392,7 +394,7 @@ class Attempt:
         changed.
         """
         if not isinstance(self._observation, str):
-            self._set_report(report_of(self._key, self._granted_claim.token, self._observation, untouched=True))
+            self._set_report(build_report(self._key, self._granted_claim.token, self._observation, untouched=True))
         elif not is_in_time:
             self._set_report(build_not_attempted_report(self._key, self._granted_claim.token, NOT_USED))
         elif not self.is_handler_unchanged():
@@ -457,20 +459,20 @@ class Attempt:
         key = self._key
         token = self._granted_claim.token
         if isinstance(error, WrongStore):
-            self._context.registry.look_again(self._spec.handler)
+            self._context.registry.poll_now(self._spec.handler)
         if error is None and is_valid_result(result):
-            report = self._add_size_and_embargo(report_of(key, token, result), result)
+            report = self._add_size_and_embargo(build_report(key, token, result), result)
         elif isinstance(error, NotStarted | WrongStore):
             report = build_not_attempted_report(key, token, str(error))
         elif not isinstance(error, Keep):
             is_unanswered = error is TIMED_OUT or isinstance(error, Unanswered)
-            report = report_of(key, token, CleanupResult.failed(self._describe_failure(result, error)))
+            report = build_report(key, token, CleanupResult.failed(self._describe_failure(result, error)))
             report = replace(report, unanswered=is_unanswered and self._context.ledger.features().lost_reports)
         elif self._context.ledger.features().remembered_keeps:
             report = build_keep_report(key, token, error)
         else:
             waits = CleanupResult.accepted(describe_unsupported_keep(error), put_off=True, untouched=True)
-            report = report_of(key, token, waits)
+            report = build_report(key, token, waits)
         if self._tally is not None:
             report = add_batch_counts(report, self._tally)
         self._set_report(report)
@@ -545,7 +547,7 @@ class Attempt:
         assert report is not None, "it was proposed"
         match outcome:
             case CleanupReported() if report.result in GONE_OUTCOMES:
-                self._context.meter.reclaimed(self._spec.handler, (clock_ms - self._resource.due_ms) / 1_000)
+                self._context.meter.cleanup_completed(self._spec.handler, (clock_ms - self._resource.due_ms) / 1_000)
                 return Next.CLEANED
             case CleanupReported(state=state) if report.result is ReportResult.KEEP:
                 self._log_keep(state, report.error, whole=True)
@@ -579,7 +581,7 @@ class Attempt:
         end = AttemptEnd.CANCELLED if report is None else _ENDS[report.result]
         context.meter.attempt_ended(self._spec.handler, end, (context.monotonic_ns() - self._claimed_ns) / NS_PER_S)
         if report is not None:
-            context.watch.count(self._spec.handler, report)
+            context.watch.record_attempt(self._spec.handler, report)
 
     def _log_keep(self, state: ResourceState, because: str, *, whole: bool) -> None:
         if state is ResourceState.DEAD_LETTER:

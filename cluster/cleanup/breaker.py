@@ -56,14 +56,14 @@ class FailureWatch:
         self._windows: dict[str, _Window] = defaultdict(_Window)
         """The window of recent attempts for each handler name."""
 
-    def count(self, handler: str, report: ReportCleanup) -> None:
+    def record_attempt(self, handler: str, report: ReportCleanup) -> None:
         """Record the result of an attempt, unless it is a failure that concerns only that attempt's target."""
         # `last` marks a retryable failure that became permanent only because the attempts were used up.
         failed = report.result is ReportResult.FAILED or report.last
         if (failed or report.result in _SUCCESSES) and not report.of_target:
             self._windows[handler].add(self._monotonic_ns(), failed=failed)
 
-    def verdict(self, handler: str) -> str | None:
+    def get_reason_to_open(self, handler: str) -> str | None:
         """Return the reason why the handler's breaker should open, or None if it should stay closed."""
         settings = self._settings
         window = self._windows.get(handler)
@@ -76,7 +76,7 @@ class FailureWatch:
             return None
         return f"{failures} of {attempts} attempts within {settings.window_ms} ms failed"
 
-    def forget(self, handler: str | None = None) -> None:
+    def reset_counts(self, handler: str | None = None) -> None:
         """Reset the counts of one handler, or of all."""
         if handler is None:
             self._windows.clear()

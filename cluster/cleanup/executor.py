@@ -182,7 +182,7 @@ class CleanupExecutor:
             spawn=partial(self._spawn, leadership.batches),
             on_end=partial(self._on_attempt_ended, leadership),
         )
-        self._watch.forget()
+        self._watch.reset_counts()
         _ = self._spawn(leadership.loops, self._run_dispatch_loop(leadership))
         _ = self._spawn(leadership.loops, self._wake_on_new_work(leadership))
         _ = self._spawn(leadership.loops, self._run_periodic_checks(leadership))
@@ -233,7 +233,7 @@ class CleanupExecutor:
             self._dispatcher.check_for_overdue()
             self._start_due_attempts(leadership)
             if not self._busy and not leadership.opening:
-                await self.absences.make_round(pause_s=0)
+                await self.absences.scan_resources(pause_s=0)
                 return
             if leadership.batches:
                 await asyncio.wait(leadership.batches)
@@ -261,7 +261,7 @@ class CleanupExecutor:
                 if not isinstance(each.handler, WorkerHandler)
             }
         )
-        self.absences.read_handlers()
+        self.absences.reload_options()
         self._rates.set_rates({name: each.settings.rate for name, each in found.items()})
         self._paces = {
             name: Pace(QUICK_S)
@@ -277,7 +277,7 @@ class CleanupExecutor:
             for handler, backlog in leadership.backlogs.items():
                 found = self._registry.find(handler)
                 if found and found.built_in and any(map(is_below_floor, found.handler.list_space())):
-                    backlog.hurry(2 * PATROL_EVERY_S, self._monotonic_ns() / NS_PER_S)
+                    backlog.suspend_throttling(2 * PATROL_EVERY_S, self._monotonic_ns() / NS_PER_S)
             if self._dispatcher.check_for_overdue():
                 self._wake_dispatch_loop()
 
@@ -295,7 +295,7 @@ class CleanupExecutor:
             leadership.wake.clear()
             self._start_due_attempts(leadership)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._rates.wait_s()):
+                async with asyncio.timeout(self._rates.seconds_until_next_token()):
                     await leadership.wake.wait()
 
     def _start_due_attempts(self, leadership: _Leadership) -> None:
@@ -315,7 +315,7 @@ class CleanupExecutor:
             leadership.idle = self.running == running
         for handler, backlog in leadership.backlogs.items():
             if started := self._running[handler] - before[handler]:
-                backlog.began(waiting[handler] - started, self._monotonic_ns() / NS_PER_S)
+                backlog.record_step(waiting[handler] - started, self._monotonic_ns() / NS_PER_S)
                 asyncio.get_running_loop().call_later(STEP_S_MAX + BUSY_POLL_S, self._wake_dispatch_loop)
 
     def _throttle_backlogs(self, leadership: _Leadership, waiting: Mapping[str, int]) -> dict[str, int]:
@@ -331,8 +331,8 @@ class CleanupExecutor:
                 backlog = leadership.backlogs[handler] = known.get(handler) or Backlog()
                 running[handler] = self._running[handler]
                 now_s = self._monotonic_ns() / NS_PER_S
-                step = backlog.step(count, self._count_attempts_since(handler, now_s - STEP_S_MAX), now_s)
-                if self._ledger.has_callers():
+                step = backlog.next_step_size(count, self._count_attempts_since(handler, now_s - STEP_S_MAX), now_s)
+                if self._ledger.has_recent_client_writes():
                     self._running_max[handler] = min(running[handler] + step, SLOTS_MAX)
         return running
 
@@ -344,7 +344,7 @@ class CleanupExecutor:
     def _start_local_attempts(self, leadership: _Leadership) -> None:
         now_s = self._monotonic_ns() / NS_PER_S
         batch_max = self._settings.file_attempts_max
-        ahead = Counter({handler: pace.ahead(batch_max, now_s) for handler, pace in self._paces.items()})
+        ahead = Counter({handler: pace.extra_attempts(batch_max, now_s) for handler, pace in self._paces.items()})
 
         def iter_startable(handler: str) -> Iterator[Resource]:
             has_room = partial(self._slots.has_room, handler, ahead[handler])
@@ -355,13 +355,13 @@ class CleanupExecutor:
         handlers = (
             each for each in self._registry.names if self._slots.has_slot(each) and self._may_start_attempt(each)
         )
-        for resource in round_robin(map(iter_startable, self._turns.handlers(handlers))):
+        for resource in round_robin(map(iter_startable, self._turns.sort_handlers(handlers))):
             assert resource.cleanup is not None, "a due resource has a cleanup"
             handler = resource.cleanup.handler
             registered = self._registry.find(handler)
             assert registered is not None, "only registered handlers are asked for"
             if self._slots.take(handler, ahead[handler]):
-                self._start_attempt(leadership, resource, registered, partial(self._slots.give_back, handler))
+                self._start_attempt(leadership, resource, registered, partial(self._slots.release, handler))
 
     def _start_worker_attempts(self, leadership: _Leadership) -> None:
         for handler in self._ledger.waiting_counts():
@@ -373,7 +373,9 @@ class CleanupExecutor:
         self, handler: str, waiting: Mapping[str, Iterator[Resource]], has_room: Callable[[], bool]
     ) -> Iterator[Resource]:
         """Yield the waiting resources that are not busy, in fair order, while the handler may start more."""
-        found = self._turns.order(handler, waiting, lambda: has_room() and self._may_start_attempt(handler))
+        found = self._turns.iter_in_fair_order(
+            handler, waiting, lambda: has_room() and self._may_start_attempt(handler)
+        )
         return (each for each in found if (each.namespace, each.name) not in self._busy)
 
     def _may_start_attempt(self, handler: str) -> bool:
@@ -384,7 +386,7 @@ class CleanupExecutor:
         running = self._running[handler]
         if running >= self._running_max.get(handler, SLOTS_MAX) or (running and self._ledger.has_breaker(handler)):
             return False
-        return self._registry.serves(handler) and self._rates.may(handler)
+        return self._registry.may_start_cleanup(handler) and self._rates.allows_attempt(handler)
 
     def _log_unknown_handlers(self, leadership: _Leadership) -> None:
         """Log and count each unregistered handler that cleanups are waiting for, once per term as leader."""
@@ -407,9 +409,9 @@ class CleanupExecutor:
         """
         handler = registered.settings.name
         key = (resource.namespace, resource.name)
-        self._rates.take(handler)
+        self._rates.consume_token(handler)
         self._busy.add(key)
-        self._turns.began(handler, resource.namespace)
+        self._turns.record_start(handler, resource.namespace)
         self._adjust_running_count(handler, 1)
         attempt = Attempt(resource, registered, leadership.context)
         self._started[attempt] = _Started(key, handler, release, self._monotonic_ns())
@@ -434,13 +436,13 @@ class CleanupExecutor:
     def _on_attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
         key, handler, release, started_ns = self._started.pop(attempt)
         release()
-        self._turns.ended(handler, key[0])
+        self._turns.record_end(handler, key[0])
         self._adjust_running_count(handler, -1)
         if (pace := self._paces.get(handler)) and then is Next.CLEANED:
             now_ns = self._monotonic_ns()
-            pace.finished(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
+            pace.record_success(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
         elif pace:
-            pace.failed()
+            pace.record_failure()
         if then is Next.REST and not leadership.over:
             rest_s = self._settings.rest_ms / 1_000
             self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._end_retry_delay, key)
@@ -451,10 +453,12 @@ class CleanupExecutor:
     def _check_breaker(self, handler: str) -> None:
         """Propose to open the handler's breaker if it fails too often."""
         if self._ledger.has_breaker(handler):
-            self._watch.forget(handler)  # otherwise old failures would reopen the breaker after a successful trial
+            self._watch.reset_counts(
+                handler
+            )  # otherwise old failures would reopen the breaker after a successful trial
             return
         leadership = self._leadership
-        why = self._watch.verdict(handler)
+        why = self._watch.get_reason_to_open(handler)
         if leadership is None or why is None or handler in leadership.opening:
             return
         leadership.opening.add(handler)
@@ -476,7 +480,7 @@ class CleanupExecutor:
             _log.info("cleanup_breaker_not_opened", handler=handler, why=why, error=str(error))
         else:
             _log.error("cleanup_breaker_opened", handler=handler, why=why, pause_ms=settings.pause_ms)
-            self._watch.forget(handler)
+            self._watch.reset_counts(handler)
         finally:
             leadership.opening.discard(handler)
 

@@ -30,15 +30,15 @@ class HandlerList:
     dispatcher: Dispatcher
     running: Callable[[str], int]
 
-    def facts(self) -> tuple[HandlerFacts, ...]:
+    def list_statuses(self) -> tuple[HandlerFacts, ...]:
         """Return the status of each handler that is registered or has waiting cleanups, sorted by name."""
         return tuple(map(self._handler_status, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
 
-    def discarding(self) -> tuple[str, ...]:
+    def list_discarding_handlers(self) -> tuple[str, ...]:
         """Return the sorted names of the handlers whose cleanups are discarded automatically if no worker connects."""
         return tuple(sorted(filter(self.dispatcher.discards_cleanups_without_worker, self.registry.names)))
 
-    def response(self, host: str = "") -> cleanup_pb2.ListHandlersResponse:
+    def build_response(self, host: str = "") -> cleanup_pb2.ListHandlersResponse:
         """Build the `ListHandlers` response. With `host`, it lists only each handler's name and its workers on that
         host.
         """
@@ -46,7 +46,7 @@ class HandlerList:
             found = ((name, self.roster.hosts(name).get(host, ())) for name in self.registry.names)
             handlers = (cleanup_pb2.Handler(name=name, workers=map(_worker_to_proto, each)) for name, each in found)
             return cleanup_pb2.ListHandlersResponse(handlers=handlers)
-        return cleanup_pb2.ListHandlersResponse(handlers=map(self._handler_to_proto, self.facts()))
+        return cleanup_pb2.ListHandlersResponse(handlers=map(self._handler_to_proto, self.list_statuses()))
 
     def _handler_status(self, name: str) -> HandlerFacts:
         registered = self.registry.find(name)

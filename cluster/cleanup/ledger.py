@@ -78,7 +78,7 @@ class Ledger(Protocol):
         proposed.
         """
 
-    def readable(self) -> Features:
+    def readable_features(self) -> Features:
         """Return the features that every member can read, even if the cluster has not enabled them yet."""
 
     def is_kept(self, target: str) -> bool:
@@ -128,7 +128,7 @@ class Ledger(Protocol):
         The call returns within a bounded time. Raises `NotProposedError` or `ProposalUnknownError`.
         """
 
-    def has_callers(self) -> bool:
+    def has_recent_client_writes(self) -> bool:
         """Return True if a client has recently waited for a write. Heartbeats do not count, because they arrive all the
         time.
         """

@@ -43,7 +43,7 @@ class CleanupMeter(Protocol):
         """Count the end of an attempt that had a claim. `duration_s` is the time since the claim was granted."""
         del handler, end, duration_s
 
-    def reclaimed(self, handler: str, lateness_s: float) -> None:
+    def cleanup_completed(self, handler: str, lateness_s: float) -> None:
         """Count a completed cleanup.
 
         `lateness_s` is the cluster time from when its last attempt was due to its report.

@@ -29,7 +29,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.printing import shortened
 from garbagetruck.base.reasons import WarningReason, reason_of, with_reason
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
-from garbagetruck.cluster.cleanup.store_description import describe, digest_of
+from garbagetruck.cluster.cleanup.store_description import build_store_records, hash_handler_configuration
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.wrappers import MakeThread, OnOwnLoop, Retirable, retire
 from garbagetruck.cluster.handlers.blocking import RunBlocking
@@ -164,7 +164,7 @@ class _PolledStores:
 
     listed: Sequence[Store] = ()
     stores: Stores = ()
-    look_again: asyncio.Event = field(default_factory=asyncio.Event)
+    poll_now: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class HandlerRegistry:
@@ -190,7 +190,7 @@ class HandlerRegistry:
         self.are_roots_clear: Callable[[str], bool] | None = None
         """A callback that returns True if a handler's root folders were recently found safe to clean.
 
-        `RootWatch` provides it, and reports its problems through `take_root_problems`.
+        `RootWatch` provides it, and reports its problems through `set_root_problems`.
         """
         self._starting = asyncio.Lock()
         """A lock that starts handlers one at a time, because each compares its roots with those of the others."""
@@ -204,9 +204,9 @@ class HandlerRegistry:
         self.on_seen: Callable[[], None] = lambda: None
         """A callback that runs when the handlers' stores may have changed.
 
-        It responds by calling `take_comparisons`.
+        It responds by calling `set_store_comparisons`.
         """
-        self.digest = digest_of((each.settings, self.stores_of(each)) for each in handlers)
+        self.digest = hash_handler_configuration((each.settings, self.get_stores(each)) for each in handlers)
         """A hash of the handlers' names and stores. It is equal on nodes of one version that have the same
         configuration.
         """
@@ -236,7 +236,7 @@ class HandlerRegistry:
         """The `WarningReason` for each disabled handler."""
         return {name: reason_of(text) or WarningReason.HANDLER_DISABLED for name, text in self._disabled.items()}
 
-    def serves(self, name: str) -> bool:
+    def may_start_cleanup(self, name: str) -> bool:
         """Return True if a cleanup of this handler may start now.
 
         A handler with new stores must wait until other voters report the same stores.
@@ -293,7 +293,7 @@ class HandlerRegistry:
             if not registered.built_in:
                 raise HandlerDisabledError(name, self._unreachable[name])
         elif registered.list_stores() != polled.listed:
-            polled.look_again.set()
+            polled.poll_now.set()
             reason = "a store has changed just now"
             self._record_reachability(name, reason)
             raise HandlerDisabledError(name, reason)
@@ -412,20 +412,20 @@ class HandlerRegistry:
     # -- stores -----------------------------------------------------------------------------------------------
 
     @property
-    def sights(self) -> Sights:
+    def stores_by_handler(self) -> Sights:
         """Each handler's stores as of its latest poll, by handler name.
 
         Before the first poll, the stores have no ids.
         """
-        return {name: self.stores_of(each) for name, each in self._handlers.items()}
+        return {name: self.get_stores(each) for name, each in self._handlers.items()}
 
-    def stores_of(self, registered: Registered) -> Stores:
+    def get_stores(self, registered: Registered) -> Stores:
         """Return the handler's stores as of its latest poll, or from its configuration if it has not started."""
         polled = self._polled_stores.get(id(registered.handler))
-        return polled.stores if polled else describe(registered.settings, registered.list_stores(), {})
+        return polled.stores if polled else build_store_records(registered.settings, registered.list_stores(), {})
 
-    def with_unlisted(self, sights: Sights) -> Sights:
-        """Return `sights` with a placeholder store for each handler whose stores have no target prefix.
+    def add_placeholder_stores(self, sights: Sights) -> Sights:
+        """Return `stores_by_handler` with a placeholder store for each handler whose stores have no target prefix.
 
         The placeholder's `spelling` is the start of all the handler's targets, so that grants can refer to them.
         """
@@ -439,7 +439,7 @@ class HandlerRegistry:
             name: own if any(each.prefix for each in own) else placeholder_stores(name) for name, own in sights.items()
         }
 
-    def stores_seen(self, name: str) -> Stores:
+    def get_usable_stores(self, name: str) -> Stores:
         """Return the handler's stores as the cluster would record them.
 
         The result is empty while the handler cannot reach its stores, or one of its roots has a problem.
@@ -448,18 +448,18 @@ class HandlerRegistry:
             return ()
         if (registered := self.find(name)) is None:
             return ()
-        return self._comparisons.get(name, _NOT_COMPARED).stores or self.stores_of(registered)
+        return self._comparisons.get(name, _NOT_COMPARED).stores or self.get_stores(registered)
 
     def is_recorded(self, name: str) -> bool:
         """Return True if the cluster has recorded this handler's stores."""
         return name in self._recorded
 
-    def look_again(self, name: str) -> None:
+    def poll_now(self, name: str) -> None:
         """Trigger an immediate poll of the handler's stores."""
         if (registered := self._handlers.get(name)) and (polled := self._polled_stores.get(id(registered.handler))):
-            polled.look_again.set()
+            polled.poll_now.set()
 
-    def take_comparisons(
+    def set_store_comparisons(
         self, comparisons: Mapping[str, Comparison], undecided: Container[str], *, recorded: Container[str]
     ) -> None:
         """Store how each handler's stores compare with the recorded ones, and disable the handlers whose stores differ.
@@ -472,7 +472,7 @@ class HandlerRegistry:
         self._recorded = recorded
         self._update_disabled()
 
-    def take_root_problems(self, problems: Mapping[str, str]) -> None:
+    def set_root_problems(self, problems: Mapping[str, str]) -> None:
         """Store the problems of root folders, by handler name, and disable the handlers that have one."""
         if problems != self._root_problems:
             self._root_problems = problems
@@ -486,8 +486,8 @@ class HandlerRegistry:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_EVERY_S):
-                    await polled.look_again.wait()
-            polled.look_again.clear()
+                    await polled.poll_now.wait()
+            polled.poll_now.clear()
             before = polled.stores
             reason = await self._poll_stores(registered)
             if polled.stores != before or reason != self._unreachable.get(name, ""):
@@ -500,7 +500,7 @@ class HandlerRegistry:
         """
 
         async def identify_stores() -> None:
-            ids = {each.name: each.id for each in self.stores_of(registered)}
+            ids = {each.name: each.id for each in self.get_stores(registered)}
             try:
                 async with asyncio.timeout(LOOK_S_MAX):
                     ids = dict(await registered.handler.identify_stores())
@@ -515,7 +515,7 @@ class HandlerRegistry:
         Raise `ValueError` if a store's description is too long.
         """
         listed = registered.list_stores()
-        stores = describe(registered.settings, listed, ids)
+        stores = build_store_records(registered.settings, listed, ids)
         for text in (text for each in stores for text in (each.name, each.place, each.prefix, each.id)):
             if len(text.encode()) > STORE_TEXT_BYTES_MAX:
                 raise ValueError(f"it describes a store with more than {STORE_TEXT_BYTES_MAX} bytes")

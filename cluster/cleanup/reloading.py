@@ -86,7 +86,7 @@ class HandlerReloader:
         self._versions: dict[str, FilesVersion] = {}
         """The version of each handler's watched files, as of just before the handler read them."""
 
-    async def note_files(self) -> None:
+    async def record_file_versions(self) -> None:
         """Record the current versions of the handlers' files.
 
         Call this before they start, so that no change is missed.
@@ -185,13 +185,13 @@ class HandlerReloader:
 
     def _report_reload_result(self, error: Exception | None) -> None:
         """Publish the result of a reload in the node's status, and log it if it differs from the previous result."""
-        problem = "" if error is None else shortened(_problem_of(error), ERROR_CHARACTERS_MAX)
+        problem = "" if error is None else shortened(_describe_reload_error(error), ERROR_CHARACTERS_MAX)
         if problem and problem != self._registry.problem:
             _log.error("handlers_not_taken", reason=problem, effect="the node keeps the handlers that it has")
         elif self._registry.problem and not problem:
             _log.info("handlers_match_the_file")
         self._registry.problem = problem
-        self._registry.problem_reason = None if error is None else _reason_for(error)
+        self._registry.problem_reason = None if error is None else _warning_reason_for_error(error)
 
     def _warn_if_restart_needed(self) -> None:
         """Log a warning if settings have changed that only a restart can apply."""
@@ -237,7 +237,7 @@ def _read_watched_file_versions(handlers: Sequence[Registered]) -> dict[str, Fil
     return {each.settings.name: version_of(map(Path, each.files)) for each in handlers}
 
 
-def _problem_of(error: Exception) -> str:
+def _describe_reload_error(error: Exception) -> str:
     if isinstance(error, SettingsError | HandlerSettingsError):
         return "; ".join(str(error).splitlines())
     if isinstance(error, OperatingError):
@@ -245,7 +245,7 @@ def _problem_of(error: Exception) -> str:
     return f"it cannot be read: {type(error).__name__}"
 
 
-def _reason_for(error: Exception) -> WarningReason:
+def _warning_reason_for_error(error: Exception) -> WarningReason:
     if isinstance(error, InUseError):
         return WarningReason.HANDLER_IN_USE
     if isinstance(error, HandlerSettingsError) and (reason := reason_of(error.problem)):
@@ -267,10 +267,10 @@ def _find_risky_changes(registry: HandlerRegistry, wanted: HandlerRegistry) -> I
         if (new := wanted.find(name)) is None:
             yield name, (old, None, "")
         elif not new.has_same_options(old):
-            before = {each.name: structs.replace(each, id="") for each in registry.stores_of(old)}
+            before = {each.name: structs.replace(each, id="") for each in registry.get_stores(old)}
             found = (
                 describe_store_change(before[each.name], each)
-                for each in registry.stores_of(new)
+                for each in registry.get_stores(new)
                 if each.name in before
             )
             moved = next(filter(None, found), "")

@@ -39,7 +39,7 @@ def is_valid_result(answer: object) -> TypeGuard[CleanupResult]:
     return isinstance(answer, CleanupResult) and type(answer.verdict) is Verdict and isinstance(answer.error, str)
 
 
-def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportCleanup:
+def build_report(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportCleanup:
     """Convert a handler's result into the report for the claim `token`.
 
     Pass `untouched` for a failure that happened before `clean` was called, so that nothing was deleted.

@@ -158,7 +158,7 @@ class RootWatch:
             each.is_checked = False
             each.lacks_file = False
 
-    def is_clear(self, handler: str) -> bool:
+    def are_roots_safe(self, handler: str) -> bool:
         """Return True if the roots were checked recently and found safe, so that a cleanup of this handler may
         start.
         """
@@ -176,7 +176,7 @@ class RootWatch:
                 roots = self._list_configured_roots()
                 for gone in {*self._roots.values()} - {each for _, each in roots}:
                     gone.is_checked = gone.lacks_file = False
-                self.registry.take_root_problems(self._problems_by_handler(roots))
+                self.registry.set_root_problems(self._problems_by_handler(roots))
                 are_checked = self.leadership.leading and all(
                     each.is_checked or self._is_check_hanging(each) for _, each in roots
                 )
@@ -203,7 +203,7 @@ class RootWatch:
             return []
         row = self.machine.stores().get(handler)
         recorded = row.stores if row else ()
-        return [self._get_or_create_root(each, recorded) for each in self.registry.stores_of(found) if each.prefix]
+        return [self._get_or_create_root(each, recorded) for each in self.registry.get_stores(found) if each.prefix]
 
     def _get_or_create_root(self, store: StoreRecord, recorded: Sequence[StoreRecord]) -> _Root:
         path = store.prefix.removeprefix(f"{SCHEME}:")

@@ -20,7 +20,9 @@ BEFORE_BATCHES = "a step with batches_max needs version 0.7 on every member; fin
 _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED)
 
 
-def to_reserve(batches_max: BatchCounts, progress: BatchProgress | None, *, has_rate: bool) -> BatchCounts:
+def count_batches_to_reserve(
+    batches_max: BatchCounts, progress: BatchProgress | None, *, has_rate: bool
+) -> BatchCounts:
     """Return how many batches the next claim reserves for each step.
 
     If the handler has a `rate`, a claim reserves one batch, so that the rate also limits the batches.

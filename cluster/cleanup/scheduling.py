@@ -40,14 +40,16 @@ class Turns:
         self._running: dict[tuple[str, str], int] = {}
         """The number of running attempts for each (handler, namespace) that has any."""
 
-    def handlers(self, names: Iterable[str]) -> list[str]:
+    def sort_handlers(self, names: Iterable[str]) -> list[str]:
         """Return the handler names sorted so that the least recently served comes first."""
         return sorted(names, key=lambda name: self._handlers.get(name, 0))
 
-    def order(self, handler: str, waiting: Mapping[str, Iterator[T]], more: Callable[[], bool]) -> Iterator[T]:
+    def iter_in_fair_order(
+        self, handler: str, waiting: Mapping[str, Iterator[T]], more: Callable[[], bool]
+    ) -> Iterator[T]:
         """Yield the items that `waiting` has for each namespace, in fair order, while `more` returns True.
 
-        If the caller starts an item, it must call `began` before it takes the next item.
+        If the caller starts an item, it must call `record_start` before it takes the next item.
         """
         self._prune_idle_namespaces(handler, waiting)
         queue = [(*self._priority_key(handler, namespace), namespace) for namespace in waiting]
@@ -61,14 +63,14 @@ class Turns:
             yield item
             heapq.heapreplace(queue, (*self._priority_key(handler, namespace), namespace))
 
-    def began(self, handler: str, namespace: str) -> None:
+    def record_start(self, handler: str, namespace: str) -> None:
         """Record the start of an attempt."""
         key = (handler, namespace)
         self._turn += 1
         self._handlers[handler] = self._namespaces[key] = self._turn
         self._running[key] = self._running.get(key, 0) + 1
 
-    def ended(self, handler: str, namespace: str) -> None:
+    def record_end(self, handler: str, namespace: str) -> None:
         """Record the end of an attempt."""
         key = (handler, namespace)
         self._running[key] -= 1
@@ -148,7 +150,7 @@ class Slots:
             return False
         return True
 
-    def give_back(self, handler: str) -> None:
+    def release(self, handler: str) -> None:
         """Release one slot or extra attempt that `take` reserved for the handler."""
         if self._extra[handler]:
             self._extra[handler] -= 1
@@ -183,13 +185,13 @@ class Pace:
     _mean_s: float = 0.0
     _valid_until_s: float = 0.0
 
-    def ahead(self, concurrency: int, now_s: float) -> int:
+    def extra_attempts(self, concurrency: int, now_s: float) -> int:
         """Return how many extra attempts are allowed now, given that `concurrency` cleanups run in parallel."""
         if now_s >= self._valid_until_s:
             return 0
         return min(self._earned, concurrency * int(self.within_s / self._mean_s))
 
-    def finished(self, busy_s: float, now_s: float) -> None:
+    def record_success(self, busy_s: float, now_s: float) -> None:
         """Record a cleanup that took `busy_s`. A worker that reports no duration gets no extra attempts."""
         if busy_s <= 0:
             return
@@ -197,14 +199,14 @@ class Pace:
         self._mean_s += (busy_s - self._mean_s) / min(self._earned, MEAN_OF)
         self._valid_until_s = now_s + VALID_S
 
-    def failed(self) -> None:
+    def record_failure(self) -> None:
         """Halve the extra attempts after a failure.
 
         Otherwise fast failures would use up the attempts of many cleanups before the circuit breaker opens.
         """
         self._earned //= 2
 
-    def not_started(self) -> None:
+    def record_not_started(self) -> None:
         """Reset the extra attempts to zero, because a worker did not start a task in time."""
         self._earned = 0
 
@@ -244,11 +246,11 @@ class Backlog:
     _find_change_time: float = -math.inf
     _hurry_until_s: float = 0.0
 
-    def hurry(self, for_s: float, now_s: float) -> None:
+    def suspend_throttling(self, for_s: float, now_s: float) -> None:
         """Suspend the throttling for the next `for_s` seconds."""
         self._hurry_until_s = max(self._hurry_until_s, now_s + for_s)
 
-    def step(self, waiting: int, fresh: int, now_s: float) -> int:
+    def next_step_size(self, waiting: int, fresh: int, now_s: float) -> int:
         """Return how many attempts may start now.
 
         `fresh` is the number of running attempts younger than `STEP_S_MAX`.
@@ -262,7 +264,7 @@ class Backlog:
             self._changed_to = waiting
             self._find_change_time = now_s
         if waiting > self._peak:
-            self.hurry(HURRY_FACTOR * (now_s - self._cleaned_since_s), now_s)
+            self.suspend_throttling(HURRY_FACTOR * (now_s - self._cleaned_since_s), now_s)
             self._peak = waiting
             self._cleaned_since_s = math.inf
         if now_s < self._hurry_until_s:
@@ -272,7 +274,7 @@ class Backlog:
         newly_due = int(max(0, waiting - self._left))
         return SMALL_STEP - fresh + newly_due
 
-    def began(self, left: int, now_s: float) -> None:
+    def record_step(self, left: int, now_s: float) -> None:
         """Record that a step has started, and that `left` cleanups are still waiting."""
         self._left = left
         self._cleaned_since_s = min(self._cleaned_since_s, now_s)
@@ -296,19 +298,19 @@ class Rates:
         self._full_ns = {name: each for name, each in self._full_ns.items() if rates.get(name) == self._rates[name]}
         self._rates = {name: rate for name, rate in rates.items() if rate is not None}
 
-    def may(self, handler: str) -> bool:
+    def allows_attempt(self, handler: str) -> bool:
         """Return True if the handler's rate limit allows an attempt now."""
         return handler not in self._rates or self._wait_ns(handler, self._monotonic_ns()) <= 0
 
-    def take(self, handler: str) -> None:
-        """Consume a token for an attempt that `may` has allowed."""
+    def consume_token(self, handler: str) -> None:
+        """Consume a token for an attempt that `allows_attempt` has allowed."""
         rate = self._rates.get(handler)
         if rate is not None:
             now_ns = self._monotonic_ns()
             assert self._wait_ns(handler, now_ns) <= 0, "it may begin"
             self._full_ns[handler] = max(self._full_ns.get(handler, now_ns), now_ns) + rate.interval_ns
 
-    def wait_s(self) -> float | None:
+    def seconds_until_next_token(self) -> float | None:
         """Return the time until the first throttled handler may start an attempt, or None if no handler is
         throttled.
         """

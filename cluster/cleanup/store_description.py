@@ -13,7 +13,7 @@ from garbagetruck.cluster.machine.model import StoreRecord
 from garbagetruck.cluster.store_comparison import Stores
 
 
-def describe(settings: HandlerSettings, stores: Sequence[Store], ids: Mapping[str, str]) -> Stores:
+def build_store_records(settings: HandlerSettings, stores: Sequence[Store], ids: Mapping[str, str]) -> Stores:
     """Return a handler's stores as the records that the cluster stores, with the given ids.
 
     A handler that lists no stores gets one record, which covers all its options except secrets.
@@ -28,7 +28,7 @@ def _build_store_record(store: Store, kind: str, store_id: str) -> StoreRecord:
     return StoreRecord(store.name, store.place, store.prefix, _hash_texts(kind, store.options), store_id, store.prefix)
 
 
-def digest_of(handlers: Iterable[tuple[HandlerSettings, Stores]]) -> str:
+def hash_handler_configuration(handlers: Iterable[tuple[HandlerSettings, Stores]]) -> str:
     """Return a hash of the handlers' names, stores and trash settings, by which nodes compare their configuration.
 
     The trash is included because a node without one would delete permanently.

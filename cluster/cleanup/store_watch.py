@@ -99,19 +99,21 @@ class StoreWatch(ApplyListener):
         The results decide which handlers may clean, and in which form their targets are stored.
         """
         records = self._machine.stores()
-        sights = self._registry.sights
+        sights = self._registry.stores_by_handler
         self._compared = (self._machine.features.stores, *records.values())
         if not self._machine.features.stores:
-            self._on_spelled(self._registry.with_unlisted(sights))
+            self._on_spelled(self._registry.add_placeholder_stores(sights))
             return
         found = {name: compare_with_record(name, sights, records) for name in sights}
         self._on_spelled(
-            self._registry.with_unlisted({name: get_accepted_stores(found[name], records.get(name)) for name in found})
+            self._registry.add_placeholder_stores(
+                {name: get_accepted_stores(found[name], records.get(name)) for name in found}
+            )
         )
         wanted = (
             name for name in list_handlers_to_record(sights, records) if found[name].new and not found[name].problem
         )
-        unrecorded = {name: found[name] for name in wanted if self._registry.stores_seen(name)}
+        unrecorded = {name: found[name] for name in wanted if self._registry.get_usable_stores(name)}
         if unrecorded != self._unrecorded:
             self._unrecorded = unrecorded
             self._voter_stores = {}
@@ -123,7 +125,7 @@ class StoreWatch(ApplyListener):
                 if (problem := find_voter_disagreement(name, found[name].stores, self._voter_stores)) is not None:
                     found[name] = replace(found[name], problem=problem)
                     undecided.remove(name)
-        self._registry.take_comparisons(
+        self._registry.set_store_comparisons(
             found, undecided, recorded={name for name, row in records.items() if row.stores}
         )
 

@@ -26,7 +26,7 @@ from garbagetruck.cluster.backup.archiving.history_reader import HistoryReader
 from garbagetruck.cluster.backup.archiving.recorder import GAP_WAIT_S, Recorder
 from garbagetruck.cluster.backup.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
 from garbagetruck.cluster.backup.storage_setup import described
-from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, registry_of, spaces_of
+from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, build_node_registry, collect_disk_usage
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
 from garbagetruck.cluster.cleanup.root_watch import RootWatch
@@ -241,7 +241,7 @@ class NodeParts:
         leading = core.leadership.leading
         role = NodeRole.FOLLOWER if log.role is Role.FOLLOWER else NodeRole.CANDIDATE
         refusals = {"raft": core.log.refusals, "peer": self.mesh.refusals}
-        handlers = self.executor.listing.facts() if leading else ()
+        handlers = self.executor.listing.list_statuses() if leading else ()
         recorder = None if storage is None else storage.recorder
         return NodeStatus(
             node_id=node_id,
@@ -262,11 +262,11 @@ class NodeParts:
             disabled_handlers=tuple(sorted((name, str(why)) for name, why in self.world.handlers.disabled.items())),
             disabled_reasons=tuple(sorted(self.world.handlers.disabled_reasons.items())),
             absent_workers=tuple((each.name, each.waiting_for_worker) for each in handlers if each.waiting_for_worker),
-            discarding_handlers=self.executor.listing.discarding() if leading else (),
+            discarding_handlers=self.executor.listing.list_discarding_handlers() if leading else (),
             handlers=handlers,
             memory_low=self.memory.is_on,
             access=core.access.status(),
-            stores=tuple((name, self.world.handlers.stores_seen(name)) for name in self.world.handlers.names),
+            stores=tuple((name, self.world.handlers.get_usable_stores(name)) for name in self.world.handlers.names),
             handlers_digest=self._handlers_digest(),
             handlers_problem=self.world.handlers.problem,
             handlers_reason=self.world.handlers.problem_reason or "",
@@ -274,7 +274,7 @@ class NodeParts:
             memory_limit_bytes=self.memory.limit_bytes,
             disk_free_bytes=core.log.free_bytes,
             history_warnings=tuple(recorder.warnings()) if leading and recorder is not None else (),
-            spaces=spaces_of(self.world.handlers),
+            spaces=collect_disk_usage(self.world.handlers),
             clock_speed=self.clock_watch.speed,
             failures=self.board.routine_failures,
             cluster_id=self.identity.cluster_id,
@@ -474,7 +474,7 @@ def handler_reloader(node: NodeParts, loaded: LoadedSettings) -> HandlerReloader
     return HandlerReloader(
         loaded,
         node.world.handlers,
-        make_registry=lambda settings: registry_of(
+        make_registry=lambda settings: build_node_registry(
             settings, run_blocking=threads.run_blocking, make_thread=threads.make, joined=joined
         ),
         gateway=node.gateway,

@@ -26,7 +26,7 @@ from typing import Never, TypeVar
 import structlog
 
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled
-from garbagetruck.cluster.cleanup.adapters import problem_of
+from garbagetruck.cluster.cleanup.adapters import to_config_problem
 from garbagetruck.cluster.config.loading import LoadedSettings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
@@ -141,7 +141,7 @@ def serve(
             with asyncio.Runner(loop_factory=lambda: ResolvingLoop(_make_thread)) as runner:
                 runner.run(_run(loaded, identity, folder, environ, disk, clocks))
     except HandlerSettingsError as error:
-        _log.critical("refused", reason=str(problem_of(error)))
+        _log.critical("refused", reason=str(to_config_problem(error)))
     except (IdentityError, StorageNotInstalled, OSError, RaftError) as error:
         event, code = _exit_of(error) or ("cannot_start", EXIT_REFUSED)
         _log.critical(event, reason=str(error))
@@ -226,7 +226,7 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, number, stop)
     with notifier.starting():  # it does not wait for a majority, or the first of three nodes would never start
-        await reloader.note_files()
+        await reloader.record_file_versions()
         await node.start()
         folder.note_journal(node.identity)
     node.tasks.start(notifier.ping_watchdog(), "watchdog")

@@ -4,7 +4,7 @@ import random
 import resource
 
 from garbagetruck.cluster.backup.storage_setup import open_storage
-from garbagetruck.cluster.cleanup.adapters import registry_of
+from garbagetruck.cluster.cleanup.adapters import build_node_registry
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import OnFatal
 from garbagetruck.cluster.machine.machine import Machine
@@ -37,7 +37,7 @@ def real_world(settings: NodeSettings, identity: NodeIdentity, *, threads: Threa
         peer_network=None,
         connections_max=descriptors_for_clients(descriptors_max, settings.cleanup.slots_max),
         storage=open_storage(settings.storage, settings.cluster.id, threads.storage, who=settings.node.id),
-        handlers=registry_of(
+        handlers=build_node_registry(
             settings, run_blocking=threads.run_blocking, make_thread=threads.make, joined=identity.joined
         ),
         memory=ProcessMemory(settings.memory.limit),

@@ -88,7 +88,7 @@ class Node(NodeParts):
         self.core.applier.listen(self.store_watch)
         self.tasks.start(self.store_watch.run(), "store-watch")
         if self.world.has_lasting_roots:
-            self.world.handlers.are_roots_clear = self.root_watch.is_clear
+            self.world.handlers.are_roots_clear = self.root_watch.are_roots_safe
             self.core.leadership.observe(self.root_watch)
             self.tasks.start(self.root_watch.run(), "root-watch")
 

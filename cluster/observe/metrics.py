@@ -554,7 +554,7 @@ class CleanupMetrics:
         self._attempts_of(handler, end.value).inc()
         self._attempt_seconds_of(handler).observe(duration_s)
 
-    def reclaimed(self, handler: str, lateness_s: float) -> None:
+    def cleanup_completed(self, handler: str, lateness_s: float) -> None:
         del handler
         self._lateness.observe(max(0.0, lateness_s))
 

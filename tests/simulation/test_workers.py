@@ -39,6 +39,6 @@ def test_a_mutant_of_workers_is_caught(name):
 
 @pytest.mark.long
 def test_attempt_lost_before_begin_is_violation(monkeypatch):
-    monkeypatch.setattr(Assignment, "_not_started", lambda self: OSError("it counts"))
+    monkeypatch.setattr(Assignment, "_not_started_error", lambda self: OSError("it counts"))
     violations = (each for seed in SEEDS for each in simulate(seed, KINDS).violations)
     assert "lost an attempt that no worker began" in next(violations)

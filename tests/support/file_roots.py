@@ -3,7 +3,7 @@
 import threading
 from contextlib import asynccontextmanager
 
-from garbagetruck.cluster.cleanup.adapters import registry_of
+from garbagetruck.cluster.cleanup.adapters import build_node_registry
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from tests.support.configuration import MINIMAL
@@ -19,7 +19,7 @@ def settings_of(home, *roots):
 async def node(home, *roots, **how):
     """The handlers of the node whose data folder is `home`, from its start to its end."""
     settings = settings_of(home, *roots)
-    registry = registry_of(settings, run_blocking=run_directly, make_thread=threading.Thread, **how)
+    registry = build_node_registry(settings, run_blocking=run_directly, make_thread=threading.Thread, **how)
     await registry.start()
     try:
         yield registry

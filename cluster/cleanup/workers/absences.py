@@ -46,7 +46,7 @@ class AbsenceWatch:
         self._handlers_changed = asyncio.Event()
         self._leads_since_ms = 0
 
-    def read_handlers(self) -> None:
+    def reload_options(self) -> None:
         """Reload the `when_absent` and `absent_max` options from the registry's current handlers."""
         self._absent_ms_max = {
             each.settings.name: each.handler.absent_ms_max
@@ -58,18 +58,18 @@ class AbsenceWatch:
     def started_leading(self) -> None:
         self._leads_since_ms = self._ledger.clock_ms()
 
-    def discards(self, handler: str) -> bool:
+    def discards_when_absent(self, handler: str) -> bool:
         """Return True if the handler has `when_absent = "discard"`."""
         return handler in self._absent_ms_max
 
-    def is_gone(self, key: HostKey) -> bool:
+    def is_absence_expired(self, key: HostKey) -> bool:
         """Return True if the host has had no worker for `absent_max`, and its handler discards the cleanups of such
         hosts.
         """
         gone_ms = self._discard_deadline_ms(key)
         return gone_ms is not None and gone_ms <= self._ledger.clock_ms() and not self._is_connected(key)
 
-    def deadlines_ms(self) -> list[int]:
+    def list_discard_deadlines_ms(self) -> list[int]:
         """Return, for each absent host, the cluster time from which its cleanups may be discarded."""
         times_ms = map(self._discard_deadline_ms, self._ledger.absent_hosts())
         return [each for each in times_ms if each is not None]
@@ -87,11 +87,11 @@ class AbsenceWatch:
             self._handlers_changed.clear()
             if self._has_work():
                 await asyncio.sleep(PAGE_EVERY_S)
-                await self.make_round(pause_s=PAGE_EVERY_S)
+                await self.scan_resources(pause_s=PAGE_EVERY_S)
             else:
                 await self._handlers_changed.wait()
 
-    async def make_round(self, *, pause_s: float) -> None:
+    async def scan_resources(self, *, pause_s: float) -> None:
         """Scan all resources once, to record absent hosts and discard their expired cleanups.
 
         The scan pauses for `pause_s` between pages. Afterwards, it drops the records of hosts that no resource refers
@@ -130,7 +130,7 @@ class AbsenceWatch:
 
     def _collect_watched_hosts(self, resources: Iterable[Resource]) -> set[HostKey]:
         cleanups = (cleanup for each in resources for cleanup in each.cleanups_left)
-        return {(each.handler, each.host) for each in cleanups if self.discards(each.handler) and each.host}
+        return {(each.handler, each.host) for each in cleanups if self.discards_when_absent(each.handler) and each.host}
 
     def _is_connected(self, key: HostKey) -> bool:
         handler, host = key
@@ -139,7 +139,7 @@ class AbsenceWatch:
     def _discard_deadline_ms(self, key: HostKey) -> int | None:
         """Return the cluster time from which the host's cleanups may be discarded, or None if they never may."""
         record = self._ledger.absent_hosts().get(key)
-        if record is None or not self.discards(record.handler):
+        if record is None or not self.discards_when_absent(record.handler):
             return None
         absent_ms_max = self._absent_ms_max[record.handler]
         settled_ms = self._leads_since_ms + min(absent_ms_max, SETTLE_MS_MAX)
@@ -170,9 +170,12 @@ class AbsenceWatch:
     def _build_discard_operation(self, resource: Resource) -> DiscardAbsent | None:
         """Return the operation that discards the resource's cleanup, or None if it must not be discarded."""
         cleanup = resource.cleanup
-        if cleanup is None or not self.discards(cleanup.handler):
+        if cleanup is None or not self.discards_when_absent(cleanup.handler):
             return None
-        if not (self.is_gone((cleanup.handler, cleanup.host)) and self._registry.serves(cleanup.handler)):
+        if not (
+            self.is_absence_expired((cleanup.handler, cleanup.host))
+            and self._registry.may_start_cleanup(cleanup.handler)
+        ):
             return None
         absent_ms_max = self._absent_ms_max[cleanup.handler]
         if not self._ledger.may_discard(resource.key, absent_ms_max):

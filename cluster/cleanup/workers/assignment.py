@@ -113,7 +113,7 @@ class Assignment(StandIn):
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
         worker = self._worker
-        if worker.offer.observes_nothing and worker.free < 0 and worker.ahead:
+        if worker.offer.observes_nothing and worker.free_capacity < 0 and worker.queue_limit:
             return NOT_OBSERVED
         task = self._build_task(worker_pb2.TASK_KIND_OBSERVE, parameters)
         task.message.timeout_ms = int(self._observe_timeout_s * WORKER_SHARE * 1_000)
@@ -137,7 +137,7 @@ class Assignment(StandIn):
             case worker_pb2.TASK_OUTCOME_NOT_YET:
                 raise NotYet(self._format_reason(answer), again_in_s=_retry_delay_s(answer))
             case _:
-                worker.pace.failed()
+                worker.pace.record_failure()
                 failure = self._convert_failure(answer)
                 raise ObservationError(failure.error, retryable=failure.retryable, of_target=failure.of_target)
 
@@ -165,16 +165,16 @@ class Assignment(StandIn):
         except asyncio.CancelledError:
             # If the event loop stalled, the attempt's timeout can fire together with the task's and cancel this call.
             if not task.begun and call.remaining_s() <= 0:
-                raise self._not_started() from None
+                raise self._not_started_error() from None
             raise
         if answer is None:
-            self._worker.pace.failed()
+            self._worker.pace.record_failure()
             raise Unanswered(self._format_reason(worker_pb2.TaskAnswer(reason=f"no answer within {time_s:.1f} s")))
         result = self._convert_answer(answer, begun=task.begun)
         if result.verdict is Verdict.FAILED:
-            self._worker.pace.failed()
+            self._worker.pace.record_failure()
         else:
-            self._worker.pace.finished(self._busy_us / 1_000_000, asyncio.get_running_loop().time())
+            self._worker.pace.record_success(self._busy_us / 1_000_000, asyncio.get_running_loop().time())
         return result
 
     def _build_task(self, kind: worker_pb2.TaskKind.ValueType, parameters: Mapping[str, str]) -> WorkerTask:
@@ -204,8 +204,8 @@ class Assignment(StandIn):
             return None
         self._busy_us += answer.duration_us
         if answer.outcome == worker_pb2.TASK_OUTCOME_NOT_STARTED:
-            worker.pace.not_started()
-            raise self._not_started()
+            worker.pace.record_not_started()
+            raise self._not_started_error()
         if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
             raise Keep(self._format_reason(answer))
         return answer
@@ -213,7 +213,7 @@ class Assignment(StandIn):
     def _convert_answer(self, answer: worker_pb2.TaskAnswer, *, begun: bool) -> CleanupResult:
         if not begun:
             return self._convert_failure(worker_pb2.TaskAnswer(reason="it answered a task that it had not begun"))
-        return result_of(answer, self._format_reason(answer))
+        return convert_worker_answer(answer, self._format_reason(answer))
 
     def _convert_failure(self, answer: worker_pb2.TaskAnswer) -> CleanupResult:
         return _build_failed_result(answer, self._format_reason(answer))
@@ -221,7 +221,7 @@ class Assignment(StandIn):
     def _format_reason(self, answer: worker_pb2.TaskAnswer) -> str:
         return format_worker_reason(answer, f"worker {self._worker.offer.name}")
 
-    def _not_started(self) -> NotStarted:
+    def _not_started_error(self) -> NotStarted:
         return NotStarted(f"worker {self._worker.offer.name} did not begin the cleanup")
 
 
@@ -236,7 +236,7 @@ def format_worker_reason(answer: worker_pb2.TaskAnswer, who: str) -> str:
     return f"{who}: {reason.strip() or 'it gave no reason'}"
 
 
-def result_of(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
+def convert_worker_answer(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
     """Convert a worker's answer to a `CleanupResult`, with `reason` as its message.
 
     The task must have been begun, and the answer must not be a keep.

@@ -113,7 +113,7 @@ class NodeWorkerCalls(WorkerCalls):
             case worker_pb2.AnswerRequest():
                 return await self._handle_answers(request, grant)
             case _:
-                return self._executor.listing.response(getattr(request, "host", ""))
+                return self._executor.listing.build_response(getattr(request, "host", ""))
 
     async def _end_host_absence(self, request: worker_pb2.PollRequest) -> None:
         try:

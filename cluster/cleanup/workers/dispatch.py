@@ -129,7 +129,7 @@ class Dispatcher:
 
         That is not so if a connected worker cannot take its host's cleanups, for example because of its grant.
         """
-        if not (self._absences.discards(handler) and self._ledger.features().absent_hosts):
+        if not (self._absences.discards_when_absent(handler) and self._ledger.features().absent_hosts):
             return False
         return all(
             self._has_available_worker(Line(handler, host, namespace))
@@ -170,10 +170,10 @@ class Dispatcher:
         workers = self._roster.hosts(registered.settings.name)[host]
         slots_max = registered.settings.slots_max or SLOTS_MAX
         available = [each for each in workers if each.is_available]
-        ahead = {each: each.ahead for each in available}
+        ahead = {each: each.queue_limit for each in available}
 
         def has_room(worker: Worker) -> bool:
-            if (free := worker.free) > 0:
+            if (free := worker.free_capacity) > 0:
                 return True
             is_half_free = 2 * self._running[name, host] < slots_max and 2 * self._running_by_handler[name] < SLOTS_MAX
             return is_half_free and free + ahead[worker] > 0
@@ -269,9 +269,9 @@ class Dispatcher:
         due_before_ms = self._ledger.clock_ms() - absent_ms_max
         overdue = itertools.takewhile(lambda each: each.due_ms <= due_before_ms, waiting)
         is_host_absent = bool(line.host) and line.host not in self._roster.hosts(line.handler)
-        if not (is_host_absent and self._absences.discards(line.handler)):
+        if not (is_host_absent and self._absences.discards_when_absent(line.handler)):
             return overdue
-        if not self._absences.is_gone((line.handler, line.host)):
+        if not self._absences.is_absence_expired((line.handler, line.host)):
             return iter(())
         return (each for each in itertools.islice(overdue, PASSED_OVER_MAX) if common_host(each) is None)
 
@@ -292,5 +292,5 @@ def _worker_preference_key(worker: Worker) -> tuple[bool, bool, int]:
     A worker with free capacity is best. Next comes one with an open Poll, because a worker between two Polls may have
     died.
     """
-    free = worker.free
+    free = worker.free_capacity
     return free > 0, worker.poll is not None, free

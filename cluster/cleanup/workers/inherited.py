@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.attempt import idempotency_key
-from garbagetruck.cluster.cleanup.reports import build_keep_report, build_not_attempted_report, report_of
-from garbagetruck.cluster.cleanup.workers.assignment import claim_task_id, format_worker_reason, result_of
+from garbagetruck.cluster.cleanup.reports import build_keep_report, build_not_attempted_report, build_report
+from garbagetruck.cluster.cleanup.workers.assignment import claim_task_id, convert_worker_answer, format_worker_reason
 from garbagetruck.cluster.cleanup.workers.dispatch import grant_covers_cleanup
 from garbagetruck.cluster.handlers.interface import Keep
 from garbagetruck.cluster.machine.cleanups import GONE_OUTCOMES
@@ -54,8 +54,8 @@ def _convert_answer_to_report(
         return build_not_attempted_report(key, token, "its worker did not begin the cleanup")
     if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
         return build_keep_report(key, token, Keep(reason))
-    result = result_of(answer, reason)
-    report = replace(report_of(key, token, result), removed_bytes=result.removed_bytes)
+    result = convert_worker_answer(answer, reason)
+    report = replace(build_report(key, token, result), removed_bytes=result.removed_bytes)
     if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
         names = {"namespace": key[0], "resource": key[1], "handler": cleanup.handler}
         _log.info("cleanup_done", **names, target=cleanup.target, token=token, outcome=outcome.value)

@@ -119,7 +119,7 @@ class Worker:
     """The timer that removes the worker if it does not poll again."""
 
     @property
-    def free(self) -> int:
+    def free_capacity(self) -> int:
         """The number of further attempts that the worker could start now. It is negative while attempts are queued at
         it.
         """
@@ -130,9 +130,9 @@ class Worker:
         return self.attempts + len(self.strays)
 
     @property
-    def ahead(self) -> int:
+    def queue_limit(self) -> int:
         """The number of attempts that may be queued at the worker beyond its concurrency."""
-        return self.pace.ahead(self.offer.concurrency, asyncio.get_running_loop().time())
+        return self.pace.extra_attempts(self.offer.concurrency, asyncio.get_running_loop().time())
 
     @property
     def is_contested(self) -> bool:
@@ -144,7 +144,9 @@ class Worker:
         """True if the worker may get tasks: its host id is not in dispute, and timed-out tasks do not fill all its
         capacity.
         """
-        is_responsive = self.attempts > 0 or self.free > 0 or self.busy_until_s > asyncio.get_running_loop().time()
+        is_responsive = (
+            self.attempts > 0 or self.free_capacity > 0 or self.busy_until_s > asyncio.get_running_loop().time()
+        )
         return is_responsive and not self.is_contested
 
     def record_held_tasks(self, task_ids: Iterable[str]) -> None:

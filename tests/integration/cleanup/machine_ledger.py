@@ -63,7 +63,7 @@ class MachineLedger(Ledger):
         return self.driver.machine.features
 
     @override
-    def readable(self) -> Features:
+    def readable_features(self) -> Features:
         return self.driver.machine.readable_features
 
     @override

@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 
 from garbagetruck.cluster.cleanup import reloading
-from garbagetruck.cluster.cleanup.adapters import registry_of
+from garbagetruck.cluster.cleanup.adapters import build_node_registry
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
@@ -54,12 +54,12 @@ class Configured:
 async def configured(folder, table):
     (folder / "node.toml").write_text(f'{MINIMAL}[handlers.index]\nallow_addresses = ["127.0.0.1"]\n{table}')
     loaded = load_settings(folder / "node.toml", {})
-    make = partial(registry_of, run_blocking=run_directly, make_thread=threading.Thread)
+    make = partial(build_node_registry, run_blocking=run_directly, make_thread=threading.Thread)
     registry = make(loaded.settings)
     reloader = reloading.HandlerReloader(
         loaded, registry, make_registry=make, gateway=None, budget=TurnBudget(), run_blocking=run_directly
     )
-    await reloader.note_files()
+    await reloader.record_file_versions()
     await registry.start()
     try:
         async with asyncio.TaskGroup() as tasks:

@@ -160,7 +160,7 @@ async def test_i4_missing_root_uses_up_no_attempt(
     await eventually(lambda: "root" in registry.disabled.get("file", ""))
     assert (state_of(ledger, "42"), ledger.driver.resource("42").failures) == (ResourceState.DUE, 0)
     away.rename(root)
-    registry.look_again("file")
+    registry.poll_now("file")
     await eventually(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
     assert names_in(root) == set()
 

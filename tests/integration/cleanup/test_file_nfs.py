@@ -15,7 +15,7 @@ import pytest
 from garbagetruck.base import nfs, privileged
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.cleanup.adapters import spaces_of
+from garbagetruck.cluster.cleanup.adapters import collect_disk_usage
 from garbagetruck.cluster.handlers.file import handler as handler_module
 from garbagetruck.cluster.handlers.file import removal, trash, walk
 from garbagetruck.cluster.handlers.file.fence import Fence, LockHeldError
@@ -190,7 +190,7 @@ async def test_unsafe_options_get_a_warning_and_go_on_working(tmp_path, root, mo
     monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0.01)
     async with node(tmp_path / "n1", root) as registry:
         status = NodeStatus(
-            "n1", NodeRole.LEADER, 1, 1, 1, "", 0, 0, spaces=await eventually(lambda: spaces_of(registry))
+            "n1", NodeRole.LEADER, 1, 1, 1, "", 0, 0, spaces=await eventually(lambda: collect_disk_usage(registry))
         )
         assert registry.disabled == {}
     said = [*notices.space_warnings([status])]

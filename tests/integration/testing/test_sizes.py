@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from garbagetruck.cluster.cleanup.workers.assignment import result_of
+from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.testing.files import PlainFiles
 from garbagetruck.testing.functions import Calls
@@ -12,7 +12,7 @@ from garbagetruck.v1.worker_pb2 import TaskAnswer
 
 def test_function_reports_its_size():
     answer = Calls({"rows": lambda task: task.removed(7)}, None).answer(Call("rows", {"path": "p"}))
-    assert result_of(TaskAnswer.FromString(answer), "").removed_bytes == 7
+    assert convert_worker_answer(TaskAnswer.FromString(answer), "").removed_bytes == 7
 
 
 async def test_plain_files_count_what_they_remove(tmp_path):

@@ -164,7 +164,7 @@ class FakeLedger(Ledger):
         return Features(Features.cleanup_outcomes.level - (not self.reads_outcomes))
 
     @override
-    def readable(self) -> Features:
+    def readable_features(self) -> Features:
         return Features(Features.embargoes.level - (not self.reads_embargoes))
 
     @override
@@ -240,7 +240,7 @@ class FakeLedger(Ledger):
                 return Acknowledged()
 
     @override
-    def has_callers(self) -> bool:
+    def has_recent_client_writes(self) -> bool:
         return self.is_called
 
     @override
@@ -328,7 +328,7 @@ class CountingMeter(NullMeter):
         self.ends.append(end)
 
     @override
-    def reclaimed(self, handler: str, lateness_s: float) -> None:
+    def cleanup_completed(self, handler: str, lateness_s: float) -> None:
         self.lateness_s.append(lateness_s)
 
     @override

@@ -35,7 +35,7 @@ async def test_only_the_absent_host_is_given_up(monkeypatch):
         place.orphans(5, HOST_A)
         await place.pass_s(60, 1)
         assert place.facts("scratch").waiting == 5
-        assert place.executor.listing.discarding() == ("scratch",)
+        assert place.executor.listing.list_discarding_handlers() == ("scratch",)
         await place.pass_s(10, 1)
         assert sorted(each.resource for each in place.driver.events(EventType.RESOURCE_FORGOTTEN)) == list("01234")
         assert place.driver.events(EventType.CLEANUP_CLAIMED) == []
@@ -64,7 +64,7 @@ async def test_worker_with_too_narrow_a_grant_needs_an_operator():
     async with discarding() as place:
         (await place.join(HOST_A, replace(EVERYTHING, namespaces=("other",)))).stay()
         place.orphan(host=HOST_A)
-        assert place.executor.listing.discarding() == ()
+        assert place.executor.listing.list_discarding_handlers() == ()
         await place.pass_s(100, 1)
         assert place.find("p").state is ResourceState.DEAD_LETTER
 
@@ -73,7 +73,7 @@ async def test_cleanups_wait_for_the_end_of_an_upgrade():
     async with discarding(MachineDriver().begin(level=11)) as place:
         place.orphan(host=HOST_A)
         await place.pass_s(100, 1)
-        assert place.executor.listing.discarding() == ()
+        assert place.executor.listing.list_discarding_handlers() == ()
         place.driver.upgrade()
         await place.pass_s(60, 1)
         assert place.find("p").state is ResourceState.DUE

@@ -23,7 +23,7 @@ def report(result: ReportResult, *, of_target: bool = False) -> ReportCleanup:
 def watch_of(*ends: ReportResult, settings: BreakerSettings = SETTINGS) -> FailureWatch:
     watch = FailureWatch(settings, ManualClock())
     for end in ends:
-        watch.count("http", report(end))
+        watch.record_attempt("http", report(end))
     return watch
 
 
@@ -32,41 +32,50 @@ def watch_of(*ends: ReportResult, settings: BreakerSettings = SETTINGS) -> Failu
 )
 def test_breaker_opens_above_failure_thresholds(done: int, failed: int, opens: bool) -> None:
     watch = watch_of(*[ReportResult.DONE] * done, *[ReportResult.FAILED] * failed)
-    assert (watch.verdict("http") is not None) is opens
-    assert watch.verdict("file") is None
+    assert (watch.get_reason_to_open("http") is not None) is opens
+    assert watch.get_reason_to_open("file") is None
 
 
 @pytest.mark.parametrize("end", [ReportResult.FAILED_FOR_GOOD, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED])
 def test_neutral_results_do_not_count(end: ReportResult) -> None:
-    assert watch_of(*[end] * 50).verdict("http") is None
-    assert watch_of(*[end] * 50, *[ReportResult.FAILED] * 4).verdict("http") == "4 of 4 attempts within 10000 ms failed"
+    assert watch_of(*[end] * 50).get_reason_to_open("http") is None
+    assert (
+        watch_of(*[end] * 50, *[ReportResult.FAILED] * 4).get_reason_to_open("http")
+        == "4 of 4 attempts within 10000 ms failed"
+    )
 
 
 def test_failures_of_single_targets_do_not_count() -> None:
     watch = watch_of()
     for _ in range(50):
-        watch.count("http", report(ReportResult.FAILED, of_target=True))
-    assert watch.verdict("http") is None
+        watch.record_attempt("http", report(ReportResult.FAILED, of_target=True))
+    assert watch.get_reason_to_open("http") is None
 
 
 def test_attempts_before_the_window_do_not_count() -> None:
     clock = ManualClock()
     watch = FailureWatch(SETTINGS, clock)
     for _ in range(4):
-        watch.count("http", report(ReportResult.FAILED))
+        watch.record_attempt("http", report(ReportResult.FAILED))
         clock.advance_ms(4_000)
-    assert watch.verdict("http") is None
+    assert watch.get_reason_to_open("http") is None
 
 
 def test_a_minimum_of_zero_disables_the_breaker() -> None:
-    assert watch_of(*[ReportResult.FAILED] * 50, settings=BreakerSettings(failures_min=0)).verdict("http") is None
+    assert (
+        watch_of(*[ReportResult.FAILED] * 50, settings=BreakerSettings(failures_min=0)).get_reason_to_open("http")
+        is None
+    )
 
 
 def test_a_window_keeps_only_the_latest_attempts() -> None:
     watch = watch_of(*[ReportResult.DONE] * 5_000, *[ReportResult.FAILED] * WINDOW_ATTEMPTS_MAX)
-    assert watch.verdict("http") == f"{WINDOW_ATTEMPTS_MAX} of {WINDOW_ATTEMPTS_MAX} attempts within 10000 ms failed"
-    watch.forget("http")
-    assert watch.verdict("http") is None
+    assert (
+        watch.get_reason_to_open("http")
+        == f"{WINDOW_ATTEMPTS_MAX} of {WINDOW_ATTEMPTS_MAX} attempts within 10000 ms failed"
+    )
+    watch.reset_counts("http")
+    assert watch.get_reason_to_open("http") is None
 
 
 def failing(name: str = "http") -> ProbeHandler:

@@ -73,9 +73,9 @@ async def test_due_cleanup_signals_work_until_consumed() -> None:
 
 async def test_only_a_recent_call_counts_as_a_caller() -> None:
     rig, ledger = await rig_with_ledger()
-    assert not ledger.has_callers()
+    assert not ledger.has_recent_client_writes()
     await orphan(rig, "a", "file")
-    assert ledger.has_callers()
+    assert ledger.has_recent_client_writes()
     called_ms = ledger.clock_ms()
     while ledger.clock_ms() < called_ms + adapters.CALLED_WITHIN_MS:
         rig.monotonic.advance_ms(100)
@@ -83,7 +83,7 @@ async def test_only_a_recent_call_counts_as_a_caller() -> None:
     (resource,) = ledger.waiting("file")["default"]
     await ledger.propose((claim(resource),))
     await rig.queue.submit((RenewLeases(0, "default", ("lease-a",)),), timeout_s=20)
-    assert not ledger.has_callers()
+    assert not ledger.has_recent_client_writes()
     await rig.stop()
 
 

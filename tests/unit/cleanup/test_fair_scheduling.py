@@ -18,8 +18,8 @@ def lists(waiting: dict[str, int]) -> dict[str, Iterator[str]]:
 def take(turns: Turns, waiting: dict[str, int], slots: int) -> list[str]:
     """The namespaces that get the next slots, each kept."""
     taken: list[str] = []
-    for namespace in turns.order("h", lists(waiting), lambda: len(taken) < slots):
-        turns.began("h", namespace)
+    for namespace in turns.iter_in_fair_order("h", lists(waiting), lambda: len(taken) < slots):
+        turns.record_start("h", namespace)
         taken.append(namespace)
     return taken
 
@@ -29,7 +29,7 @@ def test_namespaces_get_slots_round_robin() -> None:
     taken = []
     for _ in range(6):
         (namespace,) = take(turns, {"a": 9, "b": 9, "c": 9}, 1)
-        turns.ended("h", namespace)
+        turns.record_end("h", namespace)
         taken.append(namespace)
     assert taken == ["a", "b", "c", "a", "b", "c"]
 
@@ -37,11 +37,11 @@ def test_namespaces_get_slots_round_robin() -> None:
 def test_hung_namespace_yields_slots_to_others() -> None:
     turns = Turns()
     assert take(turns, {"stuck": 100}, 4) == ["stuck"] * 4
-    turns.ended("h", "stuck")
+    turns.record_end("h", "stuck")
     taken = []
     for _ in range(5):
         (namespace,) = take(turns, {"stuck": 96, "quick": 5}, 1)
-        turns.ended("h", namespace)
+        turns.record_end("h", namespace)
         taken.append(namespace)
     assert taken == ["quick"] * 5
 
@@ -52,22 +52,22 @@ def test_spare_slots_go_to_busy_namespace() -> None:
 
 def test_skipped_cleanup_costs_no_turn() -> None:
     turns = Turns()
-    order = turns.order("h", {"a": iter(["busy", "busy", "free"]), "b": iter(["free"])}, lambda: True)
+    order = turns.iter_in_fair_order("h", {"a": iter(["busy", "busy", "free"]), "b": iter(["free"])}, lambda: True)
     assert list(order) == ["busy", "busy", "free", "free"]
 
 
 def test_least_recently_served_handler_is_first() -> None:
     turns = Turns()
-    turns.began("x", "a")
-    turns.began("y", "a")
-    assert turns.handlers(["x", "y", "z"]) == ["z", "x", "y"]
+    turns.record_start("x", "a")
+    turns.record_start("y", "a")
+    assert turns.sort_handlers(["x", "y", "z"]) == ["z", "x", "y"]
 
 
 def test_idle_namespaces_are_forgotten() -> None:
     turns = Turns()
     for number in range(2_000):
         take(turns, {f"n{number}": 1}, 1)
-        turns.ended("h", f"n{number}")
+        turns.record_end("h", f"n{number}")
     assert len(pickle.dumps(turns)) < 50 * REMEMBERED_MIN
 
 
@@ -89,9 +89,9 @@ def share_out(random: Random, *, slots: int, namespaces: int) -> None:
     now = 0
     for _ in range(300):
         waiting = {name: count for name, count in backlog.items() if count}
-        for namespace in turns.order("h", lists(waiting), lambda: running.total() < slots):
+        for namespace in turns.iter_in_fair_order("h", lists(waiting), lambda: running.total() < slots):
             assert running[namespace] == min(running[name] for name, count in backlog.items() if count)
-            turns.began("h", namespace)
+            turns.record_start("h", namespace)
             running[namespace] += 1
             backlog[namespace] -= 1
             heapq.heappush(over, (now + random.randint(1, pace[namespace]), namespace))
@@ -100,4 +100,4 @@ def share_out(random: Random, *, slots: int, namespaces: int) -> None:
             break
         now, namespace = heapq.heappop(over)
         running[namespace] -= 1
-        turns.ended("h", namespace)
+        turns.record_end("h", namespace)

@@ -102,7 +102,7 @@ class Node:
         self.registry = self.make(loaded.settings)
         parts = {"make_registry": self.make, "gateway": self, "budget": TurnBudget(), "run_blocking": self.run_blocking}
         reloader = reloading.HandlerReloader(loaded, self.registry, **parts)
-        await reloader.note_files()
+        await reloader.record_file_versions()
         await self.registry.start()
         self.registry.on_enabled = lambda: setattr(self, "changes", self.changes + 1)
         try:

@@ -14,8 +14,8 @@ from tests.unit.cleanup.stage import Stage, leading, turns
 
 def take_all(rates: Rates, handler: str = "a") -> int:
     taken = 0
-    while rates.may(handler):
-        rates.take(handler)
+    while rates.allows_attempt(handler):
+        rates.consume_token(handler)
         taken += 1
     return taken
 
@@ -24,7 +24,7 @@ def test_burst_is_followed_by_steady_rate() -> None:
     clock = ManualClock()
     rates = Rates({"a": Rate(10, 1_000, 5)}, clock)
     assert take_all(rates) == 5
-    assert rates.wait_s() == pytest.approx(0.1)
+    assert rates.seconds_until_next_token() == pytest.approx(0.1)
     clock.advance_ms(99)
     assert take_all(rates) == 0
     clock.advance_ms(1)
@@ -45,10 +45,10 @@ def test_handler_without_rate_is_unlimited() -> None:
     rates = Rates({"a": Rate(1, 60_000, 1), "b": None}, ManualClock())
     assert take_all(rates) == 1
     for _ in range(1_000):
-        assert rates.may("b")
-        rates.take("b")
-    assert rates.wait_s() == pytest.approx(60.0)
-    assert Rates({"b": None}, ManualClock()).wait_s() is None
+        assert rates.allows_attempt("b")
+        rates.consume_token("b")
+    assert rates.seconds_until_next_token() == pytest.approx(60.0)
+    assert Rates({"b": None}, ManualClock()).seconds_until_next_token() is None
 
 
 @given(

@@ -26,6 +26,6 @@ async def test_stop_ends_a_look_that_outlasts_its_cancellation(monkeypatch):
     registry = HandlerRegistry([Registered(HandlerSettings(name="probe", kind="probe", options={}), handler)])
     await registry.start()
     handler.looking = asyncio.Event()
-    registry.look_again("probe")
+    registry.poll_now("probe")
     await handler.looking.wait()
     await asyncio.wait_for(registry.stop(), 5)

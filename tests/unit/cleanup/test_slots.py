@@ -21,7 +21,7 @@ def test_own_limit_replaces_share_within_total() -> None:
     slots = Slots(4, {"a": 1, "b": 100})
     assert sum(slots.take("a") for _ in range(5)) == 1
     assert sum(slots.take("b") for _ in range(5)) == 3, "all that are left"
-    slots.give_back("a")
+    slots.release("a")
     assert slots.free == 1
     assert not slots.take("b"), "it is kept for a"
     assert slots.take("a")
@@ -31,7 +31,7 @@ def test_handlers_take_turns_on_scarce_slots() -> None:
     slots = Slots(1, {"a": None, "b": None})
     assert slots.take("a")
     assert not slots.take("b")
-    slots.give_back("a")
+    slots.release("a")
     assert slots.take("b")
 
 
@@ -45,7 +45,7 @@ def test_oversubscription_reserves_slot_per_handler() -> None:
     assert slots.take("rare")
     assert slots.take("quick")
     assert not slots.has_room("quick")
-    slots.give_back("slow")
+    slots.release("slow")
     assert slots.take("slow"), "nobody else is without one"
 
 
@@ -59,6 +59,6 @@ def test_quick_handlers_share_separate_limit() -> None:
     ahead = {"a": 5, "b": 20, "c": 0}
     assert [sum(slots.take(name, ahead[name]) for _ in range(20)) for name in "abc"] == [7, 5, 2]
     for _ in range(7):
-        slots.give_back("a")
+        slots.release("a")
     assert sum(slots.take("a") for _ in range(20)) == 2
     assert sum(slots.take("b", 20) for _ in range(20)) == 5

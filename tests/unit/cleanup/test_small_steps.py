@@ -214,9 +214,9 @@ def clean(due_by, seconds):
         size = waiting = int(due_by(now_s)) - done
         present = (present or Backlog()) if waiting > SMALL_STEP else None
         if present:
-            size = min(present.step(waiting, 0, now_s), waiting, BATCH_MAX)
-            present.began(waiting - size, now_s)
-            present.step(waiting - size, size, now_s)  # the executor looks again when the claims are applied
+            size = min(present.next_step_size(waiting, 0, now_s), waiting, BATCH_MAX)
+            present.record_step(waiting - size, now_s)
+            present.next_step_size(waiting - size, size, now_s)  # the executor looks again when the claims are applied
         taken.append((now_s, waiting, size))
         now_s, done = now_s + FIXED_S + size * EACH_S, done + size
     return taken

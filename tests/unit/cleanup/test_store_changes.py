@@ -19,7 +19,7 @@ def disable(stage):
 
 
 def replace_store(stage):
-    stage.registry.stores_seen = lambda _: -1
+    stage.registry.get_usable_stores = lambda _: -1
 
 
 CHANGES = pytest.mark.parametrize("change", [disable, replace_store])
@@ -33,7 +33,7 @@ async def test_i16_wrong_store_is_no_failure(stage, hook, results):
     setattr(stage.handlers["probe"], hook, answer)
     async with leading(stage):
         looked = []
-        stage.registry.look_again = looked.append
+        stage.registry.poll_now = looked.append
         await turns(50)
     assert (looked, stage.ledger.results(), stage.ledger.breakers) == (["probe"], results, {})
     assert len(stage.ledger.claims) == len(results)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.cleanup.registry import HandlerDisabledError, build_registry
-from garbagetruck.cluster.cleanup.store_description import describe, digest_of
+from garbagetruck.cluster.cleanup.store_description import build_store_records, hash_handler_configuration
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
@@ -110,8 +110,8 @@ async def test_i14_store_that_may_have_moved_has_no_targets_until_it_is_identifi
     try:
         assert handler in registry.disabled
         for records, waits in (({"h": [root("/a")]}, True), ({"h": [root("/a", "")]}, False)):
-            found = compare_with_record(handler, registry.sights, recorded(**records))
-            registry.take_comparisons({handler: found}, (), recorded={handler})
+            found = compare_with_record(handler, registry.stores_by_handler, recorded(**records))
+            registry.set_store_comparisons({handler: found}, (), recorded={handler})
             with pytest.raises(HandlerDisabledError) if waits else nullcontext():
                 registry.canonical_target(handler, {"path": "x"})
     finally:
@@ -161,17 +161,17 @@ def test_i16_an_unrecorded_store_is_cleaned_by_the_majority(own, others, may_cle
 
 def test_descriptions_are_pinned():
     """They are stored: another digest would stop the cleanups of every upgraded cluster."""
-    listed = describe(settings("s3"), [Store("b", "host/b", "s3:/it/b", "{}")], {"b": "id"})
+    listed = build_store_records(settings("s3"), [Store("b", "host/b", "s3:/it/b", "{}")], {"b": "id"})
     assert listed == (StoreRecord("b", "host/b", "s3:/it/b", "e4bd1ddfe7ec", "id", "s3:/it/b"),)
     options = {"url": "a", "table": {"n": [1, 2.5, True]}, "key": Secret("one")}
-    assert describe(settings(**options), (), {}) == (
+    assert build_store_records(settings(**options), (), {}) == (
         StoreRecord("", "the place that its options name", "", "e395503a6b5e"),
     )
 
 
 def test_all_options_of_a_plug_in_count_but_its_secrets():
     def described(kind="mine", **options):
-        return describe(settings(kind, **options), (), {})
+        return build_store_records(settings(kind, **options), (), {})
 
     before = described(url="a", key=Secret("one", Path("/one")))
     assert before == described(key=Secret("two", Path("/two")), url="a")
@@ -180,7 +180,7 @@ def test_all_options_of_a_plug_in_count_but_its_secrets():
 
 def test_digest_covers_places_and_the_trash():
     def digest(path="/a", store_id="one", **options):
-        return digest_of([(settings("file", **options), (root(path, store_id),))])
+        return hash_handler_configuration([(settings("file", **options), (root(path, store_id),))])
 
     assert digest() == digest(store_id="") == digest(directories=True)
     assert len({digest(), digest("/b"), digest(trash="7d")}) == 3
@@ -203,7 +203,7 @@ def test_digest_covers_places_and_the_trash():
 def test_search_takes_the_usual_spellings_of_a_path(tmp_path, typed, searched):
     settings = HandlerSettings(name="h", kind="file", options={"roots": [str(tmp_path)]})
     registry = build_registry([settings], run_blocking=run_directly)
-    registry.take_comparisons(
+    registry.set_store_comparisons(
         {"h": compare_with_record("h", {"h": (root("/b"),)}, recorded(h=[root("/a")]))}, (), recorded={"h"}
     )
     assert registry.normalize_search_target(typed) == searched

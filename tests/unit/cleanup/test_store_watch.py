@@ -69,7 +69,7 @@ async def test_i14_call_that_waited_for_the_record_knows_of_the_move(source):
 
 async def test_replay_of_an_accepted_move_logs_no_error():
     registry, applier = starting_node()
-    (moved,) = registry.sights["probe"]
+    (moved,) = registry.stores_by_handler["probe"]
     with capture_logs() as logged:
         replay(log_of(BEFORE, replace(moved, spelling=BEFORE.spelling)), applier)
     assert registry.is_recorded("probe")

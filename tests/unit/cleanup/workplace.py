@@ -56,7 +56,7 @@ class Workplace(Leader):
             await self.turns()
 
     def facts(self, name="carts"):
-        return next(each for each in self.executor.listing.response().handlers if each.name == name)
+        return next(each for each in self.executor.listing.build_response().handlers if each.name == name)
 
 
 class Hand:

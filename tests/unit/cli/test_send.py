@@ -96,7 +96,11 @@ async def report_start(api, registry):
 
 
 def report_refusal(api, error):
-    report(api, handlers_problem=reloading._problem_of(error), handlers_reason=reloading._reason_for(error))
+    report(
+        api,
+        handlers_problem=reloading._describe_reload_error(error),
+        handlers_reason=reloading._warning_reason_for_error(error),
+    )
 
 
 async def nothing(api, root):

@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cli.processes.worker_files import FileCleaner
 from garbagetruck.client.worker.tasks import Task, Threads, clean_with, observe_with
-from garbagetruck.cluster.cleanup.workers.assignment import result_of
+from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.handlers.interface import CleanupResult, SizedIdentity, Verdict
 from garbagetruck.cluster.handlers.witnesses import CachedIdentity
 from garbagetruck.v1.worker_pb2 import TaskAnswer
@@ -33,7 +33,7 @@ async def answer_of(call, function):
     ],
 )
 async def test_sizes_reach_the_result(function, verdict, size):
-    result = result_of(await answer_of(clean_with, function), "")
+    result = convert_worker_answer(await answer_of(clean_with, function), "")
     assert (result.verdict, result.removed_bytes) == (verdict, size)
 
 
@@ -46,7 +46,7 @@ async def test_bad_size_is_unknown_and_fails_nothing(size, caplog):
 
 @pytest.mark.parametrize("size", [-1, 2**53])
 def test_leader_drops_bad_size(size):
-    result = result_of(TaskAnswer(outcome="TASK_OUTCOME_DONE", removed_bytes=size), "")
+    result = convert_worker_answer(TaskAnswer(outcome="TASK_OUTCOME_DONE", removed_bytes=size), "")
     assert (result.verdict, result.removed_bytes) == (Verdict.DONE, None)
 
 
@@ -70,4 +70,4 @@ async def test_file_worker_passes_sizes_on(size):
         return CleanupResult.done(removed_bytes=size)
 
     cleaner = FileCleaner(SimpleNamespace(clean=clean, canonical_target=str))
-    assert result_of(await answer_of(clean_with, cleaner.clean), "").removed_bytes == size
+    assert convert_worker_answer(await answer_of(clean_with, cleaner.clean), "").removed_bytes == size

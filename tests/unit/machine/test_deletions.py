@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.cleanup.reports import report_of
+from garbagetruck.cluster.cleanup.reports import build_report
 from garbagetruck.cluster.handlers.http import response_to_result
 from garbagetruck.cluster.machine import sweep
 from garbagetruck.cluster.machine.model import Bounds, CleanupOutcome, ReportResult
@@ -70,7 +70,7 @@ def test_i13_http_429_does_not_count_as_deletion(statuses, outcome):
     log.release(log.lease(cleanup=file("r")).id)
 
     for status in statuses:
-        log.one(report_of(("default", "r"), log.claim().token, response_to_result(status, b"", again_in_s=1)))
+        log.one(build_report(("default", "r"), log.claim().token, response_to_result(status, b"", again_in_s=1)))
         log.outlast(1_000)
 
     assert record(log.machine) == [("h", outcome)]

@@ -63,7 +63,7 @@ def exercise(world: World) -> None:
     cleanups.claim_refused("file", "CLEANUP_NOT_DUE")
     cleanups.claim_refused("file", "[Errno 5] a text that nobody bounded")
     cleanups.attempt_ended("file", End.DONE, 0.01)
-    cleanups.reclaimed("file", 0.2)
+    cleanups.cleanup_completed("file", 0.2)
     cleanups.report_lost("file")
     cleanups.handler_unknown("a client's word")
     world.metrics.log.commit_seconds.observe(0.002)

@@ -225,6 +225,6 @@ def test_access_and_memory_are_reported():
 
 def test_two_nodes_in_one_process_share_no_metric() -> None:
     one, other = World(), World()
-    one.metrics.cleanups.reclaimed("file", 0.1)
+    one.metrics.cleanups.cleanup_completed("file", 0.1)
     assert one.value("garbagetruck_reclaim_lateness_seconds_count") == 1
     assert other.value("garbagetruck_reclaim_lateness_seconds_count") == 0

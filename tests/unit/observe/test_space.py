@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from garbagetruck.cluster.cleanup.adapters import SPACES_MAX, spaces_of
+from garbagetruck.cluster.cleanup.adapters import SPACES_MAX, collect_disk_usage
 from garbagetruck.cluster.handlers.interface import Space
 from garbagetruck.cluster.machine.model import Removed
 from tests.unit.observe.metered_node import World
@@ -20,7 +20,7 @@ def reported(**list_space):
         SimpleNamespace(settings=SimpleNamespace(name=name), handler=SimpleNamespace(list_space=each))
         for name, each in list_space.items()
     ]
-    return spaces_of(SimpleNamespace(handlers=handlers))
+    return collect_disk_usage(SimpleNamespace(handlers=handlers))
 
 
 @pytest.mark.parametrize(
