@@ -34,7 +34,7 @@ class EntryNotApplied(Exception):
         self.skip = SkippedEntry(index, crc32(payload))
         super().__init__(
             f"entry {index} of the log cannot be applied: {type(error).__name__}: {error}. The node exits. If every"
-            f" node exits there at each start, read docs/operations/node-failures.md, then set on all of them"
+            " node fails at this entry on each start, read docs/operations/node-failures.md, then set on all nodes"
             f' node.skip_entries = ["{self.skip}"]'
         )
 
@@ -44,9 +44,10 @@ class StateDiverged(Exception):
 
     def __init__(self, *, node_id: str, index: int, own: int, right: int, agreeing: tuple[str, ...]) -> None:
         super().__init__(
-            f"the state of {node_id} behind entry {index} has the digest {own:016x}, and that of the others, "
-            f"{', '.join(agreeing)}, has {right:016x}: this node cannot be trusted. It ends, and cleanups stay paused until"
-            " `cleanup resume --all-namespaces`. Keep a copy of its folder, and bring the node back with an empty one while the others are up"
+            f"the state of {node_id} after log entry {index} has the digest {own:016x}, but that of the other nodes"
+            f" ({', '.join(agreeing)}) has {right:016x}, so this node cannot be trusted. It exits, and cleanups stay"
+            " paused until you run `cleanup resume --all-namespaces`. Keep a copy of its data folder, and bring the"
+            " node back with an empty one while the others are up"
         )
         self.index = index
 
@@ -59,8 +60,9 @@ class CopyServed(Exception):
 
     def __init__(self, seen: str) -> None:
         super().__init__(
-            f"a copy of this node's folder is served, too: {seen}. Neither knows the other's votes. Stop both, and"
-            " delete the copy; then take this node out of the cluster, and add a new one with an empty folder"
+            f"another process is running on a copy of this node's folder: {seen}. The two could cast conflicting"
+            " votes. Stop both, and delete the copy; then take this node out of the cluster, and add a new one with an"
+            " empty folder"
             " (docs/operations/membership.md)"
         )
 

@@ -65,7 +65,7 @@ LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
 RELEASE_BRAKE = "--release-brake --reason 'holders are gone'"
 BRAKE_RELEASED = "was released, and cleanups wait for holders that may still come back"
-SCALED_IN = "others still renew, as after a scale-in, so only what the missing holders leased is held back"
+SCALED_IN = "other holders still renew, as after a scale-in, so only the missing holders' resources are held back"
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
@@ -216,7 +216,9 @@ def held_back_notices(
         go_on = f"garbagetruck {advice}" if advice else ""
         yield Notice(Wait.HANDLER_DISABLED, text, _list_cleanups_command(handler), go_on, handler=handler)
     if machine.reused_roots():
-        yield Notice(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; the rest waits for an operator", f"{LIST} -A")
+        yield Notice(
+            Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; all other cleanups wait for an operator", f"{LIST} -A"
+        )
     for handler, number in absent_workers:
         yield _no_worker_notice(handler, number, discards=handler in discarding)
     yield from _unfinished_cleanup_notices(machine)
@@ -236,7 +238,7 @@ def nothing_found_notices(machine: Queries, *, with_names: bool) -> Iterator[Not
         named = f", for example {cleaned.example}{where}" if with_names else ""
         text = (
             f"{cleaned.recent.bit_count()} of the last {cleaned.sample_size} cleanups of namespace {name} found nothing"
-            f"{named}; if they name the wrong place, the real data is never deleted"
+            f"{named}; if their targets are wrong, the real data is never deleted"
         )
         yield Notice("finds_nothing", text, f"{LIST} -n {name} --state done --outcome already_gone", namespace=name)
 
@@ -251,9 +253,9 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
         if machine.features.remembered_keeps:
             advice = f"{SET_KEEPS} {KEEPS_MIB_DEFAULT}"
-            yield f"{risk}; unless a program erases that way, run `garbagetruck {advice}`", advice
+            yield f"{risk}; unless your programs rely on that to delete things, run `garbagetruck {advice}`", advice
         else:
-            yield f"{risk}; that needs version 0.3 on every member", ""
+            yield f"{risk}; to remember them, upgrade every member to version 0.3 or later", ""
     elif facts.remembered and facts.bytes >= facts.bytes_max * KEEPS_WARNING_SHARE:
         mib_max = facts.bytes_max >> 20
         share = min(facts.bytes / facts.bytes_max, 1)
@@ -264,7 +266,7 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
         if facts.forgotten:
             reach = format_remaining(reach_ms)
             state = f"has forgotten {counted(facts.forgotten, 'keep')}, and is complete only for the last {reach}"
-        risk = f"it should cover {format_remaining(KEEPS_REACH_MS_MIN)}, or a retried job can get a kept thing deleted"
+        risk = f"it should cover {format_remaining(KEEPS_REACH_MS_MIN)}, or a retried job could delete a kept thing"
         advice = f"{SET_KEEPS} {2 * mib_max}"
         text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise it with `garbagetruck {advice}`"
         warning = Critical(text) if facts.forgotten else text
@@ -292,13 +294,13 @@ def critical_warnings(statuses: Collection[NodeStatus], leader_id: str) -> Itera
         if each.storage_low:
             yield Critical(f"the disk of {each.node_id} is almost full: {stop} there is space")
         if each.memory_low:
-            yield Critical(f"the memory of {each.node_id} is almost used up: {stop} some are released")
+            yield Critical(f"the memory of {each.node_id} is almost used up: {stop} some leases end")
         if each.access is not None and each.access.certificate_invalid:
             time = "; cluster time stands still, so no lease expires" if each.role is NodeRole.LEADER else ""
             yield Critical(
                 f"clients cannot connect to {each.node_id}: its API certificate has expired, or is not valid yet, or"
-                f" an authority of the API is out of date{time}; replace it, and what is not renewed afterwards gets the"
-                f" hold {REFUSED_HOLD}"
+                f" one of its CA certificates is out of date{time}; replace the certificate; resources whose leases are"
+                f" not renewed afterwards get the hold {REFUSED_HOLD}"
             )
 
 
@@ -309,7 +311,7 @@ def digest_mismatch_warnings(noted: DigestNote | None, statuses: Mapping[str, No
     are not paused.
     """
     if noted is None:
-        waits = "saw that digests differ, and starts no cleanup until that is settled"
+        waits = "detected that the nodes' states differ, and starts no cleanup until that is resolved"
         return {Critical(f"{status.node_id} {waits}"): "" for status in statuses.values() if status.cleanups_held}
     digests = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_by_node(noted).items()))
     advice = "cleanup resume --all-namespaces"
@@ -399,7 +401,7 @@ def _restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):
         for_all_ms = None  # an operator has ended the wait of one namespace, so no wait applies to all
     if for_all_ms:  # the shared wait is 0 if there were only timers, as each namespace waits separately for those
-        text = f"the cluster was restored, so cleanups{exception} wait for holders that the backup does not know"
+        text = f"the cluster was restored, so cleanups{exception} wait for holders whose leases are not in the backup"
         yield make_notice(for_all_ms, text, f"{LIST} -A")
     in_doubt = machine.count_in_doubt()
     for name, left_ms in waits_ms.items():
@@ -474,7 +476,7 @@ def _silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         look = f"garbagetruck session list -n {name}"
         machines = group_by_host(silences[name])
         if name in together or FLEET in together:
-            simultaneous = together.get(name) or f"in all namespaces {together[FLEET]}"
+            simultaneous = together.get(name) or f"{together[FLEET]} across all namespaces"
             yield _summarise_silent_holders(machine, silences[name], idle[name], clock_ms, cut=str(simultaneous))
         elif len(machines) > SILENCES_SHOWN_MAX:
             yield _summarise_silent_holders(machine, silences[name], [], clock_ms)
@@ -502,12 +504,12 @@ def _summarise_silent_holders(
     text = f"{counted(len(holders), 'holder')} of namespace {name} went silent without exiting"
     severity = Severity.INFO
     if cut:
-        text += f", and {cut} at once, so the network may be cut"
+        text += f"; {cut} did so at the same time, which suggests a network failure"
         is_long = clock_ms - median(each.heard_ms for each in silent) >= SILENT_MS_MAX
         severity = Severity.CRITICAL if is_long else Severity.WARNING
     ends_ms = min((each.until_ms for each in sessions), default=0)
     if ends_ms:
-        text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
+        text += f"; the first of them loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
     else:
         ends_ms = max(map(machine.awaited_until_ms, idle))
         text += f"; one of them is {min(holders)}, and none had a lease{_format_end_time(ends_ms, clock_ms)}"
@@ -525,7 +527,7 @@ def _silent_machine_notice(sessions: list[Silence], clock_ms: int, look: str) ->
     text = (
         f"{', '.join(holders)} in namespace {name} {verb} been silent for"
         f" {format_remaining(clock_ms - sessions[-1].heard_ms)} in {counted(len(sessions), 'session')}; the leases"
-        f" stay, because a program may be stopped or cut off{_format_end_time(ends_ms, clock_ms)}{later};"
+        f" stay, because the program may only be paused or disconnected{_format_end_time(ends_ms, clock_ms)}{later};"
         f" {CLOSE_IF_SILENT_RISK}"
     )
     if len(holders) == 1:
@@ -546,7 +548,7 @@ def _locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[
         text = (
             f"{subject} in namespace {name} is still locked,"
             f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease{more};"
-            " a program still has its block open, or a child process of it still runs; end that process;"
+            " a program is still inside its `with` block, or its child process is still running; end that process;"
             f" cleaning the thing now deletes it, {IN_USE_RISK}"
         )
         go_on = ""
@@ -611,7 +613,7 @@ def _namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: in
 def _no_worker_notice(handler: str, number: int, *, discards: bool) -> Notice:
     text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
     if discards:
-        text += ", and a host that stays away is given up after the handler's absent_max"
+        text += ", or are discarded once their host has been absent for the handler's absent_max"
     severity = Severity.INFO if discards else Severity.WARNING
     return Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler, severity=severity)
 
@@ -655,8 +657,8 @@ def _refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) 
 
     if number := usage.refused_leases:
         text = (
-            f"namespace {name} protects {counted(number, 'resource')} whose holders were refused; remove the hold "
-            f"{REFUSED_HOLD} once the holders have their leases back"
+            f"namespace {name} protects {counted(number, 'resource')} whose holders were denied access; remove the "
+            f"hold {REFUSED_HOLD} once the holders have their leases back"
         )
         if machine.was_restored_recently:
             text += "; if the restore lost a holder's ticket, it gets no lease back, so wait until it has finished"
@@ -680,7 +682,7 @@ def _dead_letter_notice(machine: Queries, name: str, number: int) -> Notice:
     oldest = machine.cleanups(name, (ResourceState.DEAD_LETTER,), 0, DEAD_LETTERS_READ_MAX).items
     if any(sentences.is_target_moved_error(each.last_error) for each in oldest):
         # A retry without --retarget would fail again.
-        advice = "a target has moved; check that its data moved too, then retry"
+        advice = "a target has moved; check that its data is at the new location, then retry"
         flag = "--retarget"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
     go_on = f"garbagetruck cleanup retry -n {name} {flag}"

@@ -126,7 +126,9 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
         if known is not None and (problem := describe_store_change(known, seen)):
             problems.append(problem)
         elif is_second_name and twin is not None:
-            problems.append(f"{seen.place} is recorded for the handler {owner!r}, whose targets begin {twin.prefix}")
+            problems.append(
+                f"{seen.place} is recorded for the handler {owner!r}, under another target prefix ({twin.prefix})"
+            )
         elif known != seen:
             new.append(seen)
     vanished = (
@@ -168,13 +170,13 @@ def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
     Return "" if they match.
     """
     if seen.place != known.place:
-        return f"it leads to {seen.place}, and no longer to {known.place}"
+        return f"its store has changed from {known.place} to {seen.place}"
     if known.id and seen.id != known.id:
-        return f"{seen.place} is another store than before: its id is {seen.id or 'missing'}, and was {known.id}"
+        return f"{seen.place} is not the same store as before: its id is {seen.id or 'missing'}, and was {known.id}"
     if seen.options != known.options:
         return f"its options for {seen.place} have changed, so a cleanup could delete something else"
     if seen.prefix != known.prefix:
-        return f"its targets in {seen.place} begin {seen.prefix}, and no longer {known.prefix}"
+        return f"the prefix of its targets in {seen.place} has changed from {known.prefix} to {seen.prefix}"
     return ""
 
 
@@ -265,7 +267,7 @@ def find_voter_disagreement(handler: str, own: Stores, voters: Mapping[str, Sigh
             there = _format_store(other)
             if here == there:
                 there = "other options"
-            return f"it sees {here}, and {voter} sees {there}"
+            return f"the nodes disagree about its store: this node sees {here}, but {voter} sees {there}"
     is_unreachable_somewhere = () in counts
     return None if is_unreachable_somewhere else ""
 

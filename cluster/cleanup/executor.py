@@ -398,7 +398,7 @@ class CleanupExecutor:
                 "cleanup_handler_unknown",
                 handler=handler,
                 cleanups=found[handler],
-                remedy="register it on this node, or let a node lead that has it; no attempt is used up",
+                remedy="configure the handler here, or transfer leadership to a node that has it; its cleanups wait",
             )
 
     def _start_attempt(

@@ -294,7 +294,7 @@ class HandlerRegistry:
                 raise HandlerDisabledError(name, self._unreachable[name])
         elif registered.list_stores() != polled.listed:
             polled.poll_now.set()
-            reason = "a store has changed just now"
+            reason = "one of its stores has just changed, and has not been checked yet"
             self._record_reachability(name, reason)
             raise HandlerDisabledError(name, reason)
 
@@ -594,7 +594,7 @@ class HandlerRegistry:
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
         if reason and (name not in self._unreachable or stops_deriving):
             problem = with_reason(f"it cannot serve: {reason}", reason_of(reason))
-            raise HandlerSettingsError(name, "", problem, "correct that; it is tried again")
+            raise HandlerSettingsError(name, "", problem, "correct that; the node retries automatically")
 
     def _swap_handlers(
         self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]
@@ -646,8 +646,9 @@ class HandlerRegistry:
 
 def _duplicate_handler_advice(settings: HandlerSettings) -> str:
     """Return the advice for a handler that is configured for a store that another handler already uses."""
-    instead = SHARE_THE_NAME if settings.kind == "sql" else "use the first"
-    return f"a second name would hide its keeps; {instead}, or run `garbagetruck handler accept {settings.name}`"
+    instead = SHARE_THE_NAME if settings.kind == "sql" else "use that handler"
+    risk = "a second handler for one store could delete what was kept through the first"
+    return f"{risk}; {instead}, or run `garbagetruck handler accept {settings.name}`"
 
 
 async def _run_and_describe_failure(work: Awaitable[None], timeout_message: str) -> str:
@@ -754,7 +755,7 @@ def _find_factory(
         plug_in = look_up(kind) if may_be_plug_in else None
     factory = plug_in or built_in.get(kind)
     if factory is None:
-        remedy = f"use one of {', '.join(built_in)}, or install a distribution that offers it"
+        remedy = f"use one of {', '.join(built_in)}, or install a package that provides this kind"
         raise HandlerSettingsError(settings.name, "kind", f"{kind!r} is not known", remedy)
     return factory
 
@@ -770,7 +771,7 @@ def _as_settings_error(name: str) -> Iterator[None]:
         Exception,
         SystemExit,
     ) as error:  # a plug-in may raise anything, or even exit, while it is imported or built
-        remedy = "correct its options, or the distribution it comes from"
+        remedy = "correct its options, or fix the package that provides it"
         raise HandlerSettingsError(name, "", f"it could not be made: {error}", remedy) from error
 
 
@@ -779,7 +780,7 @@ def _build_handler(settings: HandlerSettings, factory: HandlerFactory) -> Handle
         handler: object = factory(settings.options_with_secrets(), settings.name)
     if not isinstance(handler, Handler) or not _SCHEME.fullmatch(getattr(handler, "scheme", "")):
         problem = f"its factory made {type(handler).__name__}, which is no Handler with a valid scheme"
-        raise HandlerSettingsError(settings.name, "kind", problem, "correct the distribution it comes from")
+        raise HandlerSettingsError(settings.name, "kind", problem, "fix the package that provides it")
     return handler
 
 

@@ -241,7 +241,7 @@ def _describe_reload_error(error: Exception) -> str:
     if isinstance(error, SettingsError | HandlerSettingsError):
         return "; ".join(str(error).splitlines())
     if isinstance(error, OperatingError):
-        return "no leader confirms which resources name the changed handlers; it is tried again"
+        return "no leader confirms whether resources still use the changed handlers; the node retries automatically"
     return f"it cannot be read: {type(error).__name__}"
 
 
@@ -289,9 +289,12 @@ def _check_cleanup(cleanup: CleanupSpec, old: Registered, new: Registered | None
     if new is None:
         raise InUseError(name, "", "it was removed, and resources still name it", _PUT_BACK)
     if moved:
-        raise InUseError(name, "", f"{moved}; resources name it, and its store is not recorded yet", _PUT_BACK)
+        raise InUseError(name, "", f"{moved}, but resources still use this handler", _PUT_BACK)
     if (target := _derive_target_or_none(old, cleanup)) is not None and _derive_target_or_none(new, cleanup) != target:
-        problem = "the cleanup of an existing resource needs an entry that was removed, or relies on the only entry"
+        problem = (
+            "this change would break the cleanup of an existing resource, which names a removed entry (such as a root"
+            " or a statement), or names none because there was only one"
+        )
         raise InUseError(name, "", problem, _PUT_BACK)
 
 

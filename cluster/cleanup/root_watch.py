@@ -60,17 +60,17 @@ After a shorter pause, it may only be restarting.
 
 PROBLEMS = {
     Conflict.AHEAD: (
-        "the root {root} is ahead of this cluster, which has lost writes, as after a start from an older disk image; stop "
-        "all nodes and restore it (`garbagetruck docs disaster-recovery`), or, if you founded it anew on purpose, remove "
-        "{file}"
+        "the root {root} is ahead of this cluster: the cluster has lost writes, for example by starting from an older "
+        "disk image; stop all nodes and restore the cluster (`garbagetruck docs disaster-recovery`), or, if you meant "
+        "to start with an empty cluster, remove {file}"
     ),
     Conflict.SUPERSEDED: (
-        "the root {root} has passed to incarnation {incarnation} of this cluster, which is a later one; stop this one, or "
-        "restore it with a higher --incarnation; if the other was only a rehearsal, stop that, and remove {file}"
+        "the root {root} has passed to incarnation {incarnation}, a restored copy of this cluster; stop this cluster, "
+        "or restore it with a higher --incarnation; if the copy was only a rehearsal, stop it, and remove {file}"
     ),
     Conflict.CONTESTED: (
         "another incarnation of this cluster, {incarnation}, has been running on the root {root} since this one was "
-        "restored; stop this one if it is a rehearsal; otherwise stop the other for good, and then remove {file}"
+        "restored; if this one is a rehearsal, stop it; otherwise stop the other permanently, and then remove {file}"
     ),
 }
 

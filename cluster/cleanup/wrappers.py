@@ -221,7 +221,11 @@ class OnOwnLoop(_Wrapper):
             async with asyncio.timeout(2 * STOP_S_MAX):
                 await self._ended.wait()
         except TimeoutError:
-            _log.error("handler_left_behind", handler=self._name, remedy="it blocks its loop; it ends with the process")
+            _log.error(
+                "handler_left_behind",
+                handler=self._name,
+                remedy="the plug-in is stuck; restart the node to stop its thread",
+            )
 
 
 async def _probe_if_supported(plug_in: Handler) -> None:

@@ -156,7 +156,7 @@ def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
     cluster.folder = cluster.folder.rename(tmp_path / "new")
     with cluster, connected(cluster) as truck:
         line, root = Line(cluster), cluster.files
-        command = advised(line, f"it leads to {root}")
+        command = advised(line, f" to {root}")
         with pytest.raises(TargetInUse):
             leased(truck, root, "earlier", resource="another name")
         truck.release(earlier.id)

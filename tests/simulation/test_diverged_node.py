@@ -99,7 +99,7 @@ def test_i3_diverged_node_exits_after_cleanups_pause(number: int, planted: Plant
     result = simulate(number, ("slow", "reset", "pause", "cut", "kill"))
     (violation, *_) = result.violations
     assert f"{WRONG} died of a bug: StateDiverged" in violation, violation
-    assert f"the state of {WRONG} behind entry" in violation
+    assert f"the state of {WRONG} after log entry" in violation
     assert any("ReportDigest" in line for line in result.history), "through the log"
     assert planted.claims_when_paused == []
 

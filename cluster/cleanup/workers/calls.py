@@ -119,7 +119,7 @@ class NodeWorkerCalls(WorkerCalls):
         try:
             await self._executor.absences.end_absence((request.handler, request.host))
         except ProposalError as error:
-            raise NoLeader(f"the return of the host could not be recorded: {error}") from error
+            raise NoLeader(f"the leader could not record that the worker's host is back: {error}") from error
 
     async def _handle_answers(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
         """Pass a worker's answers to this leader's tasks, and propose reports for tasks that an earlier leader
@@ -170,7 +170,7 @@ class NodeWorkerCalls(WorkerCalls):
         try:
             await asyncio.wait((response, deposed), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if not response.done():
-                raise PeerUnreachable("it no longer leads" if deposed.done() else "the time is over")
+                raise PeerUnreachable("it no longer leads" if deposed.done() else "the request timed out")
             return expect(WorkResponse, response.result())
         finally:
             response.cancel()

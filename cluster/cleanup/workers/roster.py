@@ -264,7 +264,7 @@ class Roster:
             wait_s = 0
         elif (request.handler, request.host) != (worker.offer.handler, worker.offer.host):
             raise WorkerRefused(
-                "INVALID_ARGUMENT", "worker_id", "has another handler or host; draw one for each worker"
+                "INVALID_ARGUMENT", "worker_id", "is in use with another handler or host; give each worker its own id"
             )
         worker.record_held_tasks(request.held)
         worker.offer.concurrency = request.concurrency

@@ -92,8 +92,8 @@ async def test_i3_status_warns_of_digest_mismatch_and_lag(api: Stand) -> None:
 
 
 NO_KEEPS = (
-    "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing; that needs version 0.3 on "
-    "every member"
+    "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing; to remember them, "
+    "upgrade every member to version 0.3 or later"
 )
 
 

@@ -133,4 +133,4 @@ async def test_status_warns_of_node_holding_cleanups(api: Stand) -> None:
     api.peers.statuses["n1"] = replace(own, cleanups_held=True)
     status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
     assert not status.healthy
-    assert "n1 saw that digests differ, and starts no cleanup until that is settled" in status.warnings
+    assert "n1 detected that the nodes' states differ, and starts no cleanup until that is resolved" in status.warnings

@@ -188,7 +188,7 @@ async def test_swap_of_a_config_maps_link_is_noticed(node):
 
 
 @pytest.mark.parametrize(
-    ("tables", "told"), [(MOVED, "no longer to index.example.org"), ("", "it was removed")], ids=["moved", "removed"]
+    ("tables", "told"), [(MOVED, "changed from index.example.org"), ("", "it was removed")], ids=["moved", "removed"]
 )
 async def test_unrecorded_handler_in_use_is_neither_moved_nor_removed(node, tables, told):
     async with node.running(INDEX) as registry:
@@ -289,7 +289,7 @@ async def test_new_root_is_accepted_only_after_first_root(node):
     async with node.running(f'[handlers.file]\nroots = {{ one = "{one}" }}\n') as registry:
         node.lease("file", ROW)
         await node.save(f'[handlers.file]\nroots = {{ two = "{two}", one = "{one}" }}\n')
-        assert f"it leads to {two}" in registry.problem
+        assert f" to {two}, but resources still use this handler" in registry.problem
         await node.save(f'[handlers.file]\nroots = {{ one = "{one}", two = "{two}" }}\n')
         assert registry.canonical_target("file", ROW | {"root": "two"}) == f"file:{two}/rows/7"
 
@@ -334,7 +334,7 @@ async def test_secret_for_other_database_is_refused(node, dsn):
     async with node.running(rows(dsn, "a")) as registry:
         node.lease("sql", {"id": "7"})
         dsn.write_text(dsn.read_text().replace("orders", "staging"))
-        await eventually(lambda: "/staging, and no longer" in registry.problem)
+        await eventually(lambda: "/staging, but resources still use" in registry.problem)
         await node.settle()
         assert "orders" in node.options("sql")["dsn"]
 

@@ -47,11 +47,11 @@ def test_the_recorded_store_is_no_news():
 @pytest.mark.parametrize(
     ("seen", "told"),
     [
-        (root("/b"), "leads to /b, and no longer to /a"),
+        (root("/b"), "its store has changed from /a to /b"),
         (root("/a", "two"), "its id is two, and was one"),
         (root("/a", ""), "its id is missing"),
         (replace(root("/a"), options="other"), "its options for /a have changed"),
-        (root("/a", real="/copy"), "begin file:/copy, and no longer file:/a"),
+        (root("/a", real="/copy"), "has changed from file:/a to file:/copy"),
         (root("/b", name="renamed"), "/b is recorded for the handler 'h'"),
     ],
 )

@@ -221,7 +221,7 @@ def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
     assert {each.severity for each in hosts.notices()} == {"info"}
     assert not hosts.log.machine.count_cut_off_holders(), "with open streams they may be in native calls"
     hosts.run(MINUTE_MS)
-    assert "7 at once" in hosts.notices()[0].description
+    assert "7 did so at the same time" in hosts.notices()[0].description
     assert hosts.log.machine.count_cut_off_holders() == {"default": 7, "": 7}
     hosts.skip(10 * MINUTE_MS)
     assert (hosts.notices()[0].severity, hosts.is_braked()) == (notices.Severity.CRITICAL, False)

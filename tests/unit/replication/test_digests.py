@@ -60,8 +60,8 @@ async def test_i3_diverged_follower_pauses_all_then_exits() -> None:
     assert trio.ended() == ["n3"]
     (ending,) = wrong.fatal
     assert isinstance(ending, StateDiverged)
-    assert "the state of n3 behind entry 64" in str(ending)
-    assert "that of the others, n1, n2, has" in str(ending)
+    assert "the state of n3 after log entry 64" in str(ending)
+    assert "that of the other nodes (n1, n2) has" in str(ending)
     assert "bring the node back with an empty one" in str(ending)
 
 
