@@ -72,7 +72,7 @@ class Deadline:
         self.until_ns = until_ns if sent_ns >= self._ttl_changed_ns else min(self.until_ns, until_ns)
         self._ttl_changed_ns = self._boottime_ns()
 
-    def doubt(self, sent_ns: int, ttl_ms: int) -> None:
+    def cap_after_unknown_renewal(self, sent_ns: int, ttl_ms: int) -> None:
         """Shorten the deadline if needed, after a renewal that may or may not have changed the TTL to `ttl_ms`."""
         self.until_ns = min(self.until_ns, sent_ns + ttl_ms * NS_PER_MS)
         self._ttl_changed_ns = self._boottime_ns()

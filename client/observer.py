@@ -23,13 +23,13 @@ class Observer:
     outage: str = ""
     """The reason for a simulated outage, or "". While it is set, calls fail without waiting for their timeout."""
 
-    def client_made(self, leases: Any, /) -> None:
+    def on_client_created(self, leases: Any, /) -> None:
         """Handle the creation of a client. `leases` is the new client's `HeldLeases`."""
 
     def session_opened(self, session: Any, /) -> None:
         """Handle the opening of a `Session`. This is called on the event loop that runs the session's heartbeat."""
 
-    def working(self, _offer: Any, /) -> AbstractContextManager[None]:
+    def track_worker(self, _offer: Any, /) -> AbstractContextManager[None]:
         """Return a context manager that stays entered while a worker runs, on the worker's event loop."""
         return nullcontext()
 

@@ -76,17 +76,17 @@ class SharedClient(TemporaryCalls):
 
     @override
     def _borrow(self, block: Temporary) -> Leasing:
-        key = _key()
+        key = _current_settings()
         if is_forked():
             if self._trucks and PROCESS.refusal == FORKED:
                 raise RuntimeError(FORKED_IN_BLOCK)
             raise RuntimeError(PROCESS.refusal)
         with self._lock:
-            leasing = self._truck(key).wrapped.leasing
+            leasing = self._get_or_open_client(key).wrapped.leasing
             leasing.blocks.add(block)
         return leasing
 
-    def _truck(self, key: tuple[object, ...]) -> SyncTruck:
+    def _get_or_open_client(self, key: tuple[object, ...]) -> SyncTruck:
         """Return the open client for these settings, and create it if needed. The caller must hold the lock."""
         if key not in self._trucks:
             self.close_idle()
@@ -106,10 +106,10 @@ class SharedClient(TemporaryCalls):
         with self._lock, suppress(ValueError, RuntimeError):
             if self._reopening is not threading.current_thread() or not self._keeps:
                 return
-            key = _key()
+            key = _current_settings()
             if self._keeps[0] == key:
                 self._reopen_at_s = math.inf
-                self._truck(key)
+                self._get_or_open_client(key)
 
     def _close_before_fork_or_exit(self) -> None:
         """Close the idle clients, stop their outage probes, and cancel a scheduled reopening."""
@@ -169,7 +169,7 @@ class SharedClient(TemporaryCalls):
         self._keeps = None
 
 
-def _key() -> tuple[object, ...]:
+def _current_settings() -> tuple[object, ...]:
     """Return the current settings that determine which cluster a new client calls, as a dictionary key."""
     return (*map(os.environ.get, VARIABLES), *(each for each in OBSERVERS.copy() if each.redirect))
 

@@ -38,7 +38,7 @@ class Clients(Observer):
     workers: list[tuple[Offer, asyncio.AbstractEventLoop]] = field(default_factory=list)
 
     @override
-    def client_made(self, leases: HeldLeases) -> None:
+    def on_client_created(self, leases: HeldLeases) -> None:
         self.leases.add(leases)
 
     @override
@@ -47,7 +47,7 @@ class Clients(Observer):
 
     @override
     @contextmanager
-    def working(self, offer: Offer) -> Iterator[None]:
+    def track_worker(self, offer: Offer) -> Iterator[None]:
         worker = (offer, asyncio.get_running_loop())
         self.workers.append(worker)
         try:

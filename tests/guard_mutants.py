@@ -117,12 +117,12 @@ MUTANTS = {
         "integration/temporary/test_blocks.py::test_i14_untracked_thing_is_kept_under_its_path",
     ),
     "a-link-leaves-its-folder-unheld": (
-        "client.temporary.places.places_on_the_way",
+        "client.temporary.places.places_passed_through",
         lambda _: (),
         "integration/temporary/test_blocks.py::test_i1_use_holds_both_ends_of_a_link",
     ),
     "a-remembered-folder-is-still-the-root": (
-        "client.temporary.places.seen_root",
+        "client.temporary.places.root_identity",
         lambda _: None,
         "integration/temporary/test_blocks.py::test_i16_new_things_follow_a_root_that_was_copied",
     ),

@@ -206,7 +206,7 @@ def an_alarm_refuses_a_ticket(patch: Patch) -> None:
 @mutant(guard="tickets: lost answers", breaks="I15", catcher=in_programs("temp", "cancel", names=LEFT))
 def a_failed_hand_over_leaves_its_ticket(patch: Patch) -> None:
     """A ticket that nobody got holds its thing until it expires."""
-    patch.setattr(Leasing, "take_back", lambda *_: asyncio.sleep(0))
+    patch.setattr(Leasing, "end_undelivered_ticket", lambda *_: asyncio.sleep(0))
 
 
 @mutant(

@@ -1,10 +1,10 @@
-"""Runs the command of `garbagetruck run` under the lease of a `temp_dir` block.
+"""Runs the command of `garbagetruck run` with a leased temporary folder as its TMPDIR.
 
-- The folder is held until the command's last process has ended (I15). Only a lost lease has them killed, so their
-  guardian has no deadline.
-- A forked child does the work, outside the shell's job, so that Ctrl-Z and SIGSTOP stop no heartbeat. The parent tells
-  it of signals, and takes it along when it is killed.
-- Wherever there is a terminal, the command is part of the shell's job, whatever its standard input is.
+- The lease is held until the command's last process has exited (I15). The processes are killed only if the lease is
+  lost, so their guardian process has no deadline.
+- A forked child holds the lease from outside the shell's job, so that Ctrl-Z and SIGSTOP do not stop the heartbeats.
+  The parent forwards signals to the child, and the child dies if the parent is killed.
+- If there is a terminal, the command runs as part of the shell's job, even if its standard input is redirected.
 """
 
 import asyncio
@@ -39,63 +39,76 @@ from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
 from garbagetruck.client.temporary import places, scratch
 
-LOOK_S_MIN, LOOK_S_MAX = 0.2, 60.0
-"""Between two looks for another user's process. The time doubles, because a server changes its user early."""
+USER_POLL_S_MIN = 0.2
+USER_POLL_S_MAX = 60.0
+"""The longest interval between checks for a process that runs as another user.
+
+The interval starts short and doubles, because servers usually switch users soon after they start.
+"""
 SILENT_WAIT_S = 1.0
-"""A process that outlives the command is named after this time. Helpers often end a moment after their program."""
+"""How long to wait before printing a note about a process that outlives the command.
+
+Helpers often exit just after it.
+"""
 
 
 def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | None, **terms: Any) -> int:
-    """Return the exit code, in both processes. `terms`: as for `temp_dir`."""
+    """Fork, and run the command with a temporary folder. Both the parent and the child return the exit code.
+
+    `terms` are the keyword arguments for `Truck.temp_dir`.
+    """
     descriptors = [int(each.name) for each in Path("/proc/self/fd").iterdir() if each.is_symlink()]
-    inherited = SignalState.take()
+    inherited = SignalState.capture()
     awaited = PASSED_ON | {signal.SIGCHLD}
     signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
-    front, (reading, writing) = os.getpid(), os.pipe()
+    parent_pid = os.getpid()
+    reading, writing = os.pipe()
     if child := os.fork():
         while not (ended := os.waitpid(child, os.WNOHANG))[0]:
-            if (number := signal.sigwait(awaited)) in PASSED_ON:
+            number = signal.sigwait(awaited)
+            if number in PASSED_ON:
                 os.write(writing, bytes([number]))
-        return guardian.shell_code(os.waitstatus_to_exitcode(ended[1]))
+        return guardian.shell_exit_code(os.waitstatus_to_exitcode(ended[1]))
     os.close(writing)
     guardian.prctl(guardian.PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != front:
+    if os.getppid() != parent_pid:
         return guardian.SIGNAL_BASE + signal.SIGKILL
     guardian.prctl(guardian.PR_SET_CHILD_SUBREAPER, 1)
-    logging.getLogger("garbagetruck.client").addHandler(logging.NullHandler())  # standard error is the command's
+    logging.getLogger("garbagetruck.client").addHandler(logging.NullHandler())  # stderr belongs to the command
 
-    async def work(truck: Truck) -> int:
+    async def run_command(truck: Truck) -> int:
         command = FolderCommand(
             truck,
             invocation,
             argv,
             pass_credentials=True,
             inherited=inherited,
-            variables=guardian.first_environment(),
+            variables=guardian.original_environment(),
             pass_fds=descriptors,
         )
         asyncio.get_running_loop().add_reader(reading, command.read_signals, reading)
         return await command.run(command.make_folder(parent, **terms))
 
-    return call(as_sign_of_life(invocation), work, fresh_ids=True)
+    return call(as_sign_of_life(invocation), run_command, fresh_ids=True)
 
 
 @dataclass
 class FolderCommand(WrappedCommand[Lease | None]):
-    """One command with one folder."""
+    """Runs one command with one temporary folder as its TMPDIR."""
 
     _was_interrupted: bool = False
     _others_lack_sigterm: bool = False
     _has_exited: bool = False
 
     def read_signals(self, pipe: int) -> None:
+        """Handle the signals that the parent process has forwarded through the pipe."""
         for number in os.read(pipe, select.PIPE_BUF):
             self._on_signal(number, Receiver.PARENT)
 
     async def make_folder(self, parent: str | None, *, fallback: bool = False, **terms: Any) -> Lease | None:
-        """Return the folder's lease, or None if it has fallen back."""
+        """Create the temporary folder, and return its lease. Return None if --fallback created it without a lease."""
         self._fallback = fallback
-        self._parent = None if parent is None else places.resolved(parent, "dir")
+        self._parent = None if parent is None else places.resolve_location(parent, "dir")
         if self._parent and self._parent.startswith(BUCKET_SCHEME) and not fallback:
             found = await self.truck.leasing.find_folder(places.place_of(self._parent), for_folders=True)
             local = ", ".join(each for each in found.choices.split(", ") if not each.startswith(BUCKET_SCHEME))
@@ -110,17 +123,18 @@ class FolderCommand(WrappedCommand[Lease | None]):
         return folder.lease
 
     @override
-    async def _run_under(self, lease: Lease | None) -> int:
+    async def _run_holding_lease(self, lease: Lease | None) -> int:
         self._in_foreground = _has_terminal()
-        looking = asyncio.create_task(self._look_for_other_users())
+        polling = asyncio.create_task(self._poll_for_other_users())
         try:
             code = await self._run_command(lease, NO_DEADLINE_MS)
         finally:
-            looking.cancel()
+            polling.cancel()
             _kill_orphans()
         if 0 < code < guardian.NOT_EXECUTABLE and not self._loss:
-            self._warnings.after_failure(self._exit_uid)
-        if code > guardian.SIGNAL_BASE and not self._loss:  # a second lease gives a killed job the long grace
+            self._warnings.check_after_failure(self._exit_uid)
+        if code > guardian.SIGNAL_BASE and not self._loss:
+            # A signal killed the command. A folder that has had a second lease gets the long grace.
             with suppress(GarbageTruckError, OSError):
                 async with self.truck.use(self._block):
                     pass
@@ -133,15 +147,15 @@ class FolderCommand(WrappedCommand[Lease | None]):
                 raise
         return code
 
-    async def _look_for_other_users(self) -> None:
-        pause_s = LOOK_S_MIN
-        while os.geteuid() == 0 and not self._warnings.of_user:
+    async def _poll_for_other_users(self) -> None:
+        pause_s = USER_POLL_S_MIN
+        while os.geteuid() == 0 and not self._warnings.has_warned_about_user:
             await asyncio.sleep(pause_s)
-            await asyncio.to_thread(self._warnings.while_running)
-            pause_s = min(2 * pause_s, LOOK_S_MAX)
+            await asyncio.to_thread(self._warnings.check_running_processes)
+            pause_s = min(2 * pause_s, USER_POLL_S_MAX)
 
     @override
-    def _own_variables(self, lease: Lease | None) -> dict[str, str]:
+    def _extra_environment(self, lease: Lease | None) -> dict[str, str]:
         variables = dict.fromkeys(("TMPDIR", "TMP", "TEMP"), str(self._block))
         if self._parent:
             variables["GARBAGETRUCK_DIR"] = self._parent
@@ -151,7 +165,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
 
     @override
     def _on_start(self, command: Command) -> None:
-        os.setsid()  # only now, because the command has to inherit the job's group
+        os.setsid()  # this comes after the start, because the command has to inherit the job's process group
         super()._on_start(command)
         if lease := self._block.lease:
             self._watch_for_loss(lease)
@@ -159,19 +173,23 @@ class FolderCommand(WrappedCommand[Lease | None]):
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:
         loop = asyncio.get_running_loop()
-        loop.call_later(SAME_SIGNAL_S, self._stop_others, command, returncode)  # after all earlier signals
-        loop.call_later(SILENT_WAIT_S, _name_other, command)
+        # The delay lets all signals that arrived before the exit be forwarded first.
+        loop.call_later(SAME_SIGNAL_S, self._stop_remaining_processes, command, returncode)
+        loop.call_later(SILENT_WAIT_S, _report_remaining_process, command)
 
-    def _stop_others(self, command: Command, returncode: int) -> None:
-        """If the command was told to stop, so are its other processes, once. They may take their time."""
+    def _stop_remaining_processes(self, command: Command, returncode: int) -> None:
+        """After the command has exited because of a stop signal, send SIGTERM once to its remaining processes.
+
+        They are not killed, however long they take to exit.
+        """
         self._has_exited = True
         if self._others_lack_sigterm:
-            command.order(Order.SIGNAL_OTHERS, signal.SIGTERM)
+            command.send_order(Order.SIGNAL_OTHERS, signal.SIGTERM)
         elif returncode and self._was_interrupted:
-            self._pass_on(command, signal.SIGTERM, 1, to_all=False)
+            self._forward_signal(command, signal.SIGTERM, 1, to_all=False)
 
     @override
-    def _pass_on(self, command: Command, number: int, times: int, *, to_all: bool) -> None:
+    def _forward_signal(self, command: Command, number: int, times: int, *, to_all: bool) -> None:
         if number in FROM_THE_TERMINAL - self.inherited.unnoticed:
             self._was_interrupted = True
             if self._has_exited:  # a shell's background processes ignore Ctrl-C
@@ -180,18 +198,21 @@ class FolderCommand(WrappedCommand[Lease | None]):
         elif number == signal.SIGTERM and not to_all:
             self._others_lack_sigterm = True
         for _ in range(times):
-            command.order(Order.SIGNAL, number)
+            command.send_order(Order.SIGNAL, number)
             if self._has_exited:
-                command.order(Order.SIGNAL_OTHERS, number)
+                command.send_order(Order.SIGNAL_OTHERS, number)
 
 
 def _has_terminal() -> bool:
-    return int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[5]) >= 0  # its foreground group
+    stat_fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
+    foreground_group = int(stat_fields[5])  # this is -1 if there is no controlling terminal
+    return foreground_group >= 0
 
 
-def _name_other(command: Command) -> None:
+def _report_remaining_process(command: Command) -> None:
+    """Print a note that names one process which is still running after the command has exited."""
     for pid in guardian.descendants():
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the process has just exited
             if pid != command.guardian.pid:
                 name = os.fsdecode(Path(f"/proc/{pid}/comm").read_bytes()).strip()
                 note(f"Note: the command has ended; waiting for process {pid} ({name}), which may still use TMPDIR")
@@ -199,8 +220,8 @@ def _name_other(command: Command) -> None:
 
 
 def _kill_orphans() -> None:
-    """There are some only if somebody has killed the guardian."""
+    """Kill and reap any remaining descendants. There are some only if somebody killed the guardian."""
     while orphans := guardian.descendants():
         for pid in orphans:
-            guardian.send(pid, signal.SIGKILL)
+            guardian.send_signal(pid, signal.SIGKILL)
         os.wait()

@@ -1,8 +1,8 @@
-"""Runs the command of `garbagetruck lease exec TICKET` within a `use` block of that ticket.
+"""Runs the command of `garbagetruck lease exec TICKET`, within a `Truck.use` block for that ticket.
 
-- The command starts only once the block is entered, and the ticket stays open.
-- Only the cluster's word loses the block's lease, so the guardian has no deadline (I15).
-- The command's processes inherit a lock of their own, which ends with the last of them (I18).
+- The command starts only after the block has been entered. The ticket itself stays valid.
+- The block's lease is lost only when the cluster reports that, so the guardian process has no deadline (I15).
+- The command's processes inherit a separate file lock, which lasts until the last of them exits (I18).
 """
 
 import asyncio
@@ -24,22 +24,25 @@ from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
 from garbagetruck.client.temporary import blocks, leasing, places
 
 POLL_S = 0.1
-"""How often a keep that waits for the cluster looks for a request to stop."""
+"""How often to check for a stop signal while a keep request is waiting for the cluster."""
 
 leasing.logger.addHandler(Notes("Warning: "))
 
 
 def is_ticket(resource: str) -> bool:
-    """Whether this argument is meant as a ticket. One that is cut short or quoted counts, and the node refuses it."""
+    """Return True if the argument is meant as a ticket and not as a resource name.
+
+    A truncated or quoted ticket counts too, so that the node rejects it.
+    """
     return has_ticket(resource) and blocks.is_ticket(resource)
 
 
 @dataclass
 class TicketCommand(ExecCommand[Lease | None]):
-    """A command that uses the thing of a ticket. A permanent thing has no lease."""
+    """Runs a command on the file or folder that a ticket refers to. If that is already permanent, there is no lease."""
 
     async def enter(self, ticket: str, holder: str, **terms: Any) -> Lease | None:
-        """Enter the block, and return its lease. `terms`: as for `use`."""
+        """Enter the ticket's `use` block, and return its lease. `terms` are the keyword arguments for `Truck.use`."""
         if holder:
             self.truck.leasing.caller.set_default_holder(holder)
         self._block = self.truck.use(ticket, **terms)
@@ -47,48 +50,51 @@ class TicketCommand(ExecCommand[Lease | None]):
         return self._thing.lease
 
     @override
-    async def _run_under(self, lease: Lease | None) -> int:
+    async def _run_holding_lease(self, lease: Lease | None) -> int:
         try:
-            self._check_keep()
+            self._check_can_keep()
             code = await self._run_with_lock(lease)
             if self.keep_resource and code == 0:
                 code = await self._keep()
         except BaseException as error:
             await self._block.__aexit__(type(error), error, error.__traceback__)
             raise
-        await self._leave()
+        await self._exit_block()
         return code
 
-    def _check_keep(self) -> None:
-        """Refuse beforehand a keep that would fail after the command has done its work."""
-        held = blocks.held_by(self._block)
+    def _check_can_keep(self) -> None:
+        """Reject --keep-resource before the command runs, if the keep would be sure to fail afterwards."""
+        held = blocks.protected_location(self._block)
         if self.keep_resource and held.is_part and not held.is_kept_part:
             problem = f"{self._block} is a part of a temporary folder, and cannot be kept alone"
             raise invalid("--keep-resource", f"{problem}; leave the flag out, and let the command copy it")
 
     async def _run_with_lock(self, lease: Lease | None) -> int:
-        """Run the command with a lock on the thing, and return the exit code.
+        """Lock the ticket's file or folder, run the command, and return the exit code.
 
-        The lock is never released, because that would also end it for a process that the command leaves running.
+        The lock is never released explicitly, because that would also release it for any process that the command
+        leaves running.
         """
-        held = blocks.held_by(self._block)
+        held = blocks.protected_location(self._block)
         lock = None if lease is None else places.lock(held.place, is_part=held.is_part)
         if lock is not None and lock.descriptor is not None:
             self.pass_fds = [lock.descriptor]
         return await self._run_command(lease, NO_DEADLINE_MS)
 
     async def _keep(self) -> int:
-        """Keep the thing, and return the exit code. This waits through an outage, until a signal asks it to stop."""
+        """Make the file or folder permanent, and return the exit code. During an outage, wait until a stop signal
+        arrives.
+        """
         loop = asyncio.get_running_loop()
         stop_requests = self._stop_requests
         warning = f"Warning: {self._block} is not kept yet; waiting for the cluster"
-        late = loop.call_later(self.invocation.timeout_s, note, warning)
+        warning_timer = loop.call_later(self.invocation.timeout_s, note, warning)
         keeping = asyncio.create_task(self._thing.keep())
         try:
             while not keeping.done() and self._stop_requests == stop_requests:
                 await asyncio.wait({keeping}, timeout=POLL_S)
         finally:
-            late.cancel()
+            warning_timer.cancel()
             keeping.cancel()
             await asyncio.wait({keeping})
         if keeping.cancelled():
@@ -103,8 +109,8 @@ class TicketCommand(ExecCommand[Lease | None]):
             return exit_code(error)
         return Exit.DONE
 
-    async def _leave(self) -> None:
-        """Leave the block. Raises `LeaseLost` for a loss that was not reported yet."""
+    async def _exit_block(self) -> None:
+        """Exit the `use` block. Raise `LeaseLost` if the lease was lost and that has not been reported yet."""
         try:
             await self._block.__aexit__(None, None, None)
         except LeaseLost:
@@ -114,8 +120,8 @@ class TicketCommand(ExecCommand[Lease | None]):
             note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
 
     @override
-    def _own_variables(self, lease: Lease | None) -> dict[str, str]:
-        return super()._own_variables(lease) | {"GARBAGETRUCK_PATH": str(self._block)}
+    def _extra_environment(self, lease: Lease | None) -> dict[str, str]:
+        return super()._extra_environment(lease) | {"GARBAGETRUCK_PATH": str(self._block)}
 
     @override
     def _on_start(self, command: Command) -> None:

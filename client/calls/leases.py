@@ -84,7 +84,7 @@ class Leases(ShortTracebacks):
         self._calls = LeaseCalls(caller)
         self._held = HeldLeases(caller.world.boottime_ns)
         self.keeps = Keeps(caller)
-        caller.connection.observer.client_made(self._held)
+        caller.connection.observer.on_client_created(self._held)
 
     async def default_holder(self, *, timeout: float | None = None) -> str:
         """Return the holder name that is used when a call does not specify one.
@@ -705,7 +705,7 @@ class HeldLeases:
         for lease_id in lease_ids:
             lease = self._leases.get(lease_id)
             if lease is not None and not lease.session_id:  # A session's TTL cannot change.
-                lease.deadline.doubt(sent_ns, ttl_ms)
+                lease.deadline.cap_after_unknown_renewal(sent_ns, ttl_ms)
 
     @contextmanager
     def noting_loss(self, lease_id: str) -> Iterator[None]:

@@ -207,7 +207,7 @@ class Registration:
             raise error
         if not self._was_restored(error):
             # The deadline is expired by force, because the clock of a paused machine may not have reached it.
-            self._state.deadline.doubt(0, 0)
+            self._state.deadline.cap_after_unknown_renewal(0, 0)
         opened = await self._calls.call_open(
             self.holder, self._state.ttl, self.call_timeout_s(), replaces=self.session_id, ticket=self.ticket
         )

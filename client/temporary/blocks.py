@@ -67,13 +67,13 @@ T = TypeVar("T")
 
 OWNER_LOOKUPS_MAX = 3
 """How many times `use` looks up a path's resource, if the resource changes between the lookup and the acquire."""
-DESCRIPTORS_AT_ONCE = 50
+DESCRIPTORS_PER_YIELD = 50
 """How many file descriptors the search for open files checks before it yields to the event loop.
 
 The search does not run on a thread, because it would then wait for the GIL after each descriptor.
 """
 MODE_MAX = 0o7777
-TAKE_BACK_S = 1.0
+END_UNDELIVERED_TICKET_S = 1.0
 """How long leaving a block waits to end the ticket of a failed `hand_over`. Later heartbeats keep trying."""
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
@@ -639,7 +639,7 @@ class Temporary(ShortTracebacks, ABC):
             raise
         except BaseException:
             if self._block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
-                self._session.owe(partial(self._leasing.take_back, asked))
+                self._session.owe(partial(self._leasing.end_undelivered_ticket, asked))
             raise
         return ticket
 
@@ -648,7 +648,7 @@ class Temporary(ShortTracebacks, ABC):
         found = []
         for count, each in enumerate(results.scan_open_descriptors(self.path), 1):
             found.append(each)
-            if count % DESCRIPTORS_AT_ONCE == 0 and self._is_awaited():
+            if count % DESCRIPTORS_PER_YIELD == 0 and self._is_awaited():
                 await asyncio.sleep(0)
         return dict(filter(None, found))
 
@@ -987,7 +987,9 @@ class Temporary(ShortTracebacks, ABC):
             if self._block and find(Stage.FAILED | Stage.REPEATED, "hand_over"):
                 # An extra heartbeat ends the failed call's ticket, because the program may exit before the next one.
                 with suppress(GarbageTruckError):
-                    await self._leasing.caller.connection.postponed.send(partial(self._session.beat_now, TAKE_BACK_S))
+                    await self._leasing.caller.connection.postponed.send(
+                        partial(self._session.beat_now, END_UNDELIVERED_TICKET_S)
+                    )
 
         return run_final_steps
 
@@ -1052,7 +1054,7 @@ class New(Temporary):
 
     @override
     async def _begin(self) -> None:
-        location = "" if self._folder is None else places.resolved(self._folder, "dir")
+        location = "" if self._folder is None else places.resolve_location(self._folder, "dir")
         if self._fallback:
             await self._begin_scratch(location)
             return
@@ -1124,7 +1126,9 @@ class New(Temporary):
     async def _lease_and_create(self, folder: Folder) -> None:
         found = folder.found
         access = self._leasing.caller.connection.access
-        if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner, access=access):
+        if problem := places.describe_cleaner_problem(
+            found, for_folders=self._is_folder, owner=folder.owner, access=access
+        ):
             raise invalid("dir", problem)
         if self._fallback:
             scratch.check_folder(found.place.root)
@@ -1136,7 +1140,7 @@ class New(Temporary):
         cleanup = Cleanup(found.cleanup.handler, **parameters)
         held = Held(place)
         self._held[:] = [held]
-        fields = {"cleanup": cleanup, "root": places.seen_root(place), "ticket": self._ticket}
+        fields = {"cleanup": cleanup, "root": places.root_identity(place), "ticket": self._ticket}
         await self._acquire(held, found.resource_prefix + name, drawn=True, **fields)
         if not places.is_in_bucket(place):
             places.create(places.path_of(places.refresh_nfs_cache(place)), self._mode, is_folder=self._is_folder)
@@ -1165,9 +1169,9 @@ class Existing(Temporary):
             self._leasing.caller.connection.outage.admit()
             await self._lease_owner(None)
             return
-        for passed in places.places_on_the_way(places.parse_location(self._location, "path")):
+        for passed in places.places_passed_through(places.parse_location(self._location, "path")):
             await self._protect(places.location_of(passed), passed)
-        location = places.resolved(self._location, "path")
+        location = places.resolve_location(self._location, "path")
         await self._protect(location, places.place_of(location))
 
     async def _protect(self, location: str, asked: Place) -> None:
@@ -1234,7 +1238,7 @@ class Existing(Temporary):
                 return
 
 
-def held_by(block: Temporary) -> Held:
+def protected_location(block: Temporary) -> Held:
     """Return the location, lease and lock of an entered block.
 
     Only the command line needs this. It is a function, so that it does not become a public method of `Temporary`.

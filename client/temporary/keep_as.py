@@ -75,7 +75,7 @@ class KeepAs:
             return await self._copy(source, root)
         await self._record_and_verify_keep()
         if is_alone:
-            await self.on_disk(results.prepare, source, source, destination, self.mode)
+            await self.on_disk(results.set_permissions_and_sync, source, source, destination, self.mode)
         if is_alone and await self.is_alone():  # syncing can be slow, so another user may have appeared
             return await self._rename(source, self.note_rename)
         if is_folder:
@@ -121,7 +121,7 @@ class KeepAs:
                     continue
                 if results.is_on_same_mount(copy, destination):
                     await self.on_disk(results.copy, source, copy.open("r+b"))
-                    await self.on_disk(results.prepare, copy, source, destination, self.mode)
+                    await self.on_disk(results.set_permissions_and_sync, copy, source, destination, self.mode)
                     if far_root:
                         await self._record_and_verify_keep()
                     return await self._rename(copy)

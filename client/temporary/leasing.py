@@ -62,7 +62,7 @@ CLOSE_S_MAX = 1.0
 """How long to wait for idle sessions to close, as before a fork or at exit. They would expire anyway."""
 SECRET_BYTES = 16
 UNWANTED_TICKET_MS = 60_000
-"""The longest TTL of a ticket that `take_back` requests only in order to end it."""
+"""The longest TTL of a ticket that `end_undelivered_ticket` requests only in order to end it."""
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
 KEEP_TOO_OLD = f"keep_as, and keep() without a lease, need version 0.5 on every node; {LOW_LEVEL_REMEDY}"
@@ -272,7 +272,7 @@ class Leasing:
         )
         return answer.ticket
 
-    async def take_back(self, fields: dict[str, Any], timeout: float) -> None:
+    async def end_undelivered_ticket(self, fields: dict[str, Any], timeout: float) -> None:
         """End the ticket that a failed or cancelled `hand_over` may have created.
 
         The same secret always gives the same ticket. So repeating the request reveals the ticket's text, and the

@@ -67,7 +67,7 @@ def parse_location(location: object, field: str) -> str:
     return str(path)
 
 
-def resolved(location: object, field: str) -> str:
+def resolve_location(location: object, field: str) -> str:
     """Return a location as an `s3://` URL, or as an absolute path with its links resolved. Raises `InvalidArgument`."""
     text = parse_location(location, field)
     return text if text.startswith(BUCKET_SCHEME) else os.path.realpath(text)
@@ -191,7 +191,7 @@ def _open_nonblocking(path: str, flags: int) -> int:
     return os.open(path, flags | getattr(os, "O_NONBLOCK", 0))
 
 
-def places_on_the_way(typed: str) -> Iterator[Place]:
+def places_passed_through(typed: str) -> Iterator[Place]:
     """Yield the possibly temporary places that a path passes through: its links, and the folders that `..` leaves."""
     if typed.startswith(BUCKET_SCHEME):
         return
@@ -273,7 +273,7 @@ def nearest_existing(path: Path) -> Path:
     return next(filter(_exists, (path, *path.parents)))
 
 
-def seen_root(place: Place) -> tuple[str, str, str] | None:
+def root_identity(place: Place) -> tuple[str, str, str] | None:
     """Return the root's path, id and machine as this process sees them, for `LeaseRequest.root`. None for a bucket.
 
     Call `describe_root_mismatch` first, which verifies that id.
@@ -339,7 +339,7 @@ def owner_of_new_files(folder: FindFolderResponse) -> int | None:
     return None
 
 
-def cleaner_problem(
+def describe_cleaner_problem(
     folder: FindFolderResponse, *, for_folders: bool, owner: int | None = None, access: tuple[str, bool] = ("", False)
 ) -> str:
     """Return an error message if the root's cleaner could not delete what this process creates in the folder, else "".

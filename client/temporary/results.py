@@ -114,7 +114,7 @@ def copy(source: Path, into: BinaryIO) -> None:
         shutil.copyfileobj(file, into)
 
 
-def prepare(result: Path, source: Path, destination: Path, mode: int | None) -> None:
+def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode: int | None) -> None:
     """Give the result the owner, group and mode that it must have at the destination, and sync it to disk."""
     result_stat = result.stat()
     source_stat = source.stat()

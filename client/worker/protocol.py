@@ -118,7 +118,7 @@ async def work(client: Connection, offer: Offer) -> None:
     if not client.is_open:
         raise RuntimeError(NOT_CONNECTED)
     stopping = asyncio.Event()
-    with _stop_before_client_closes(client, stopping), client.observer.working(offer):
+    with _stop_before_client_closes(client, stopping), client.observer.track_worker(offer):
         async with client.create_sibling() as connection:
             await _Worker(client, connection, offer, stopping).run()
 

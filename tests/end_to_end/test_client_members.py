@@ -224,7 +224,7 @@ async def test_shared_client_remembers_the_members_when_it_closes_as_for_a_fork(
     client = shared.SharedClient()
 
     def acquire():
-        return client._truck(shared._key()).acquire("a", holder="tester", ttl=3_600).id
+        return client._get_or_open_client(shared._current_settings()).acquire("a", holder="tester", ttl=3_600).id
 
     try:
         await asyncio.to_thread(acquire)

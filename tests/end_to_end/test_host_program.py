@@ -439,7 +439,7 @@ def test_child_works_although_its_parent_was_asking_a_silent_node(truck):
             pass
         endpoints, silent = os.environ["GARBAGETRUCK_ENDPOINTS"], socket.create_server(("127.0.0.1", 0))
         os.environ["GARBAGETRUCK_ENDPOINTS"] = f"127.0.0.1:{silent.getsockname()[1]}"
-        shared.SHARED._keeps = (shared._key(), shared.OrderedDict({("", "r"): Kept("", 1, incarnation=1)}))
+        shared.SHARED._keeps = (shared._current_settings(), shared.OrderedDict({("", "r"): Kept("", 1, incarnation=1)}))
         if os.fork() == 0:
             os._exit(0)
         connection = silent.accept()

@@ -71,7 +71,7 @@ async def test_search_for_open_files_pauses_needs_no_thread_and_ends_no_lock(mon
         os.lockf(locked.fileno(), os.F_LOCK, 0)
         monkeypatch.setattr(os, "readlink", counted)
         await file.hand_over("1s")
-        assert (sum(read) > 700, max(read)) == (True, blocks.DESCRIPTORS_AT_ONCE)
+        assert (sum(read) > 700, max(read)) == (True, blocks.DESCRIPTORS_PER_YIELD)
         assert "lock:" in Path(f"/proc/self/fdinfo/{locked.fileno()}").read_text()  # noqa: ASYNC240
 
 
@@ -122,14 +122,14 @@ async def throw(error):
 
 
 def test_i1_holder_that_comes_while_the_disk_is_busy_keeps_its_file(admin, folder, monkeypatch):
-    prepare = results.prepare
+    prepare = results.set_permissions_and_sync
     with temp_file() as file:
 
         def prepare_slowly(*arguments):
             admin.acquire(str(file), ttl=600, existing=True)
             prepare(*arguments)
 
-        monkeypatch.setattr(results, "prepare", prepare_slowly)
+        monkeypatch.setattr(results, "set_permissions_and_sync", prepare_slowly)
         file.keep_as(folder / "copy")
         assert file.path.exists()
 
