@@ -150,7 +150,7 @@ const readMark = shared(async (name) => {
   } catch ({ code }) {
     const isClosed = ["EACCES", "EPERM", "ERR_ACCESS_DENIED"].includes(code) && !(await isThere(name));
     if (isClosed || [...NOT_THERE, "ELOOP", "EINVAL"].includes(code)) return "";
-    throw invalid(name, `says whether that folder is a root, but cannot be read (${code}); mend that, and try again`);
+    throw invalid(name, `says whether that folder is a root, but cannot be read (${code}); fix that, and try again`);
   } finally {
     await file?.close();
   }

@@ -197,7 +197,7 @@ class Block {
   /** What is written there after a rename may be only a part. */
   requireThing(method) {
     const remedy = `make a new one, or call use(${inspect(this.renamedTo)}, …)`;
-    if (this.renamedTo) throw invalid(method, `keepAs has renamed it, and it never expires; ${remedy}`);
+    if (this.renamedTo) throw invalid(method, `keepAs has renamed it, so it is no longer temporary; ${remedy}`);
   }
 
   requireLease(method) {

@@ -761,7 +761,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open(method)
         if renamed_to := self._calls.renamed_to:  # a new file at the old path may be incomplete
             remedy = f"make a new one, or write `with garbagetruck.use({str(renamed_to)!r})`"
-            raise invalid(method, f"keep_as has renamed {self}, and it never expires; {remedy}")
+            raise invalid(method, f"keep_as has renamed {self}, so it is no longer temporary; {remedy}")
 
     def _require_lease(self, method: str) -> None:
         """Raise `RuntimeError` if the block is not open, and `LeaseLost` if a lease that it relies on is lost."""

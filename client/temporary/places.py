@@ -183,7 +183,7 @@ def _read_marker(root: str, name: str) -> str:
         if is_closed or error.errno in (*NOT_THERE, errno.ELOOP, errno.EINVAL):
             return ""
         problem = f"{root}/{name} says whether that folder is a root, but cannot be read: {error.strerror}"
-        raise invalid("", f"{problem}; mend that, and try again") from error
+        raise invalid("", f"{problem}; fix that, and try again") from error
 
 
 def _open_nonblocking(path: str, flags: int) -> int:
