@@ -1,4 +1,4 @@
-"""Runs one command against the cluster: connects, calls, pages through lists, and ends the process on a failure."""
+"""Runs a command's calls to the cluster: connects, pages through lists, and exits the process if a call fails."""
 
 import asyncio
 import dataclasses
@@ -21,14 +21,14 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import advised
+from garbagetruck.cli.output.advice import inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, note
 from garbagetruck.client import Listing, Page, Story, Tls, Truck, World, connect, errors, real_world
 from garbagetruck.client.calls import leases
 from garbagetruck.client.connection import outage
 from garbagetruck.client.connection.credentials import Credentials
-from garbagetruck.client.connection.endpoints import addresses_of
+from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.client.records.overview import Grant
 from garbagetruck.client.temporary.places import lock_logger
 
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class Notes(logging.Handler):
-    """Prints what the client logs."""
+    """A logging handler that prints the client's log messages to stderr."""
 
     def __init__(self, prefix: str = "") -> None:
         super().__init__()
@@ -47,103 +47,116 @@ class Notes(logging.Handler):
         note(self._prefix + record.getMessage())
 
 
-leases.logger.addHandler(logging.NullHandler())  # the commands say the same in the command line's terms
+leases.logger.addHandler(logging.NullHandler())  # the commands print these warnings themselves, naming flags
 leases.grace_logger.addHandler(Notes("Warning: "))
 lock_logger.addHandler(Notes("Warning: "))
 outage.fallback_logger.addHandler(Notes("Warning: "))
-outage.logger.addHandler(logging.NullHandler())  # its advice is for servers
+outage.logger.addHandler(logging.NullHandler())  # these messages are meant for long-running servers
 
 PAGE_ITEMS_MAX = 1_000
-"""How many items the API gives in one page."""
+"""The maximum number of items that the API returns in one page."""
 
 
 def call(
     invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh_ids: bool = False, locates: bool = True
 ) -> T:
-    """Run `work` with a connected client. A failure ends the process with the matching exit code.
+    """Run `work` with a connected client, and return its result. If it fails, print the error and exit.
 
-    `fresh_ids`: `work` makes different changes, and itself gives --request-id to the one that it is meant for.
-    `locates`: if the command's resource is not found, say where else it is.
+    Set `fresh_ids` if `work` makes several different changes. Each request then gets a new request id, and `work`
+    itself must pass --request-id to the right one.
+
+    If `locates` is true and the command's resource is not found, search for it under other names and namespaces, and
+    print where it is.
     """
     world = real_world()
-    used_ids: deque[str] = deque(maxlen=2)  # only a single id is of use
+    used_ids: deque[str] = deque(maxlen=2)  # two are enough to detect whether exactly one id was used
 
-    def request_id() -> str:
-        used_ids.append((not fresh_ids and invocation.request_id) or world.new_request_id())
+    def next_request_id() -> str:
+        if invocation.request_id and not fresh_ids:
+            used_ids.append(invocation.request_id)
+        else:
+            used_ids.append(world.new_request_id())
         return used_ids[-1]
 
-    connection = client_of(invocation, dataclasses.replace(world, new_request_id=request_id))
+    connection = build_client(invocation, dataclasses.replace(world, new_request_id=next_request_id))
 
-    async def connected() -> T:
+    async def connect_and_run() -> T:
         async with connection as truck:
             try:
                 return await work(truck)
             except (errors.ResourceNotFound, errors.CleanupNotFound):
-                if locates and (found := await locate(invocation, truck)):
-                    note(pointer_to(found[0], "knows"))
+                if locates and (found := await locate_resource(invocation, truck)):
+                    note(describe_location(found[0], "knows"))
                 raise
 
     try:
-        return asyncio.run(connected())
+        return asyncio.run(connect_and_run())
     except errors.GarbageTruckError as error:
-        note(*describe_error(error, invocation, invocation.request_id or (used_ids[0] if len(used_ids) == 1 else "")))
+        only_used_id = used_ids[0] if len(used_ids) == 1 else ""
+        note(*describe_error(error, invocation, invocation.request_id or only_used_id))
         raise typer.Exit(exit_code(error)) from error
     except KeyboardInterrupt as interrupt:
         raise typer.Exit(Exit.INTERRUPTED) from interrupt
 
 
-async def locate(invocation: Invocation, truck: Truck) -> tuple[Invocation, Story] | None:
-    """Find the command's path or URL under its other spellings, and in the other namespaces that the caller may see.
+async def locate_resource(invocation: Invocation, truck: Truck) -> tuple[Invocation, Story] | None:
+    """Search for the command's resource under other spellings of its path or URL, and in other visible namespaces.
 
-    It prefers a resource that is not cleaned yet, and asks nothing that would count as a refusal.
+    Return an invocation that names the resource that was found, with the result of `explain` for it, or None. A
+    resource that is not cleaned yet is preferred. Names that the caller may not read are skipped, because the cluster
+    would record each denied request.
     """
-    names = _names_of(invocation.resource)
+    names = _candidate_resource_names(invocation.resource)
     found = []
     with suppress(errors.GarbageTruckError):  # the command's own error is the one to report
         who = await truck.access.who() if names else None
         grant = who.grant if who and who.mode != "off" else None
         namespaces = [each.name async for each in truck.namespaces.list()] if names else []
         for namespace in sorted(namespaces, key=lambda each: each != invocation.namespace):
-            async with client_of(there := dataclasses.replace(invocation, namespace=namespace)) as client:
+            there = dataclasses.replace(invocation, namespace=namespace)
+            async with build_client(there) as client:
                 for name in names:
-                    is_new = (namespace, name) != (invocation.namespace, invocation.resource)
-                    if is_new and (grant is None or _may_read(grant, namespace, name)):
+                    is_untried = (namespace, name) != (invocation.namespace, invocation.resource)
+                    if is_untried and (grant is None or _may_read(grant, namespace, name)):
                         with suppress(errors.NotFound):
-                            found.append(
-                                (dataclasses.replace(there, resource=name), await client.resources.explain(name))
-                            )
-    return min(found, key=lambda each: is_over(each[1]), default=None)
+                            story = await client.resources.explain(name)
+                            found.append((dataclasses.replace(there, resource=name), story))
+    return min(found, key=lambda each: is_cleaned_or_untracked(each[1]), default=None)
 
 
-def is_over(story: Story) -> bool:
+def is_cleaned_or_untracked(story: Story) -> bool:
+    """Return True if the explained resource has been cleaned, or is not tracked any more."""
     return story.resource is None or story.resource.state == "cleaned"
 
 
-def pointer_to(there: Invocation, verb: str) -> str:
-    """A sentence about what `locate` has found."""
-    explain = advised(there, "resource explain", there.resource)
+def describe_location(there: Invocation, verb: str) -> str:
+    """Return a sentence that names the namespace and resource that `locate_resource` found, and the command to inspect it."""
+    explain = inline_command(there, "resource explain", there.resource)
     return f"Namespace {there.namespace} {verb} {printable(there.resource)}; see {explain}."
 
 
 def _may_read(grant: Grant, namespace: str, name: str) -> bool:
-    covering = (name.startswith(each) if each.endswith("/") else name == each for each in grant.resources)
-    enters = not {namespace, "*"}.isdisjoint(grant.namespaces)
-    return "read" in grant.verbs and enters and (not grant.resources or any(covering))
+    name_matches = (name.startswith(each) if each.endswith("/") else name == each for each in grant.resources)
+    covers_namespace = not {namespace, "*"}.isdisjoint(grant.namespaces)
+    return "read" in grant.verbs and covers_namespace and (not grant.resources or any(name_matches))
 
 
-def _names_of(typed: str) -> list[str]:
-    """The names that a temporary thing at this path or URL may have. None if the text is neither."""
+def _candidate_resource_names(typed: str) -> list[str]:
+    """Return the resource names that a temporary file at this path or URL could have.
+
+    The list is empty if the text is neither a path nor a URL.
+    """
     if typed.startswith(BUCKET_SCHEME):
         return [typed.rstrip("/"), f"{typed.rstrip('/')}/"]
     path = Path(unquote(typed.removeprefix("file://")) if typed.startswith("file:///") else typed)
-    is_here = bool(typed) and os.path.lexists(path.parent if path.parent.parts else path)
-    if "\0" in str(path) or not (is_here or path.is_absolute() or typed.startswith("./")):
+    exists_locally = bool(typed) and os.path.lexists(path.parent if path.parent.parts else path)
+    if "\0" in str(path) or not (exists_locally or path.is_absolute() or typed.startswith("./")):
         return []
     return list(dict.fromkeys((os.path.realpath(path), str(path.absolute()))))
 
 
 async def together(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run jobs concurrently. The first failure cancels the others, and is raised by itself, as `call` expects."""
+    """Run jobs concurrently. If one fails, cancel the others, and raise its exception without an `ExceptionGroup`."""
     try:
         async with asyncio.TaskGroup() as group:
             for job in jobs:
@@ -152,10 +165,10 @@ async def together(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:
         raise failures.exceptions[0] from None
 
 
-def client_of(invocation: Invocation, world: World | None = None) -> Truck:
-    """Build the client that the flags describe. It is not open yet."""
+def build_client(invocation: Invocation, world: World | None = None) -> Truck:
+    """Return a client that is configured from the command's flags, but not yet opened. Exit if a flag is invalid."""
     try:
-        endpoints = addresses_of(invocation.endpoints)
+        endpoints = parse_endpoints(invocation.endpoints)
     except ValueError as error:
         fail(f"--endpoints: {error}", Exit.USAGE)
     files = (invocation.tls_authority, invocation.tls_certificate, invocation.tls_key)
@@ -166,25 +179,29 @@ def client_of(invocation: Invocation, world: World | None = None) -> Truck:
             endpoints,
             namespace=invocation.namespace,
             timeout=invocation.timeout_s,
-            token=_token(invocation),
+            token=_token_source(invocation),
             tls=any(files) and Tls(*files),
             world=world,
-            fail_fast=False,  # the variable is meant for the server that `run` or `lease exec` starts
+            fail_fast=False,  # GARBAGETRUCK_FAIL_FAST is only meant for a child of `run` or `lease exec`
         )
     except ValueError as error:
         fail(error, Exit.USAGE)
 
 
 def as_sign_of_life(invocation: Invocation) -> Invocation:
-    """For commands that keep leases alive. They call even if the token is unusable, as when its file is empty.
+    """Return a copy of the invocation that calls the cluster even if the token is unusable, such as an empty file.
 
-    The cluster records the refusal, and then holds the caller's resources (I12).
+    Commands that keep leases alive use this. The cluster denies such a call, but records that the holder is still
+    running, and puts a hold on its resources instead of deleting them (I12).
     """
     return dataclasses.replace(invocation, is_sign_of_life=True)
 
 
-def _token(invocation: Invocation) -> Path | str:
-    """Raises `ValueError` for an unusable token, unless the call is a sign of life."""
+def _token_source(invocation: Invocation) -> Path | str:
+    """Return the path of the token file, or else the token from the environment.
+
+    Raise `ValueError` if the token is unusable, unless the call must be sent anyway (see `as_sign_of_life`).
+    """
     token = Path(invocation.token_file) if invocation.token_file else os.environ.get(TOKEN_VARIABLE, "")
     try:
         problem = Credentials(token=token, tls=False).token_problem
@@ -195,7 +212,7 @@ def _token(invocation: Invocation) -> Path | str:
         return ""
     if problem and not invocation.is_sign_of_life:
         raise ValueError(problem)
-    return token  # the client warns of a file, and reads it again
+    return token  # if the token file is unusable, the client logs a warning and rereads it later
 
 
 # -- Lists -------------------------------------------------------------------------------------------------------------
@@ -211,9 +228,12 @@ def print_listing(
     *,
     closing: Callable[[Page[T]], Fields] = lambda _: {},
 ) -> Fields:
-    """Print a list while its pages arrive. Returns what `closing` makes of the last, which also ends the JSON."""
+    """Print a list page by page, as the pages arrive.
+
+    `closing` computes extra fields from the last page. These fields are appended to the JSON output, and returned.
+    """
     if invocation.all_namespaces:
-        columns = with_namespace(columns)
+        columns = with_namespace_column(columns)
     printer = ListPrinter(invocation.output, key, columns, name)
     try:
         last = _read_pages(invocation, listing, lambda items: printer.add(list(map(shape, items))))
@@ -226,21 +246,27 @@ def print_listing(
     return fields
 
 
-def fetch(
+def fetch_rows(
     invocation: Invocation, listing: Callable[[Truck, int], Listing[T]], shape: Callable[[T], Fields]
 ) -> tuple[list[Fields], str]:
-    """Return the rows that the paging flags ask for, and the next page's token. `listing` takes a page size."""
+    """Return the rows that the paging flags select, and the next page's token.
+
+    `listing` is called with the client and a page size.
+    """
     rows: list[Fields] = []
     return rows, _read_pages(invocation, listing, lambda items: rows.extend(map(shape, items))).next_page_token
 
 
 def _read_pages(
-    invocation: Invocation, listing: Callable[[Truck, int], Listing[T]], take: Callable[[list[T]], None]
+    invocation: Invocation, listing: Callable[[Truck, int], Listing[T]], on_items: Callable[[list[T]], None]
 ) -> Page[T]:
-    """Pass the items to `take`, and return the last page read. Short pages are joined, so that tables align."""
+    """Read pages up to the row limit, pass their items to `on_items`, and return the last page.
+
+    Small pages are combined into one call of `on_items`, so that the table's columns line up.
+    """
     limit = invocation.rows_max or sys.maxsize
 
-    async def work(truck: Truck) -> Page[T]:
+    async def read_until_limit(truck: Truck) -> Page[T]:
         items: list[T] = []
         token = invocation.page_token
         left = limit
@@ -250,40 +276,45 @@ def _read_pages(
             token = page.next_page_token
             left = left - len(page.items)
             if not token or left <= 0:
-                take(items)
+                on_items(items)
                 return page
             if len(items) >= PAGE_ITEMS_MAX:
-                take(items)
+                on_items(items)
                 items = []
 
-    return call(invocation, work)
+    return call(invocation, read_until_limit)
 
 
-def across_namespaces(
+def list_across_namespaces(
     invocation: Invocation, listing: Callable[[Truck, int], Listing[T]]
 ) -> Callable[[Truck, int], Listing[T]]:
-    """With -A, chain the lists of all namespaces that the caller may see. Page tokens are then `NAMESPACE/TOKEN`."""
+    """Wrap `listing` so that with -A it lists every visible namespace in turn.
+
+    The page tokens of the combined list have the form `NAMESPACE/TOKEN`.
+    """
     if not invocation.all_namespaces:
         return listing
     if invocation.page_token and "/" not in invocation.page_token:
         raise typer.BadParameter("belongs to a list without --all-namespaces", param_hint="--page-token")
     names: list[str] = []
 
-    async def read(truck: Truck, size: int, token: str) -> Page[T]:
+    async def read_page(truck: Truck, size: int, token: str) -> Page[T]:
         if not names:
             names.extend([each.name async for each in truck.namespaces.list()])
         name, _, within = token.partition("/")
         page: Page[T] = Page((), "")
         if name:
-            with suppress(errors.NamespaceNotFound):  # it was deleted meanwhile
-                async with client_of(dataclasses.replace(invocation, namespace=name)) as there:
+            with suppress(errors.NamespaceNotFound):  # the namespace was deleted after it was listed
+                async with build_client(dataclasses.replace(invocation, namespace=name)) as there:
                     page = await listing(there, size).page(within)
         if page.next_page_token:
             return Page(page.items, f"{name}/{page.next_page_token}")
-        return Page(page.items, next((f"{each}/" for each in names if each > name), ""))
+        next_namespace_token = next((f"{each}/" for each in names if each > name), "")
+        return Page(page.items, next_namespace_token)
 
-    return lambda truck, size: Listing(partial(read, truck), size)
+    return lambda truck, size: Listing(partial(read_page, truck), size)
 
 
-def with_namespace(columns: Sequence[Column]) -> list[Column]:
+def with_namespace_column(columns: Sequence[Column]) -> list[Column]:
+    """Return the columns with NAMESPACE as the first one."""
     return [Column("NAMESPACE"), *(each for each in columns if each.title != "NAMESPACE")]

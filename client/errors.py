@@ -428,7 +428,7 @@ BY_CODE: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "UNAVAILABLE": Unavailable,
         "DATA_LOSS": ServerFault,
         "UNAUTHENTICATED": Unauthenticated,
-        # The API returns UNKNOWN if a call's outcome is unknown. The client retries a CANCELLED call: see `code_of`.
+        # The API returns UNKNOWN if a call's outcome is unknown. The client retries a CANCELLED call: see `failures`.
         "UNKNOWN": OutcomeUnknown,
         "CANCELLED": OutcomeUnknown,
     }

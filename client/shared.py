@@ -22,7 +22,7 @@ from typing_extensions import override
 from garbagetruck.base.forking import ForkStep, at_fork
 from garbagetruck.client.calls.keeps import Kept, Key
 from garbagetruck.client.connection.members import Known
-from garbagetruck.client.connection.process import CONNECT_S_MAX, FORKED, PROCESS, is_forked, let_grpc_stop
+from garbagetruck.client.connection.process import CONNECT_S_MAX, FORKED, PROCESS, is_forked, wait_for_grpc_threads
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import NOTHING, Duration
 from garbagetruck.client.sync import SyncTruck, connect_sync
@@ -150,7 +150,7 @@ class SharedClient(TemporaryCalls):
         was_connecting = not self._trucks and any(each.may_be_connecting for each in keep_trackers)
         keep_trackers.clear()  # gRPC stops its threads only after all its channels have been freed
         if was_connecting:
-            let_grpc_stop(CONNECT_S_MAX)
+            wait_for_grpc_threads(CONNECT_S_MAX)
 
     def _after_fork(self) -> None:
         """In the parent, release the lock, and schedule the client's reopening if it has keeps to protect."""

@@ -25,11 +25,11 @@ from garbagetruck.client.connection.portal import (
     Portal,
     SyncContext,
     SyncWrapper,
-    blocking,
-    blocking_as,
-    entering,
-    iterating,
-    plain_as,
+    make_blocking,
+    make_blocking_as,
+    make_sync_context,
+    make_sync_iterator,
+    make_wrapping,
     waits_for_exit,
 )
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
@@ -163,104 +163,104 @@ def _unwrapped(_portal: Portal, item: T) -> T:
 class SyncSessions(SyncWrapper[Sessions]):
     """The calls of `SyncTruck.sessions`, which look up sessions or manage them by hand."""
 
-    open = blocking(Sessions.open)
+    open = make_blocking(Sessions.open)
     """Open a session that you renew yourself. See `Sessions.open`."""
-    renew = blocking(Sessions.renew)
+    renew = make_blocking(Sessions.renew)
     """Renew a session. See `Sessions.renew`."""
-    close = blocking(Sessions.close)
+    close = make_blocking(Sessions.close)
     """Close a session and release its leases. See `Sessions.close`."""
-    get = blocking(Sessions.get)
+    get = make_blocking(Sessions.get)
     """Read one session. See `Sessions.get`."""
-    list = plain_as(Sessions.list, _wrap_record_listing)
+    list = make_wrapping(Sessions.list, _wrap_record_listing)
     """List the active sessions. See `Sessions.list`."""
 
 
 class SyncResources(SyncWrapper[Resources]):
     """The calls of `SyncTruck.resources`, which look up resources, put holds on them, or stop tracking them."""
 
-    get = blocking(Resources.get)
+    get = make_blocking(Resources.get)
     """Read one resource with its leases and holds. See `Resources.get`."""
-    list = plain_as(Resources.list, _wrap_record_listing)
+    list = make_wrapping(Resources.list, _wrap_record_listing)
     """List the resources that match the filters. See `Resources.list`."""
-    hold = blocking(Resources.hold)
+    hold = make_blocking(Resources.hold)
     """Put a hold on a resource, which prevents its cleanup. See `Resources.hold`."""
-    unhold = blocking(Resources.unhold)
+    unhold = make_blocking(Resources.unhold)
     """Remove a hold from a resource. See `Resources.unhold`."""
-    forget = blocking(Resources.forget)
+    forget = make_blocking(Resources.forget)
     """Stop tracking a resource without deleting anything. See `Resources.forget`."""
-    explain = blocking(Resources.explain)
+    explain = make_blocking(Resources.explain)
     """Explain why a resource was, was not, or will be cleaned. See `Resources.explain`."""
-    bound_stories = blocking(Resources.bound_stories)
+    bound_stories = make_blocking(Resources.bound_stories)
     """Set for how long the cluster remembers what has ended. See `Resources.bound_stories`."""
 
 
 class SyncCleanups(SyncWrapper[Cleanups]):
     """The calls of `SyncTruck.cleanups`, which look up, retry, pause and resume cleanups."""
 
-    get = blocking(Cleanups.get)
+    get = make_blocking(Cleanups.get)
     """Read the pending cleanup of one resource. See `Cleanups.get`."""
-    list = plain_as(Cleanups.list, _wrap_record_listing)
+    list = make_wrapping(Cleanups.list, _wrap_record_listing)
     """List the cleanups that match the filters. See `Cleanups.list`."""
-    history = blocking(Cleanups.history)
+    history = make_blocking(Cleanups.history)
     """Search the history of finished cleanups. See `Cleanups.history`."""
-    preview = plain_as(Cleanups.preview, _wrap_record_listing)
+    preview = make_wrapping(Cleanups.preview, _wrap_record_listing)
     """List what will be cleaned soon. See `Cleanups.preview`."""
-    retry = blocking(Cleanups.retry)
+    retry = make_blocking(Cleanups.retry)
     """Retry a cleanup that has failed for good. See `Cleanups.retry`."""
-    discard = blocking(Cleanups.discard)
+    discard = make_blocking(Cleanups.discard)
     """Abandon a failed cleanup, and forget its resource. See `Cleanups.discard`."""
-    settle = blocking(Cleanups.settle)
+    settle = make_blocking(Cleanups.settle)
     """Apply an operator's decision to a cleanup. See `Cleanups.settle`."""
-    now = blocking(Cleanups.now)
+    now = make_blocking(Cleanups.now)
     """End a resource's grace, so that its cleanup is due. See `Cleanups.now`."""
-    settle_many = blocking(Cleanups.settle_many)
+    settle_many = make_blocking(Cleanups.settle_many)
     """Apply an operator's decision to many cleanups. See `Cleanups.settle_many`."""
-    pause = blocking(Cleanups.pause)
+    pause = make_blocking(Cleanups.pause)
     """Stop new cleanups from starting. See `Cleanups.pause`."""
-    resume = blocking(Cleanups.resume)
+    resume = make_blocking(Cleanups.resume)
     """Let paused cleanups start again. See `Cleanups.resume`."""
-    close_breaker = blocking(Cleanups.close_breaker)
+    close_breaker = make_blocking(Cleanups.close_breaker)
     """Close a handler's circuit breaker. See `Cleanups.close_breaker`."""
-    accept_stores = blocking(Cleanups.accept_stores)
+    accept_stores = make_blocking(Cleanups.accept_stores)
     """Let handlers delete in their changed folders or buckets. See `Cleanups.accept_stores`."""
-    set_fleet_brake = blocking(Cleanups.set_fleet_brake)
+    set_fleet_brake = make_blocking(Cleanups.set_fleet_brake)
     """Configure the cluster-wide brake on cleanups. See `Cleanups.set_fleet_brake`."""
 
 
 class SyncNamespaces(SyncWrapper[Namespaces]):
     """The calls of `SyncTruck.namespaces`, which look up, create, configure and delete namespaces."""
 
-    get = blocking(Namespaces.get)
+    get = make_blocking(Namespaces.get)
     """Read one namespace's settings. See `Namespaces.get`."""
-    list = plain_as(Namespaces.list, _wrap_record_listing)
+    list = make_wrapping(Namespaces.list, _wrap_record_listing)
     """List all namespaces. See `Namespaces.list`."""
-    set = blocking(Namespaces.set)
+    set = make_blocking(Namespaces.set)
     """Create a namespace, or change its settings. See `Namespaces.set`."""
-    delete = blocking(Namespaces.delete)
+    delete = make_blocking(Namespaces.delete)
     """Delete an empty namespace. See `Namespaces.delete`."""
-    set_limits = blocking(Namespaces.set_limits)
+    set_limits = make_blocking(Namespaces.set_limits)
     """Change the limits of the whole cluster. See `Namespaces.set_limits`."""
 
 
 class SyncAccess(SyncWrapper[Access]):
     """The calls of `SyncTruck.access`, which show this client's permissions and check a grants file."""
 
-    who = blocking(Access.who)
+    who = make_blocking(Access.who)
     """Return this client's identity and grant. See `Access.who`."""
-    check = blocking(Access.check)
+    check = make_blocking(Access.check)
     """Check a grants file without applying it. See `Access.check`."""
 
 
 class SyncSnapshots(SyncWrapper[Snapshots]):
     """The calls of `SyncTruck.snapshots`, which create, list, verify and download the cluster's backups."""
 
-    create = blocking(Snapshots.create)
+    create = make_blocking(Snapshots.create)
     """Take a snapshot and copy it to the backup storage. See `Snapshots.create`."""
-    list = plain_as(Snapshots.list, _wrap_record_listing)
+    list = make_wrapping(Snapshots.list, _wrap_record_listing)
     """List the snapshots in the backup storage. See `Snapshots.list`."""
-    verify = iterating(Snapshots.verify)
+    verify = make_sync_iterator(Snapshots.verify)
     """Check a stored snapshot for damage. See `Snapshots.verify`."""
-    save = iterating(Snapshots.save)
+    save = make_sync_iterator(Snapshots.save)
     """Download a snapshot in parts. See `Snapshots.save`."""
 
 
@@ -339,13 +339,13 @@ class SyncSession(SyncWrapper[Session]):
             """
 
     else:
-        acquire = blocking_as(Session.acquire, _wrap_lease, Session.abandon)
-        lease = entering(Session.lease, _wrap_lease, Session.abandon)
-    release = blocking(Session.release)
+        acquire = make_blocking_as(Session.acquire, _wrap_lease, Session.abandon)
+        lease = make_sync_context(Session.lease, _wrap_lease, Session.abandon)
+    release = make_blocking(Session.release)
     """Release a lease of this session. See `Session.release`."""
-    registered_anew = blocking(Session.registered_anew)
+    registered_anew = make_blocking(Session.registered_anew)
     """Wait until the session has recovered from an expiry or a restore. See `Session.registered_anew`."""
-    close = blocking(Session.close)
+    close = make_blocking(Session.close)
     """Close the session and release its leases. See `Session.close`."""
 
     @override
@@ -523,51 +523,51 @@ class SyncTruck(SyncWrapper[Truck]):
             """
 
     else:
-        acquire = blocking_as(Truck.acquire, _wrap_lease)
-        session = plain_as(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
-    acquire_many = blocking_as(Truck.acquire_many, _wrap_leases_or_errors)
+        acquire = make_blocking_as(Truck.acquire, _wrap_lease)
+        session = make_wrapping(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
+    acquire_many = make_blocking_as(Truck.acquire_many, _wrap_leases_or_errors)
     """Take many leases, each of which succeeds or fails by itself. See `Truck.acquire_many`."""
-    check_acquires = blocking(Truck.check_acquires)
+    check_acquires = make_blocking(Truck.check_acquires)
     """Validate requests for `acquire_many` without taking leases. See `Truck.check_acquires`."""
-    default_holder = blocking(Truck.default_holder)
+    default_holder = make_blocking(Truck.default_holder)
     """Return the holder name of calls that pass none. See `Truck.default_holder`."""
-    renew_holder = blocking(Truck.renew_holder)
+    renew_holder = make_blocking(Truck.renew_holder)
     """Renew every lease of a holder. See `Truck.renew_holder`."""
-    release_holder = blocking(Truck.release_holder)
+    release_holder = make_blocking(Truck.release_holder)
     """Release every lease of a holder. See `Truck.release_holder`."""
-    get_lease = blocking_as(Truck.get_lease, _wrap_lease)
+    get_lease = make_blocking_as(Truck.get_lease, _wrap_lease)
     """Read one lease without renewing it. See `Truck.get_lease`."""
-    list_leases = plain_as(Truck.list_leases, _wrap_lease_listing)
+    list_leases = make_wrapping(Truck.list_leases, _wrap_lease_listing)
     """List the active leases that match the filters. See `Truck.list_leases`."""
-    list_holders = plain_as(Truck.list_holders, _wrap_record_listing)
+    list_holders = make_wrapping(Truck.list_holders, _wrap_record_listing)
     """List the holders that have active leases. See `Truck.list_holders`."""
-    list_events = plain_as(Truck.list_events, _wrap_record_listing)
+    list_events = make_wrapping(Truck.list_events, _wrap_record_listing)
     """List the recent events that match the filters. See `Truck.list_events`."""
-    temp_dir = plain_as(Truck.temp_dir, _unwrapped)
+    temp_dir = make_wrapping(Truck.temp_dir, _unwrapped)
     """Create a temporary folder for a `with` block. See `garbagetruck.temp_dir`."""
-    temp_file = plain_as(Truck.temp_file, _unwrapped)
+    temp_file = make_wrapping(Truck.temp_file, _unwrapped)
     """Create a temporary file for a `with` block. See `garbagetruck.temp_file`."""
-    use = plain_as(Truck.use, _unwrapped)
+    use = make_wrapping(Truck.use, _unwrapped)
     """Protect an existing file during a `with` block. See `garbagetruck.use`."""
-    take_over = plain_as(Truck.take_over, _unwrapped)
+    take_over = make_wrapping(Truck.take_over, _unwrapped)
     """Protect a ticket's file during a `with` block, then end the ticket. See `garbagetruck.take_over`."""
     work = in_foreground(Truck.work)
     """Run a worker that deletes things with your function, until Ctrl-C or SIGTERM. See `Truck.work`."""
-    handlers = blocking(Truck.handlers)
+    handlers = make_blocking(Truck.handlers)
     """List the cleanup handlers and their workers. See `Truck.handlers`."""
-    inspect_targets = blocking(Truck.inspect_targets)
+    inspect_targets = make_blocking(Truck.inspect_targets)
     """Report what each cleanup would delete, and whether it is tracked. See `Truck.inspect_targets`."""
-    status = blocking(Truck.status)
+    status = make_blocking(Truck.status)
     """Return the cluster's status. See `Truck.status`."""
-    members = blocking(Truck.members)
+    members = make_blocking(Truck.members)
     """List the nodes of the cluster. See `Truck.members`."""
-    add_member = blocking(Truck.add_member)
+    add_member = make_blocking(Truck.add_member)
     """Add a node to the cluster. See `Truck.add_member`."""
-    remove_member = blocking(Truck.remove_member)
+    remove_member = make_blocking(Truck.remove_member)
     """Remove a node from the cluster. See `Truck.remove_member`."""
-    transfer_leadership = blocking(Truck.transfer_leadership)
+    transfer_leadership = make_blocking(Truck.transfer_leadership)
     """Make another node the leader. See `Truck.transfer_leadership`."""
-    watch = iterating(Truck.watch)
+    watch = make_sync_iterator(Truck.watch)
     """Yield the cluster's events as they happen. See `Truck.watch`."""
 
     def __enter__(self) -> Self:
@@ -592,7 +592,7 @@ class SyncTruck(SyncWrapper[Truck]):
         waits = waits_for_exit(error)
         try:
             if self.portal.is_open:
-                self.portal.leave(leave, error)
+                self.portal.run_exit(leave, error)
         finally:
             if waits:
                 self.portal.__exit__(kind, error, traceback)

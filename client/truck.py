@@ -21,11 +21,11 @@ from garbagetruck.client.connection import (
     CallBackoff,
     Connection,
     Incarnation,
-    incarnation_of_answer,
+    incarnation_from_response,
 )
 from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, declared, hiding, seconds
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
-from garbagetruck.client.connection.endpoints import addresses_of
+from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.client.connection.outage import Outage, read_fail_fast, shared_outage
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.observer import OBSERVERS
@@ -102,7 +102,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         connection = self._caller.connection
-        if await connection.sends_exit(lambda given: self.__aexit__(kind, given, traceback), error):
+        if await connection.try_exit_in_background(lambda given: self.__aexit__(kind, given, traceback), error):
             return
         try:
             if connection.is_open and self.leasing.has_sessions:
@@ -457,7 +457,7 @@ class Truck(Leases, TemporaryCalls, Openable):
                         failing_since = None
                         was_accepted = True
                         backoff = CallBackoff(self._caller.world.random)
-                        answering = incarnation_of_answer(response)
+                        answering = incarnation_from_response(response)
                         _require_same_event_history(incarnation, answering)
                         if answering.number:
                             incarnation = answering
@@ -530,7 +530,7 @@ def connect(
             tls = False
         namespace = namespace or os.environ.get("GARBAGETRUCK_NAMESPACE", "")
     credentials = Credentials(token=token, tls=tls)
-    addresses = addresses_of(endpoints)
+    addresses = parse_endpoints(endpoints)
     timeout_s = seconds(timeout, "timeout")
     fail_fast = read_fail_fast(fail_fast)
     world = world or real_world()

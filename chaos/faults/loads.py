@@ -23,7 +23,7 @@ from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.workload.caller import failed
 from garbagetruck.client.connection.endpoints import Stubs
-from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.v1 import cleanup_pb2, event_pb2, lease_pb2, resource_pb2
 
 NAMESPACE = HOLDER = "load"
@@ -114,7 +114,7 @@ class Batches(Load):
             refused = [each.error for each in answer.results if each.HasField("error")]
             self.granted += BATCH - len(refused)
             if refused:
-                self.errors[error_of_status(refused[0]).reason] += 1
+                self.errors[error_from_status(refused[0]).reason] += 1
                 await asyncio.sleep(RETRY_S)
 
     @override

@@ -11,7 +11,7 @@ from grpc import aio
 
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.client import errors
-from garbagetruck.client.connection.failures import error_of_call, error_of_status, may_have_effect
+from garbagetruck.client.connection.failures import error_from_rpc, error_from_status, may_have_effect
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.machine.model import REFUSED_HOLD
 from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2, temporary_pb2
@@ -56,7 +56,7 @@ class Witness:
         self._oracle.attached.add(session_id)
 
     def _failed(self, request: Any, failure: aio.AioRpcError, _sent_ns: int) -> None:
-        error = error_of_call(failure)
+        error = error_from_rpc(failure)
         for request_id in () if may_have_effect(failure) else _acquires(request):
             self._oracle.not_applied(request_id, error.reason)
         if isinstance(request, lease_pb2.RenewRequest):
@@ -82,7 +82,7 @@ class Witness:
                 for lease_id, remaining_ms in zip(request.lease_ids, response.remaining_ms, strict=True):
                     oracle.renewed(lease_id, sent_ns, remaining_ms)
                 for each in response.errors:
-                    self._not_renewed(request.lease_ids[each.index], error_of_status(each.status))
+                    self._not_renewed(request.lease_ids[each.index], error_from_status(each.status))
             case lease_pb2.GetLeaseResponse() if response.lease.state != lease_pb2.LEASE_STATE_ACTIVE:
                 oracle.told_ended(request.lease_id, f"read as ended at {response.header.node_id}")
             case session_pb2.OpenSessionResponse():
@@ -95,7 +95,7 @@ class Witness:
     def _item_answered(self, request_id: str, result: lease_pb2.AcquireResult, sent_ns: int) -> None:
         if result.HasField("lease"):
             self._granted(request_id, result.lease, sent_ns)
-        elif isinstance(error := error_of_status(result.error), errors.Refused):
+        elif isinstance(error := error_from_status(result.error), errors.Refused):
             self._oracle.not_applied(request_id, error.reason)
 
     def _granted(self, request_id: str, lease: lease_pb2.Lease, sent_ns: int) -> None:

@@ -13,7 +13,7 @@ import grpc.aio
 
 from garbagetruck.chaos.history import Attempt, Outcome, Verb
 from garbagetruck.chaos.workload.caller import ATTEMPT_TIMEOUT_S, RecordingCaller, failed, outcome_of
-from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.v1 import lease_pb2
 
 STREAM_TIMEOUT_S = 60.0
@@ -98,7 +98,7 @@ async def _record(caller: RecordingCaller, asked: list[Attempt], answering: Any)
 def _answered(asked: list[Attempt], answer: Any) -> list[Attempt]:
     if answer is grpc.aio.EOF:
         return [replace(each, reason="STREAM_ENDED") for each in asked]
-    refused = {each.index: error_of_status(each.status) for each in answer.errors}
+    refused = {each.index: error_from_status(each.status) for each in answer.errors}
     done = []
     for index, (each, remaining_ms) in enumerate(zip(asked, answer.remaining_ms, strict=True)):
         if index in refused:

@@ -14,7 +14,7 @@ import grpc.aio
 
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
 from garbagetruck.client.connection.endpoints import Stubs
-from garbagetruck.client.connection.failures import error_of_call, never_sent
+from garbagetruck.client.connection.failures import error_from_rpc, was_never_sent
 from garbagetruck.client.errors import GarbageTruckError, OutcomeUnknown, Refused, Unavailable
 from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2
 
@@ -182,8 +182,8 @@ def _answered(asked: Attempt, answer: Any) -> Attempt:
 
 def failed(failure: grpc.aio.AioRpcError) -> tuple[Outcome, str]:
     """Return the outcome of a failed call, and the API's reason."""
-    error = error_of_call(failure)
-    return outcome_of(error, sent=not never_sent(failure)), error.reason or failure.code().name
+    error = error_from_rpc(failure)
+    return outcome_of(error, sent=not was_never_sent(failure)), error.reason or failure.code().name
 
 
 def outcome_of(error: GarbageTruckError, *, sent: bool) -> Outcome:

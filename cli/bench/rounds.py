@@ -1,6 +1,6 @@
-"""Chooses the scenarios that a target can run, and measures each of them in rounds.
+"""Selects the benchmark scenarios that a target can run, and measures each of them in one or more rounds.
 
-Each scenario gets a fresh cluster, so that its figures do not depend on earlier scenarios.
+Each scenario gets a fresh cluster, so that earlier scenarios do not affect its results.
 """
 
 import shutil
@@ -21,15 +21,17 @@ from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import Throwaway, connect
 from garbagetruck.cli.exits import NUMBERS, UsageError, handling
 from garbagetruck.cli.output.render import note
-from garbagetruck.client.connection.endpoints import addresses_of
+from garbagetruck.client.connection.endpoints import parse_endpoints
 
 ROUNDS_IN_TURNS = 3
 TARGETS = ("self", "etcd", "postgres", "closed")
-"""Any other target is the path of another version."""
+"""The named values of --target. Any other value is the path of a checkout or a Python with another version."""
 
 
 def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
-    """Return the named scenarios in order, each once; by default the short ones."""
+    """Validate the scenario names, and return them in order without duplicates. With no names, return the short
+    scenarios.
+    """
     if target == "postgres":
         names = names or ["lifecycle"]
     if unknown := [name for name in names if name not in SCENARIOS]:
@@ -41,15 +43,17 @@ def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
         )
     if endpoints is not None:
         try:
-            addresses_of(endpoints)
+            parse_endpoints(endpoints)
         except ValueError as error:
             raise UsageError(str(error)) from error
-    _require_means(names, target)
+    _check_requirements(names, target)
     return list(dict.fromkeys(names)) or [name for name in allowed if not SCENARIOS[name].by_name_only]
 
 
-def _require_means(names: Sequence[str], target: str) -> None:
-    """Refuse at once what would fail for want of a program, a package or a feature."""
+def _check_requirements(names: Sequence[str], target: str) -> None:
+    """Raise `UsageError` up front if a scenario needs a missing program or package, or a newer version of the
+    target.
+    """
     if target == "etcd" and shutil.which("etcd") is None:
         raise UsageError("--target etcd needs the program `etcd` on the PATH; install it")
     if target == "postgres" and set(names) != {"lifecycle"}:
@@ -59,52 +63,59 @@ def _require_means(names: Sequence[str], target: str) -> None:
     if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("botocore")):
         raise UsageError("cleaning objects needs the program `minio` on the PATH, and the extra `s3`; install them")
     if target not in TARGETS:
-        other = _version_of(target)
+        other = _read_target_version(target)
         if newer := [name for name in names if SCENARIOS[name].version_min > other]:
             raise UsageError(f"{target} has version {'.'.join(map(str, other))}, which cannot run {', '.join(newer)}")
 
 
-def _python_of(target: str) -> str:
-    """Return the Python that runs a target's nodes. Links are not resolved, since that would leave its environment."""
+def _python_for_target(target: str) -> str:
+    """Return the Python that runs a target's nodes. Symbolic links are not resolved, as that would leave the
+    virtualenv.
+    """
     if target in TARGETS:
         return sys.executable
     path = Path(target).absolute()
     return str(path / ".venv" / "bin" / "python" if path.is_dir() else path)
 
 
-def _version_of(target: str) -> tuple[int, ...]:
+def _read_target_version(target: str) -> tuple[int, ...]:
     """Return the major and minor version of another installation."""
-    python = _python_of(target)
+    python = _python_for_target(target)
     if not Path(python).is_file():
         raise UsageError(
             f"--target {target!r} is not known; choose {', '.join(TARGETS)}, a Python, or a checkout with a .venv"
         )
     try:
         command = [python, "-c", "import garbagetruck; print(garbagetruck.__version__)"]
-        said = subprocess.check_output(command, cwd="/", stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)  # noqa: S603  # the user's own
-        return tuple(map(int, said.split(b".")[:2]))
+        output = subprocess.check_output(command, cwd="/", stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)  # noqa: S603  # the user's own
+        return tuple(map(int, output.split(b".")[:2]))
     except (OSError, ValueError, subprocess.CalledProcessError) as error:
         raise UsageError(f"{python} cannot import garbagetruck; install it there") from error
 
 
 def in_turns(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
-    """Measure one target after the other in each round, so that a busy moment of the machine hits both."""
+    """Measure a scenario on this version and on the --target, and return the median rows of all rounds.
+
+    The two alternate in each round, so that a load spike on the machine affects both.
+    """
     measured = []
-    for _ in range(rounds or (1 if run.target == "self" else ROUNDS_IN_TURNS)):
+    default_rounds = 1 if run.target == "self" else ROUNDS_IN_TURNS
+    for _ in range(rounds or default_rounds):
         rows = _measure_nodes(replace(run, target="self"), endpoints)
         if run.target not in TARGETS or (run.target == "closed" and not SCENARIOS[run.scenario].throwaway_only):
             rows += _measure_nodes(run, None)
         if run.target == "etcd" and run.scenario in etcd.SCENARIOS:
             rows += uvloop.run(_measure_etcd(run))
         if run.target == "postgres":
-            rows += uvloop.run(import_module("garbagetruck.cli.bench.postgres").measure(run))  # it needs an extra
+            postgres = import_module("garbagetruck.cli.bench.postgres")  # it needs asyncpg, which is optional
+            rows += uvloop.run(postgres.measure(run))
         measured.append(rows)
     return [median_row(same) for same in zip(*measured, strict=True)]
 
 
 async def _measure_etcd(run: Run) -> list[Row]:
-    async with etcd.started() as cluster:
-        run.note(f"measuring etcd {cluster.version}")
+    async with etcd.start_cluster() as cluster:
+        run.print_progress(f"measuring etcd {cluster.version}")
         return await etcd.SCENARIOS[run.scenario](cluster, replace(run, server_cpu_s=cluster.processor_s))
 
 
@@ -112,27 +123,27 @@ def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
     name = run.scenario
     scenario = SCENARIOS[run.scenario]
 
-    async def measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
+    async def connect_and_measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
         async with connect(addresses, throwaway) as subject:
             note(f"{name}: measuring ({scenario.summary})")
             rows = await scenario.measure(subject, replace(run, server_cpu_s=subject.processor_s))
-            if not scenario.throwaway_only and (leader_id := await subject.leader_now()) != subject.leader_id:
+            if not scenario.throwaway_only and (leader_id := await subject.fetch_leader_id()) != subject.leader_id:
                 note(f"Warning: {leader_id or 'nobody'} leads now, not {subject.leader_id}: discard these figures")
             return rows
 
     if endpoints is not None:
-        return uvloop.run(measure(addresses_of(endpoints), None))
+        return uvloop.run(connect_and_measure(parse_endpoints(endpoints), None))
     throwaway = Throwaway(
         scenario.storage,
         closed=run.target == "closed",
         handlers=scenario.handlers,
         with_minio=scenario.minio,
-        python=_python_of(run.target),
+        python=_python_for_target(run.target),
     )
     try:
         note(f"{name}: starting a throw-away cluster")
         throwaway.start()
-        return uvloop.run(measure([node.api for node in throwaway.nodes.values()], throwaway))
+        return uvloop.run(connect_and_measure([node.api for node in throwaway.nodes.values()], throwaway))
     finally:
         with handling([signal.SIGINT, *NUMBERS], signal.SIG_IGN):  # a second Ctrl-C must not leave the nodes running
             throwaway.stop()

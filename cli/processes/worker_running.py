@@ -52,7 +52,7 @@ def open_root(folder: str, handler: str) -> "HostRoot":
 
 
 def _connected_cluster(truck: Truck) -> str:
-    return truck._caller.connection.works_for  # noqa: SLF001  # the client has no public accessor
+    return truck._caller.connection.worker_cluster_id  # noqa: SLF001  # the client has no public accessor
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ from garbagetruck.client.connection.caller import (
     seconds,
 )
 from garbagetruck.client.connection.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
-from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     GarbageTruckError,
@@ -170,7 +170,7 @@ class Leases(ShortTracebacks):
             Unavailable: The cluster did not answer in time, and nothing was changed.
             OutcomeUnknown: The request was sent but not answered in time, so it may have been applied.
         """
-        self._caller.connection.outage.admit(timeout)
+        self._caller.connection.outage.raise_if_down(timeout)
         if not holder and not session_id:
             holder = await self._holder_for_acquire(timeout)
         item = _build_item(
@@ -217,7 +217,7 @@ class Leases(ShortTracebacks):
             Unavailable: A batch was not applied. Earlier batches stay applied.
             OutcomeUnknown: A batch was not answered in time, and may have been applied.
         """
-        self._caller.connection.outage.admit(timeout)
+        self._caller.connection.outage.raise_if_down(timeout)
         results: list[Lease | GarbageTruckError] = []
         for start, items in split_into_batches(await self._fill_in_holders(requests, timeout)):
             batch_id = request_id
@@ -228,7 +228,7 @@ class Leases(ShortTracebacks):
                 if outcome.HasField("lease"):
                     results.append(self._held.remember(outcome.lease, answer.first_sent_ns))
                 else:
-                    results.append(final_error(error_of_status(outcome.error), unknown=answer.uncertain))
+                    results.append(final_error(error_from_status(outcome.error), unknown=answer.uncertain))
         for asked, result in zip(requests, results, strict=True):
             if isinstance(result, Lease):
                 self._note_acquire(result, asked.resource, asked.cleanup, unkeep=bool(asked.unkeep))
@@ -258,7 +258,7 @@ class Leases(ShortTracebacks):
                 lambda stubs: stubs.lease.CheckAcquires, timeout, lease_pb2.CheckAcquiresRequest, items=items
             )
             for each in answer.message.errors:
-                errors[start + each.index] = error_of_status(each.status)
+                errors[start + each.index] = error_from_status(each.status)
         return errors
 
     @overload

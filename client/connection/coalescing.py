@@ -22,7 +22,7 @@ from garbagetruck.client import errors
 from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Reply, final_error
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.endpoints import Stubs
-from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.v1 import header_pb2, lease_pb2
 
@@ -270,7 +270,7 @@ class _Lane:
             if call.result.done():
                 continue
             if isinstance(result, Status):
-                self._handle_item_error(call, error_of_status(result), reply, deadline - self._loop.time())
+                self._handle_item_error(call, error_from_status(result), reply, deadline - self._loop.time())
             else:
                 call.result.set_result(Reply(result, reply.sent_ns, reply.first_sent_ns))
 

@@ -32,9 +32,9 @@ from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.connection.failures import (
     OUT_OF_SERVICE,
     connection_error,
-    error_of_call,
-    error_of_status,
-    is_repeatable,
+    error_from_rpc,
+    error_from_status,
+    is_retryable,
     may_have_effect,
     not_sent_error,
 )
@@ -43,7 +43,7 @@ from garbagetruck.client.connection.outage import BriefWait, Outage
 from garbagetruck.client.connection.portal import Leave, Portal
 from garbagetruck.client.connection.postponed import Postponed
 from garbagetruck.client.connection.probe import Probe
-from garbagetruck.client.connection.process import is_forked, may_wait, refuse_if_forked
+from garbagetruck.client.connection.process import is_forked, may_block_this_thread, refuse_if_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     GarbageTruckError,
@@ -90,7 +90,7 @@ class Attempts(Generic[ResponseT]):
         """The send time of the first unanswered attempt that may have been applied, or None if there is none."""
         return min((*self._in_flight.values(), *self._uncertain), default=None)
 
-    async def one(self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
+    async def run_alone(self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
         """Run one attempt to completion, and return its response and send time."""
         try:
             return await attempt_call, sent_ns
@@ -98,7 +98,7 @@ class Attempts(Generic[ResponseT]):
             self._record_failure(failure, sent_ns)
             raise
 
-    async def first(
+    async def run_overlapping(
         self,
         attempt_call: Coroutine[Any, Any, ResponseT],
         sent_ns: int,
@@ -128,7 +128,7 @@ class Attempts(Generic[ResponseT]):
             if latest in ended:
                 latest.result()  # The latest attempt failed, so this raises its error.
 
-    async def rest(self, within_s: float) -> tuple[ResponseT, int] | None:
+    async def wait_for_remaining(self, within_s: float) -> tuple[ResponseT, int] | None:
         """Wait up to `within_s` seconds for the attempts in flight, and return the first response or None."""
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
@@ -182,7 +182,7 @@ class Incarnation:
 UNKNOWN_INCARNATION = Incarnation("", 0)
 
 
-def incarnation_of_answer(message: object) -> Incarnation:
+def incarnation_from_response(message: object) -> Incarnation:
     """Return the incarnation in a response's header, or `UNKNOWN_INCARNATION` if there is no header."""
     header = getattr(message, "header", None)
     return UNKNOWN_INCARNATION if header is None else Incarnation(header.cluster_id, header.incarnation)
@@ -194,7 +194,7 @@ def is_from_empty_node(message: object) -> bool:
     return header is not None and bool(header.node_id) and not header.cluster_id
 
 
-def incarnation_of_refusal(error: GarbageTruckError) -> Incarnation:
+def incarnation_from_error(error: GarbageTruckError) -> Incarnation:
     """Return the incarnation in an error's metadata, or `UNKNOWN_INCARNATION` if there is none.
 
     Only errors about a missing lease, session or namespace include the incarnation.
@@ -223,11 +223,11 @@ class LatestIncarnation:
         """Return True if `incarnation` belongs to a different cluster than the one that answered first."""
         return bool(self._incarnation.cluster_id) and incarnation.cluster_id not in ("", self._incarnation.cluster_id)
 
-    def precludes_answer(self, response: object) -> bool:
+    def check_response_superseded(self, response: object) -> bool:
         """Return True if the response comes from a superseded incarnation. Otherwise record its incarnation."""
-        return self.precludes(incarnation_of_answer(response))
+        return self.check_superseded(incarnation_from_response(response))
 
-    def precludes(self, incarnation: Incarnation) -> bool:
+    def check_superseded(self, incarnation: Incarnation) -> bool:
         """Return True if a later incarnation has already answered. Otherwise record `incarnation` if it is newer."""
         if self._incarnation.follows(incarnation):
             return True
@@ -271,7 +271,7 @@ class CallBackoff:
         return retry_after_s + delay_s * 0.1 if retry_after_s else delay_s
 
 
-def attempt_s(timeout_s: float, remaining_s: float, endpoints: int, *, renews: bool = False) -> float:
+def attempt_timeout_s(timeout_s: float, remaining_s: float, endpoints: int, *, renews: bool = False) -> float:
     """Return the timeout of one attempt, in seconds.
 
     The call's timeout is divided among the endpoints, so that a hanging node cannot use all of it. There is one extra
@@ -365,7 +365,7 @@ class Connection:
         self.answers = 0
         """The number of responses that this connection has received."""
         self.is_closing = False
-        self.works_for = ""
+        self.worker_cluster_id = ""
         """The id of the cluster that has accepted a worker of this client, or "" if none has."""
         self.feature_level: int | None = None
         """The cluster's feature level according to the latest response, or None before the first response."""
@@ -377,10 +377,10 @@ class Connection:
         self.observer = observer_of(addresses) if world.own_thread else Observer()
         self.outage = outage or Outage()
         self.postponed = Postponed(self.outage, self._portal)
-        self._probe = Probe(self._endpoints, credentials, self.incarnation.precludes_answer)
+        self._probe = Probe(self._endpoints, credentials, self.incarnation.check_response_superseded)
 
     @property
-    def access(self) -> tuple[str, bool]:
+    def access_summary(self) -> tuple[str, bool]:
         """The given endpoints, joined by commas, and whether a token or TLS was configured.
 
         Error messages use both to suggest a command.
@@ -451,7 +451,7 @@ class Connection:
     def is_open(self) -> bool:
         return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
 
-    def brief_wait(self, *, falls_back: bool = False) -> BriefWait:
+    def create_brief_wait(self, *, falls_back: bool = False) -> BriefWait:
         """Create the short time budget within which a block with `fallback` waits for the cluster."""
         return BriefWait(self.outage, falls_back=falls_back, is_simulated=bool(self.observer.outage))
 
@@ -464,12 +464,12 @@ class Connection:
         assert self._portal is not None, "a client without a thread of its own serves only `async with`"
         return self._portal.run(work)
 
-    def leave_blocking(self, leave: Leave, error: BaseException | None) -> None:
-        """Run the exit of a synchronous `with` block on the client's thread. See `Portal.leave`."""
+    def run_exit_blocking(self, leave: Leave, error: BaseException | None) -> None:
+        """Run the exit of a synchronous `with` block on the client's thread. See `Portal.run_exit`."""
         assert self._portal is not None, "a client without a thread of its own serves only `async with`"
-        self._portal.leave(leave, error)
+        self._portal.run_exit(leave, error)
 
-    async def sends_exit(self, leave: Leave, error: BaseException | None) -> bool:
+    async def try_exit_in_background(self, leave: Leave, error: BaseException | None) -> bool:
         """Run the exit of an `async with` block in the background if the block can no longer await it.
 
         Return True if the exit was started in the background. A block cannot await when its coroutine is being closed,
@@ -480,13 +480,13 @@ class Connection:
         if portal is None or not portal.is_open:
             return False
         if isinstance(error, GeneratorExit):
-            portal.send(leave, error)
+            portal.exit_in_background(leave, error)
             return True
-        if isinstance(error, asyncio.CancelledError) and may_wait():
+        if isinstance(error, asyncio.CancelledError) and may_block_this_thread():
             try:
                 await asyncio.sleep(0)
             except (asyncio.CancelledError, GeneratorExit):
-                portal.send(leave, error)
+                portal.exit_in_background(leave, error)
                 raise
         return False
 
@@ -511,7 +511,7 @@ class Connection:
             async for message in call:
                 on_message(message)
         except grpc.aio.AioRpcError as failure:
-            if (reason := error_of_call(failure).reason) in OUT_OF_SERVICE and is_repeatable(failure):
+            if (reason := error_from_rpc(failure).reason) in OUT_OF_SERVICE and is_retryable(failure):
                 self._endpoints.mark_failed(current)
             return reason
         else:
@@ -541,7 +541,7 @@ class Connection:
             request: The request message.
             timeout_s: The timeout for all attempts together.
             mutates: Whether the call changes the cluster's state.
-            renews: Whether the call is a renewal, which gets more attempts (see `attempt_s`).
+            renews: Whether the call is a renewal, which gets more attempts (see `attempt_timeout_s`).
             uncertain_ns: The send time of an earlier call that may already have applied the same request.
 
         Raises:
@@ -590,30 +590,30 @@ class Connection:
         while remaining_s > 0:
             endpoint = self._endpoints.current
             sent_ns = self.world.boottime_ns()
-            within_s = attempt_s(timeout_s, remaining_s, len(self._endpoints), renews=renews)
+            within_s = attempt_timeout_s(timeout_s, remaining_s, len(self._endpoints), renews=renews)
             failure: grpc.aio.AioRpcError | None = None
             error: GarbageTruckError | None
             try:
                 if len(self._endpoints) - len(self._endpoints.learned) > 1:
-                    answer = await attempts.one(self._send_attempt(endpoint, select, request, within_s), sent_ns)
+                    answer = await attempts.run_alone(self._send_attempt(endpoint, select, request, within_s), sent_ns)
                 else:
                     attempt = self._send_attempt(endpoint, select, request, remaining_s)
                     may_give_up = partial(self._may_give_up_on, endpoint)
-                    answer = await attempts.first(attempt, sent_ns, within_s, may_give_up)
-                error = self._error_if_superseded(endpoint, incarnation_of_answer(answer[0]))
+                    answer = await attempts.run_overlapping(attempt, sent_ns, within_s, may_give_up)
+                error = self._error_if_superseded(endpoint, incarnation_from_response(answer[0]))
                 if error is None:
                     return _build_reply(*answer, attempts)
             except grpc.aio.AioRpcError as failed:
-                error = error_of_call(failed)
-                override = self._error_if_superseded(endpoint, incarnation_of_refusal(error))
-                override = override or self._error_if_other_cluster(endpoint, incarnation_of_refusal(error), failures)
+                error = error_from_rpc(failed)
+                override = self._error_if_superseded(endpoint, incarnation_from_error(error))
+                override = override or self._error_if_other_cluster(endpoint, incarnation_from_error(error), failures)
                 error = override or error
                 failure = failed if override is None else None
             # If an attempt was applied, the cluster may have forgotten its request id. A retry would apply it twice.
             unknown = mutates and attempts.uncertain_since_ns is not None
             may_retry = isinstance(error, RequestTooOld) and not unknown
             may_retry |= error.reason in ACCESS_REASONS and self._endpoints.replace_refused_channel(endpoint)
-            if failure is not None and not (may_retry or is_repeatable(failure)):
+            if failure is not None and not (may_retry or is_retryable(failure)):
                 if error.reason in NODE_LOCAL_REASONS | ACCESS_REASONS:
                     self._endpoints.mark_failed(endpoint)  # The next call, perhaps a heartbeat, must try another node.
                 raise final_error(self._add_token_problem(error), unknown=unknown) from failure
@@ -625,8 +625,8 @@ class Connection:
                 break
             await asyncio.sleep(delay_s)
             remaining_s = deadline - loop.time()
-        late = await attempts.rest(deadline - loop.time())
-        if late is not None and not self.incarnation.precludes_answer(late[0]):
+        late = await attempts.wait_for_remaining(deadline - loop.time())
+        if late is not None and not self.incarnation.check_response_superseded(late[0]):
             return _build_reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.note_timeout(last, timeout_s, deadline, renews=renews)
@@ -657,16 +657,16 @@ class Connection:
             if remaining_s < LAST_ATTEMPT_S_MIN:
                 break
             sent_ns = self.world.boottime_ns()
-            within_s = attempt_s(timeout_s, remaining_s, len(self._endpoints))
+            within_s = attempt_timeout_s(timeout_s, remaining_s, len(self._endpoints))
             try:
                 message = await self._send_attempt(endpoint, select, request, within_s)
             except grpc.aio.AioRpcError as failure:
-                error = error_of_call(failure)
-                if not is_repeatable(failure):
+                error = error_from_rpc(failure)
+                if not is_retryable(failure):
                     raise self._add_token_problem(error) from failure
                 self._endpoints.mark_failed(endpoint, silent=isinstance(error, DeadlineExceeded))
                 continue
-            is_superseded = self._error_if_superseded(endpoint, incarnation_of_answer(message)) is not None
+            is_superseded = self._error_if_superseded(endpoint, incarnation_from_response(message)) is not None
             if not is_superseded and not is_from_empty_node(message):
                 return Reply(message, sent_ns, sent_ns)
             self._endpoints.mark_failed(endpoint)
@@ -690,11 +690,13 @@ class Connection:
                 if not endpoint.is_connected():  # Connecting to a frozen node must not use up the whole timeout.
                     await self._connect(endpoint, min(within_s, ATTEMPT_S_MAX))
                 message = await self._send_attempt(endpoint, select, request, within_s)
-                error: GarbageTruckError | None = self._error_if_superseded(endpoint, incarnation_of_answer(message))
+                error: GarbageTruckError | None = self._error_if_superseded(
+                    endpoint, incarnation_from_response(message)
+                )
                 if error is None:
                     return message
             except grpc.aio.AioRpcError as failure:
-                error = self._add_token_problem(error_of_call(failure))
+                error = self._add_token_problem(error_from_rpc(failure))
             self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
             if error.reason in ACCESS_REASONS:
                 self._endpoints.replace_refused_channel(endpoint)
@@ -756,7 +758,7 @@ class Connection:
                 async with asyncio.timeout(within_s):
                     message = await anext(messages)
                 within_s = silence_s_max
-                superseded = self._error_if_superseded(endpoint, incarnation_of_answer(message))
+                superseded = self._error_if_superseded(endpoint, incarnation_from_response(message))
                 if superseded is not None:
                     self._endpoints.mark_failed(endpoint)
                     raise superseded
@@ -771,8 +773,8 @@ class Connection:
             if finite:
                 return
         except grpc.aio.AioRpcError as failure:
-            error = error_of_call(failure)
-            if is_repeatable(failure):
+            error = error_from_rpc(failure)
+            if is_retryable(failure):
                 self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
             raise self._add_token_problem(error) from failure
         except TimeoutError as silence:
@@ -826,7 +828,7 @@ class Connection:
             async with self._probe.interruptible_connect():
                 await check(b"", timeout=grpc_timeout(within_s))
         except grpc.aio.AioRpcError as failure:
-            if is_repeatable(failure):
+            if is_retryable(failure):
                 raise connection_error(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
         if endpoint.address in self._endpoints.learned:  # The address may belong to another cluster by now.
             await self.members.fetch_from(endpoint, deadline - loop.time())
@@ -860,7 +862,7 @@ class Connection:
         if is_learned and incarnation.cluster_id not in ("", self.members.known.cluster_id):
             self._endpoints.remove_learned(endpoint.address)
             return Unavailable(f"{endpoint.address} {NO_MEMBER}")
-        if not self.incarnation.precludes(incarnation):
+        if not self.incarnation.check_superseded(incarnation):
             return None
         return Unavailable(
             f"{endpoint.address} answers for incarnation {incarnation.number} of cluster {incarnation.cluster_id}, "
@@ -953,4 +955,4 @@ def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
 def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
     """Return the errors of the failed items in a batch response, by the items' positions."""
     errors: Sequence[ItemError] = answer.message.errors
-    return {each.index: final_error(error_of_status(each.status), unknown=answer.uncertain) for each in errors}
+    return {each.index: final_error(error_from_status(each.status), unknown=answer.uncertain) for each in errors}

@@ -120,7 +120,7 @@ class Endpoint:
         return self.channel.get_state() is grpc.ChannelConnectivity.READY
 
 
-def addresses_of(endpoints: str | Sequence[str]) -> tuple[str, ...]:
+def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
     """Parse `"host:port,host:port"` or a sequence of `"host:port"` into unique addresses.
 
     Raises `ValueError` if an address is malformed, or if there are none or too many.

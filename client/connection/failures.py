@@ -76,7 +76,7 @@ def effective_status_code(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
     return grpc.StatusCode.UNAVAILABLE if is_broken else error.code()
 
 
-def is_repeatable(failure: "grpc.aio.AioRpcError") -> bool:
+def is_retryable(failure: "grpc.aio.AioRpcError") -> bool:
     """Return True if the failed request may be retried with the same message."""
     return effective_status_code(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
 
@@ -92,7 +92,7 @@ def is_unanswered(error: errors.GarbageTruckError) -> bool:
     return isinstance(error, NO_ANSWER) and error.reason not in TEMPORARY_REFUSALS
 
 
-def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
+def error_from_rpc(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
     """Convert the error of a failed gRPC call to the client's exception."""
     code = int(effective_status_code(error).value[0])
     status = status_pb2.Status(code=code, message=error.details() or error.code().name)
@@ -101,10 +101,10 @@ def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
         if key == DETAILS_KEY and isinstance(value, bytes):
             with suppress(DecodeError):
                 status = status_pb2.Status.FromString(value)
-    return error_of_status(status)
+    return error_from_status(status)
 
 
-def error_of_status(status: status_pb2.Status) -> errors.GarbageTruckError:
+def error_from_status(status: status_pb2.Status) -> errors.GarbageTruckError:
     """Convert the status of a failed call or batch item to the client's exception."""
     info = ErrorInfo()
     retry = RetryInfo()
@@ -137,14 +137,14 @@ def may_have_effect(failure: BaseException) -> bool:
     """Return True if the server may have applied the request despite this failure."""
     if not isinstance(failure, grpc.aio.AioRpcError):
         return True
-    error = error_of_call(failure)
+    error = error_from_rpc(failure)
     if isinstance(error, errors.OutcomeUnknown) or failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return True
     # An error without a reason comes from the transport, which may have failed after it delivered the request.
-    return isinstance(error, errors.Unavailable) and not error.reason and not never_sent(failure)
+    return isinstance(error, errors.Unavailable) and not error.reason and not was_never_sent(failure)
 
 
-def never_sent(error: "grpc.aio.AioRpcError") -> bool:
+def was_never_sent(error: "grpc.aio.AioRpcError") -> bool:
     """Return True if the request certainly did not reach any server."""
     if error.debug_error_string() == NEVER_CONNECTED:  # `not_sent_error` sets this marker.
         return True

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, is_endpoint
-from garbagetruck.client.connection.failures import is_repeatable
+from garbagetruck.client.connection.failures import is_retryable
 from garbagetruck.client.connection.process import CONNECT_S_MAX, PROCESS
 from garbagetruck.client.world import grpc_timeout, monotonic_s
 from garbagetruck.v1.cluster_pb2 import MEMBER_ROLE_VOTER, ListMembersRequest, ListMembersResponse
@@ -161,9 +161,9 @@ class Members:
         except grpc.aio.AioRpcError as failure:
             if not endpoint.is_connected():
                 self._endpoints.remove_learned(endpoint.address)
-            if not wait_for_ready and not is_repeatable(failure):
+            if not wait_for_ready and not is_retryable(failure):
                 self.is_started = False
-            return is_repeatable(failure)
+            return is_retryable(failure)
         before = self.known
         is_other_cluster = before.cluster_id not in ("", response.header.cluster_id)
         if is_other_cluster and endpoint.address.lower() not in self._given_addresses:

@@ -109,7 +109,7 @@ class Outage:
 
     # -- Queries -------------------------------------------------------------------------------------------------------
 
-    def admit(self, timeout: float | None = None) -> None:
+    def raise_if_down(self, timeout: float | None = None) -> None:
         """Raise `Unavailable` if the cluster is down and a new lease should fail fast.
 
         A call with an explicit `timeout` never fails fast.

@@ -1,7 +1,7 @@
 """Runs calls and heartbeats on the client's background thread, where the program cannot block them.
 
 A *portal* passes work from any thread or event loop to that thread, like anyio's `BlockingPortal`. Functions such as
-`blocking` use a portal to turn an asynchronous method into a synchronous one with the same types.
+`make_blocking` use a portal to turn an asynchronous method into a synchronous one with the same types.
 
 - If a caller is interrupted, or finds that the client's thread is stuck, the work that it waits for is cancelled.
 - The exit of a `with` block always runs. If the caller cannot wait for the exit, it runs in the background.
@@ -22,7 +22,14 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
-from garbagetruck.client.connection.process import CHECK_S, PROCESS, ClientThread, is_forked, logger, may_wait
+from garbagetruck.client.connection.process import (
+    CHECK_S,
+    PROCESS,
+    ClientThread,
+    is_forked,
+    logger,
+    may_block_this_thread,
+)
 from garbagetruck.client.connection.tracebacks import ShortTracebacks, short_traceback
 from garbagetruck.client.errors import OutcomeUnknown
 
@@ -164,7 +171,7 @@ class _Bridge:
         self._timer = self._loop.call_later(WAKE_S_MAX, self._check_client_thread)
         if is_forked():
             self._wake_waiters(list(self._waiters), partial(RuntimeError, PROCESS.refusal))
-        elif self._thread is not None and (problem := self._thread.problem()):
+        elif self._thread is not None and (problem := self._thread.describe_if_stuck()):
             stuck = [each for each in self._waiters if hasattr(each, "loop")]
             for job in stuck:
                 job.give_up()
@@ -220,14 +227,14 @@ class Portal:
 
         If the caller stops waiting but the work still succeeds, the client's thread calls `undo` with the result.
         Raises `OutcomeUnknown` if the client's thread is stuck, or if the calling thread must not wait (see
-        `may_wait`).
+        `may_block_this_thread`).
         """
         # A plain lock serves as the event, because a finalizer may call this while any other lock is held.
         ended = threading.Lock()
         ended.acquire()
         job = _Job(awaitable, lambda _: ended.release())
         thread = self._submit([job])
-        if not may_wait():
+        if not may_block_this_thread():
             job.give_up(undo, cancels=False)
             raise OutcomeUnknown(f"{CANNOT_WAIT}, so the call was sent, but its outcome is unknown")
         try:
@@ -240,19 +247,19 @@ class Portal:
         with short_traceback:
             return job.task.result()
 
-    def leave(self, leave: Leave, error: BaseException | None) -> bool | None:
+    def run_exit(self, leave: Leave, error: BaseException | None) -> bool | None:
         """Run the exit of a synchronous `with` block, and wait for it.
 
         Where waiting could block forever, the exit runs in the background instead.
         """
         if waits_for_exit(error):
             return self.run(leave(error))
-        may_wait_briefly = may_wait() and not PROCESS.exits
+        may_wait_briefly = may_block_this_thread() and not PROCESS.exits
         wait_s = CLOSED_GENERATOR_S_MAX if may_wait_briefly else 0.0
-        self.send(leave, error, wait_s=wait_s)
+        self.exit_in_background(leave, error, wait_s=wait_s)
         return None
 
-    def send(self, leave: Leave, error: BaseException | None, *, wait_s: float = 0.0) -> None:
+    def exit_in_background(self, leave: Leave, error: BaseException | None, *, wait_s: float = 0.0) -> None:
         """Start the exit of a `with` block in the background, and wait at most `wait_s` for it. Failures are logged."""
 
         def on_exit_done(job: _Job[Any]) -> None:
@@ -298,7 +305,7 @@ class Portal:
                     yield found[0]
         finally:
             if self.is_open:
-                self.leave(lambda _: _close_iterator(iterator), sys.exception())
+                self.run_exit(lambda _: _close_iterator(iterator), sys.exception())
 
     async def iterate_async(self, iterator: AsyncIterator[T]) -> AsyncGenerator[T, None]:
         """Advance an asynchronous iterator on the client's thread, and yield its items on the current event loop."""
@@ -345,13 +352,13 @@ class Portal:
 
 def waits_for_exit(error: BaseException | None) -> bool:
     """Return True if the current thread may wait for the exit of a synchronous block whose body raised `error`."""
-    return may_wait() and not isinstance(error, GeneratorExit)
+    return may_block_this_thread() and not isinstance(error, GeneratorExit)
 
 
 def _wait_for(ended: threading.Lock, thread: ClientThread) -> None:
     """Block until the lock `ended` is released. Raises `OutcomeUnknown` if the client's thread is stuck."""
     while not ended.acquire(timeout=CHECK_S):
-        if problem := thread.problem():
+        if problem := thread.describe_if_stuck():
             raise OutcomeUnknown(problem)
 
 
@@ -388,7 +395,7 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
         if is_forked():
             return None
         if self._portal.is_open:
-            return self._portal.leave(
+            return self._portal.run_exit(
                 lambda given: self._context.__aexit__(None if given is None else type(given), given, traceback), error
             )
         leaving = self._context.__aexit__(kind, error, traceback)
@@ -426,12 +433,12 @@ def sync_method(
     return cast("SyncMethod[P, S]", call)
 
 
-def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
+def make_blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
     """Build a synchronous method that runs the asynchronous `method` and blocks until it finishes."""
     return sync_method(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
 
 
-def blocking_as(
+def make_blocking_as(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
     wrap: Callable[[Portal, T], S],
     undo: Callable[[Any, T], object] = lambda _wrapped, _result: None,
@@ -448,24 +455,24 @@ def blocking_as(
     return sync_method(method, finish_call)
 
 
-def plain_as(method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]) -> SyncMethod[P, S]:
+def make_wrapping(method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]) -> SyncMethod[P, S]:
     """Build a wrapper method that calls the synchronous `method` and converts the result with `wrap`."""
     return sync_method(method, lambda wrapper, result: wrap(wrapper.portal, result))
 
 
-def iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
+def make_sync_iterator(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
     """Build a synchronous method that returns an iterator where `method` returns an asynchronous iterator."""
     return sync_method(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
 
 
-def entering(
+def make_sync_context(
     method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]],
     wrap: Callable[[Portal, T], S],
     undo: Callable[[Any, T], object],
 ) -> SyncMethod[P, SyncContext[T, S]]:
     """Build a synchronous method that returns a context manager where `method` returns an asynchronous one.
 
-    `wrap` and `undo` apply to the result of entering, as in `blocking_as`.
+    `wrap` and `undo` apply to the result of entering, as in `make_blocking_as`.
     """
     return sync_method(
         method, lambda wrapper, context: SyncContext(wrapper.portal, context, wrap, partial(undo, wrapper.wrapped))

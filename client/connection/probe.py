@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoints
-from garbagetruck.client.connection.failures import error_of_call, is_outage, not_sent_error
+from garbagetruck.client.connection.failures import error_from_rpc, is_outage, not_sent_error
 from garbagetruck.client.connection.process import CONNECT_S_MAX, PROCESS
 from garbagetruck.client.world import grpc_timeout, monotonic_s
 from garbagetruck.v1.cluster_pb2 import ListMembersRequest
@@ -48,7 +48,7 @@ class Probe:
             )
             is_answered = not self._is_superseded(response)
         except grpc.aio.AioRpcError as failure:
-            is_answered = not is_outage(error_of_call(failure))
+            is_answered = not is_outage(error_from_rpc(failure))
         except asyncio.CancelledError:
             # The error is not re-raised: a cancelled task keeps its traceback, which would keep gRPC's threads running.
             PROCESS.connects_until_s = monotonic_s() + CONNECT_S_MAX

@@ -121,10 +121,10 @@ class ClientThread(threading.Thread):
     def stop(self) -> None:
         """Stop the event loop, and wait for the thread to end unless waiting could block forever."""
         self.loop.call_soon_threadsafe(self._stopping.set)
-        while may_wait() and self.is_alive() and not self.problem():
+        while may_block_this_thread() and self.is_alive() and not self.describe_if_stuck():
             self.join(CHECK_S)
 
-    def problem(self) -> str:
+    def describe_if_stuck(self) -> str:
         """Return an error message if the thread is stuck, or "" if the caller should keep waiting.
 
         Call this at least every `CHECK_S` while waiting. Only time during which callers were checking counts as stuck,
@@ -180,7 +180,7 @@ def _describe_program_frame(thread: threading.Thread) -> str | None:
     return ""
 
 
-def may_wait() -> bool:
+def may_block_this_thread() -> bool:
     """Return True if the current thread may block until a call finishes.
 
     The client's thread and gRPC's poller must not, because they execute the calls.
@@ -246,7 +246,7 @@ class _Process:
         exit.
         """
         until_s = monotonic_s() + EXITS_S_MAX
-        while not is_forked() and self.exits and may_wait() and monotonic_s() < until_s:
+        while not is_forked() and self.exits and may_block_this_thread() and monotonic_s() < until_s:
             time.sleep(POLL_S)
 
     def stop_unused_probes(self) -> None:
@@ -254,7 +254,7 @@ class _Process:
 
         Call this before a fork or an exit: a program that has closed its clients expects gRPC to have stopped.
         """
-        if not is_forked() and may_wait():
+        if not is_forked() and may_block_this_thread():
             for stop in self.probe_stoppers.copy():
                 stop()
 
@@ -328,7 +328,7 @@ def _find_green_thread_library() -> str:
     return ""
 
 
-def let_grpc_stop(within_s: float) -> None:
+def wait_for_grpc_threads(within_s: float) -> None:
     """Wait up to `within_s` seconds for gRPC's threads to end."""
     if _grpc_is_running():
         gc.collect()  # gRPC stops when its last object is freed, and that object may be in a reference cycle.
@@ -341,7 +341,7 @@ def let_grpc_stop(within_s: float) -> None:
 
 def _wait_for_grpc_to_stop() -> None:
     """Wait for gRPC's threads to end before a fork, and warn if another library keeps them running."""
-    let_grpc_stop(max(GRPC_STOP_S_MAX, PROCESS.connects_until_s - monotonic_s()))
+    wait_for_grpc_threads(max(GRPC_STOP_S_MAX, PROCESS.connects_until_s - monotonic_s()))
     if _grpc_is_running() and turn_fork_handlers_off():
         logger.warning(
             "another library uses gRPC, and its calls will hang in the forked child, because this client has turned "

@@ -82,7 +82,7 @@ class Holdings:
     async def _acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         self._require_open_session()
         if not tracked.is_admitted:
-            self._caller.connection.outage.admit(timeout)
+            self._caller.connection.outage.raise_if_down(timeout)
         if tracked.asked.request_id:
             await self._registration.acquire(tracked, timeout)
         else:
@@ -215,7 +215,7 @@ class Holdings:
         wait = None
         # If the file may have been cleaned, the program needs the cluster's answer, so the wait is not shortened.
         if tracked.is_scratch and not tracked.may_be_cleaned:
-            wait = connection.brief_wait()
+            wait = connection.create_brief_wait()
         await connection.postponed.send(
             partial(self._release_block_lease, tracked), ticket=tracked.asked.ticket, wait=wait
         )
@@ -342,7 +342,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
             return
         if self._caller.connection.is_open:
             leave = partial(self._holdings.exit_block, self._tracked, keep_resource=self._keep_resource)
-            if not await self._caller.connection.sends_exit(leave, error):
+            if not await self._caller.connection.try_exit_in_background(leave, error):
                 await leave(error)
         elif error is None and not self._tracked.lease.lost.is_given_back:
             raise self._tracked.lease.loss()

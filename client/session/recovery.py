@@ -22,10 +22,10 @@ from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.keeps import TOKEN_COUNTER_BITS
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, split_into_batches
 from garbagetruck.client.calls.services import Resources
-from garbagetruck.client.connection import Incarnation, final_error, incarnation_of_answer, incarnation_of_refusal
+from garbagetruck.client.connection import Incarnation, final_error, incarnation_from_error, incarnation_from_response
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL
-from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.client.errors import (
     CleanupConflict,
     GarbageTruckError,
@@ -108,8 +108,8 @@ class Recovery:
         answer = await LeaseCalls(self.caller).renew_many(
             [each.lease.id for each in leases], 0.0, self.call_timeout_s()
         )
-        incarnation = incarnation_of_answer(answer.message)
-        refused = {each.index: error_of_status(each.status) for each in answer.message.errors}
+        incarnation = incarnation_from_response(answer.message)
+        refused = {each.index: error_from_status(each.status) for each in answer.message.errors}
         requests: dict[TrackedLease, LeaseRequest] = {}
         for position, tracked in enumerate(leases):
             if (error := refused.get(position)) is None:
@@ -169,12 +169,12 @@ class Recovery:
             with self.leaked.acquiring(*(each.request_id for each in items)):
                 answer = await LeaseCalls(self.caller).acquire_many(items, self.call_timeout_s())
             # Each batch is recorded immediately, so that it is not acquired again if the next batch fails.
-            incarnation = incarnation_of_answer(answer.message)
+            incarnation = incarnation_from_response(answer.message)
             for tracked, item, result in zip(leases[start:], items, answer.message.results, strict=False):
                 if result.HasField("lease"):
                     failure = self._handle_grant(tracked, item, result.lease, incarnation) or failure
                 else:
-                    error = final_error(error_of_status(result.error), unknown=answer.uncertain)
+                    error = final_error(error_from_status(result.error), unknown=answer.uncertain)
                     failure = self._handle_refusal(tracked, item, error) or failure
         return failure
 
@@ -214,7 +214,7 @@ def follows_restore(end: GarbageTruckError, lease: Lease) -> bool:
 
     This is for leases without a session. A session detects a restore from its heartbeats.
     """
-    return incarnation_of_refusal(end).number > lease.fencing_token >> TOKEN_COUNTER_BITS
+    return incarnation_from_error(end).number > lease.fencing_token >> TOKEN_COUNTER_BITS
 
 
 def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_later: bool) -> LeaseRequest | None:

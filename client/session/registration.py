@@ -29,8 +29,8 @@ from garbagetruck.client.connection import (
     UNKNOWN_INCARNATION,
     Incarnation,
     Reply,
-    incarnation_of_answer,
-    incarnation_of_refusal,
+    incarnation_from_error,
+    incarnation_from_response,
     item_errors,
 )
 from garbagetruck.client.connection.caller import Caller
@@ -124,7 +124,7 @@ class Registration:
         """Open the session on the cluster. Raises the same errors as `Sessions.open`."""
         answer = await self._calls.call_open(self.holder, self._state.ttl, None, ticket=self.ticket)
         self._recovery = self._create_recovery(answer.message.session.id)
-        self._last_synced = (self.session_id, incarnation_of_answer(answer.message))
+        self._last_synced = (self.session_id, incarnation_from_response(answer.message))
         self._state.note_renewal(answer.first_sent_ns, answer.message.session.remaining_ms)
         self.stream.ensure_open(self.session_id)
 
@@ -154,7 +154,7 @@ class Registration:
                 except (SessionEnded, SessionNotFound) as error:
                     await self._replace_session(error)
                     continue
-                incarnation = incarnation_of_answer(answer.message)
+                incarnation = incarnation_from_response(answer.message)
                 if self._is_synced(self.session_id, incarnation):
                     break
                 try:
@@ -185,7 +185,7 @@ class Registration:
 
     def _was_restored(self, error: SessionEnded | SessionNotFound) -> bool:
         """Return True if the error shows that a restore has lost the session."""
-        return isinstance(error, SessionNotFound) and incarnation_of_refusal(error).follows(self._last_synced[1])
+        return isinstance(error, SessionNotFound) and incarnation_from_error(error).follows(self._last_synced[1])
 
     def _has_expired(self, error: SessionEnded | SessionNotFound) -> bool:
         """Return True if the error shows that the session has expired, rather than being closed or lost in a
@@ -194,7 +194,7 @@ class Registration:
         if isinstance(error, SessionEnded):
             return error.metadata.get("end_reason") == "expired"
         # The session ended so long ago that the cluster forgot it. The recovery finds out how its leases ended.
-        return incarnation_of_refusal(error) == self._last_synced[1]
+        return incarnation_from_error(error) == self._last_synced[1]
 
     def _may_replace(self, error: SessionEnded | SessionNotFound) -> bool:
         if self._was_restored(error):
@@ -361,7 +361,7 @@ class Registration:
         """Release the leases in batches, and stop tracking those that are gone."""
         for batch in batched(unused, BATCH_ITEMS_MAX):
             answer = await self._lease_calls.release_many([each.lease.id for each in batch], within_s)
-            if not self._is_synced(self.session_id, incarnation_of_answer(answer.message)):
+            if not self._is_synced(self.session_id, incarnation_from_response(answer.message)):
                 return  # The cluster was restored. The next heartbeat must recover the leases first.
             refused = item_errors(answer)
             for position, tracked in enumerate(batch):
@@ -392,7 +392,7 @@ class Registration:
                 self._leases.keeps.forget((self._caller.namespace, tracked.asked.resource))
             if answer.message.lease.kept or answer.message.lease.contains_kept:
                 tracked.asked = replace(tracked.asked, cleanup=None)  # A restore may lose the existing keep too.
-            tracked.incarnation = incarnation_of_answer(answer.message)
+            tracked.incarnation = incarnation_from_response(answer.message)
             is_synced = self._is_synced(session_id, tracked.incarnation)
             tracked.lease = self._leases.attach(answer, self._state.deadline, renewed=is_synced)
             self._state.tracked[tracked.lease.id] = tracked
@@ -482,7 +482,7 @@ class Registration:
             return self._state.resumes and error.metadata.get("end_reason") == SESSION_EXPIRED
         # An earlier release may have been applied and the resource cleaned, so that release must not be undone.
         may_be_held = is_first or tracked.wish is Wish.KEEP
-        return may_be_held and (self._state.resumes or incarnation_of_refusal(error).follows(tracked.incarnation))
+        return may_be_held and (self._state.resumes or incarnation_from_error(error).follows(tracked.incarnation))
 
     async def _recover_before_release(self, tracked: TrackedLease, within_s: float) -> None:
         """Acquire a missing lease again, so that its release can be retried."""

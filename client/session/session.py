@@ -323,7 +323,7 @@ class Session(Openable):
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        self._caller.connection.outage.admit()
+        self._caller.connection.outage.raise_if_down()
         return await self.start()
 
     async def start(self) -> Self:
@@ -344,7 +344,9 @@ class Session(Openable):
     ) -> None:
         if is_forked() or self._holdings.has_crashed:
             return
-        if await self._caller.connection.sends_exit(lambda given: self.__aexit__(kind, given, traceback), error):
+        if await self._caller.connection.try_exit_in_background(
+            lambda given: self.__aexit__(kind, given, traceback), error
+        ):
             return
         try:
             if self._caller.connection.is_open:

@@ -33,7 +33,7 @@ from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
 from garbagetruck.client.connection.caller import build_message, seconds
 from garbagetruck.client.connection.outage import BriefWait, NoAnswerInTime
 from garbagetruck.client.connection.portal import CANNOT_WAIT
-from garbagetruck.client.connection.process import is_forked, may_wait
+from garbagetruck.client.connection.process import is_forked, may_block_this_thread
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     GarbageTruckError,
@@ -828,7 +828,7 @@ class Temporary(ShortTracebacks, ABC):
     # -- The block -----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
-        if not may_wait():
+        if not may_block_this_thread():
             raise RuntimeError(f"{CANNOT_WAIT}, and so cannot begin a block")
         _run_without_loop(self._enter(is_async=False))
         return self
@@ -878,7 +878,7 @@ class Temporary(ShortTracebacks, ABC):
     async def _try_lease_quickly(self, lease: Callable[[], Awaitable[None]], *, falls_back: bool) -> bool:
         """Call `lease` with a time limit of about a second, and return False if the cluster did not respond in time."""
         held_before = len(self._held)
-        self._brief_wait = self._leasing.caller.connection.brief_wait(falls_back=falls_back)
+        self._brief_wait = self._leasing.caller.connection.create_brief_wait(falls_back=falls_back)
         try:
             await lease()
         except NoAnswerInTime as error:
@@ -947,15 +947,15 @@ class Temporary(ShortTracebacks, ABC):
             return
         thing = self._held[-1]
         # The disk is never accessed on the client's thread, where a hanging disk would stop the heartbeats.
-        may_check_disk = not thing.is_part and may_wait()
+        may_check_disk = not thing.is_part and may_block_this_thread()
         if may_check_disk and thing.block and places.is_name_gone(thing.place):
             thing.block.note_moved_away(kept_as=self._is_kept_as)
         # The final steps are chosen here, because a call in another task can change its stage during the exit.
         ending = self._plan_final_steps(error) if self._calls or self._takes_over else None
         leave = partial(self._leave, ending)
         if not self._is_async:
-            connection.leave_blocking(leave, error)
-        elif not await connection.sends_exit(leave, error):
+            connection.run_exit_blocking(leave, error)
+        elif not await connection.try_exit_in_background(leave, error):
             await connection.run(leave(error))
 
     def _plan_final_steps(self, error: BaseException | None) -> Callable[[], Awaitable[None]]:
@@ -1059,7 +1059,7 @@ class New(Temporary):
             await self._begin_scratch(location)
             return
         if not self._is_kept_as:  # the copy for `keep_as` saves finished work, so it never fails fast
-            self._leasing.caller.connection.outage.admit()
+            self._leasing.caller.connection.outage.raise_if_down()
         await self._create_in_root(location)
 
     async def _begin_scratch(self, location: str) -> None:
@@ -1106,7 +1106,7 @@ class New(Temporary):
         describe_inaccessible = partial(
             places.describe_inaccessible_folder,
             for_folders=self._is_folder,
-            access=self._leasing.caller.connection.access,
+            access=self._leasing.caller.connection.access_summary,
         )
         try:
             found = await self._run(self._leasing.find_folder(asked, for_folders=self._is_folder))
@@ -1125,7 +1125,7 @@ class New(Temporary):
 
     async def _lease_and_create(self, folder: Folder) -> None:
         found = folder.found
-        access = self._leasing.caller.connection.access
+        access = self._leasing.caller.connection.access_summary
         if problem := places.describe_cleaner_problem(
             found, for_folders=self._is_folder, owner=folder.owner, access=access
         ):
@@ -1166,7 +1166,7 @@ class Existing(Temporary):
     @override
     async def _begin(self) -> None:
         if self._ticket:
-            self._leasing.caller.connection.outage.admit()
+            self._leasing.caller.connection.outage.raise_if_down()
             await self._lease_owner(None)
             return
         for passed in places.places_passed_through(places.parse_location(self._location, "path")):
@@ -1183,7 +1183,7 @@ class Existing(Temporary):
         if around is not None and around.join(connection):
             await self._use_scratch(around, asked, is_part=location != around.path)
         else:
-            connection.outage.admit()
+            connection.outage.raise_if_down()
             await self._lease_owner(asked)
         self._held[-1].scratch = around
 

@@ -359,7 +359,7 @@ class _Worker:
                 continue
             failures.record_success()
             backoff = CallBackoff(world.random)
-            self._client.works_for = response.header.cluster_id
+            self._client.worker_cluster_id = response.header.cluster_id
             if not accepted and self._offer.on_ready is not None:
                 self._offer.on_ready()
             accepted = True

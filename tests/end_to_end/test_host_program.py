@@ -210,11 +210,11 @@ def test_blocked_poller_counts_as_stuck(truck, monkeypatch):
     free = threading.Event()
     poller = on_poller(lambda: free.wait())  # noqa: PLW0108 - a frame of this file
     try:
-        until(lambda: "test_host_program.py" in process.PROCESS.thread.problem())
+        until(lambda: "test_host_program.py" in process.PROCESS.thread.describe_if_stuck())
     finally:
         free.set()
         poller.join()
-    until(lambda: not process.PROCESS.thread.problem())
+    until(lambda: not process.PROCESS.thread.describe_if_stuck())
 
 
 @pytest.mark.parametrize("fails", [False, True])

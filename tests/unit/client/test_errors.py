@@ -8,7 +8,7 @@ from google.rpc import status_pb2
 
 import garbagetruck
 from garbagetruck.client import errors
-from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.v1 import error_pb2
 from tests.unit.client.fake_cluster import refusal
 
@@ -21,7 +21,7 @@ def test_every_status_has_a_class() -> None:
 
 @pytest.mark.parametrize("reason", REASONS)
 def test_a_reason_becomes_its_class_and_keeps_its_name(reason: str) -> None:
-    error = error_of_status(refusal(grpc.StatusCode.FAILED_PRECONDITION, reason, metadata={"state": "claimed"}))
+    error = error_from_status(refusal(grpc.StatusCode.FAILED_PRECONDITION, reason, metadata={"state": "claimed"}))
     assert type(error) is errors.BY_REASON[reason]
     assert error.reason == reason
     assert error.metadata == {"state": "claimed"}
@@ -38,47 +38,49 @@ def test_own_error_has_the_reason_of_its_class_if_that_has_only_one():
         "",
     ]
     assert errors.invalid("ttl", "is bad").reason == "INVALID_ARGUMENT"
-    assert error_of_status(status_pb2.Status(code=7)).reason == ""  # a proxy's refusal is no node's
+    assert error_from_status(status_pb2.Status(code=7)).reason == ""  # a proxy's refusal is no node's
 
 
 def test_advice_is_an_attribute():
     advising = refusal(grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND", metadata={"advice": "namespace set"})
-    assert error_of_status(advising).advice == "namespace set"
-    assert error_of_status(refusal(grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND")).advice == ""
+    assert error_from_status(advising).advice == "namespace set"
+    assert error_from_status(refusal(grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND")).advice == ""
 
 
 def test_retry_info_becomes_seconds() -> None:
     status = refusal(grpc.StatusCode.FAILED_PRECONDITION, "RESOURCE_BEING_CLEANED", retry_after_ms=1_500)
-    assert error_of_status(status).retry_after_s == 1.5
+    assert error_from_status(status).retry_after_s == 1.5
 
 
 def test_no_retry_info_is_none_and_not_zero() -> None:
-    assert error_of_status(refusal(grpc.StatusCode.FAILED_PRECONDITION, "RESOURCE_BEING_CLEANED")).retry_after_s is None
+    assert (
+        error_from_status(refusal(grpc.StatusCode.FAILED_PRECONDITION, "RESOURCE_BEING_CLEANED")).retry_after_s is None
+    )
 
 
 def test_bad_request_names_the_fields() -> None:
     status = refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT", fields={"ttl_ms": "must be above 0"})
-    assert error_of_status(status).violations == (errors.FieldViolation("ttl_ms", "must be above 0"),)
+    assert error_from_status(status).violations == (errors.FieldViolation("ttl_ms", "must be above 0"),)
 
 
 def test_unknown_reason_falls_back_to_status_code() -> None:
-    assert type(error_of_status(refusal(grpc.StatusCode.NOT_FOUND, "SHINY_NOT_FOUND"))) is errors.NotFound
+    assert type(error_from_status(refusal(grpc.StatusCode.NOT_FOUND, "SHINY_NOT_FOUND"))) is errors.NotFound
 
 
 def test_foreign_error_domain_is_ignored() -> None:
     status = refusal(grpc.StatusCode.UNKNOWN, "NO_LEADER")
     status.details[0].value = status.details[0].value.replace(b"garbagetruck", b"someoneelses")
-    assert type(error_of_status(status)) is errors.OutcomeUnknown
+    assert type(error_from_status(status)) is errors.OutcomeUnknown
 
 
 def test_unreadable_details_are_ignored() -> None:
     status = refusal(grpc.StatusCode.NOT_FOUND, "LEASE_NOT_FOUND")
     status.details[0].value = b"\xff\xff\xff"
-    assert type(error_of_status(status)) is errors.NotFound
+    assert type(error_from_status(status)) is errors.NotFound
 
 
 def test_invalid_status_code_is_unknown_outcome() -> None:
-    assert type(error_of_status(status_pb2.Status(code=99))) is errors.OutcomeUnknown
+    assert type(error_from_status(status_pb2.Status(code=99))) is errors.OutcomeUnknown
 
 
 def test_error_categories_are_disjoint() -> None:

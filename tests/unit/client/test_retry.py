@@ -26,12 +26,12 @@ def test_zero_retry_after_still_backs_off() -> None:
 
 
 def test_single_endpoint_first_gets_half_the_timeout() -> None:
-    assert connection.attempt_s(30.0, 30.0, 1) == 15.0
-    assert connection.attempt_s(5.0, 2.4, 1) == 2.4
+    assert connection.attempt_timeout_s(30.0, 30.0, 1) == 15.0
+    assert connection.attempt_timeout_s(5.0, 2.4, 1) == 2.4
 
 
 def test_endpoints_share_timeout_within_bounds() -> None:
-    assert connection.attempt_s(6.0, 6.0, 3) == 1.5
-    assert connection.attempt_s(60.0, 60.0, 3) == connection.ATTEMPT_S_MAX
-    assert connection.attempt_s(0.3, 0.3, 3) == connection.ATTEMPT_S_MIN
-    assert connection.attempt_s(4.5, 0.1, 3) == 0.1
+    assert connection.attempt_timeout_s(6.0, 6.0, 3) == 1.5
+    assert connection.attempt_timeout_s(60.0, 60.0, 3) == connection.ATTEMPT_S_MAX
+    assert connection.attempt_timeout_s(0.3, 0.3, 3) == connection.ATTEMPT_S_MIN
+    assert connection.attempt_timeout_s(4.5, 0.1, 3) == 0.1
