@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.client.connection.caller import hiding
+from garbagetruck.client.connection.caller import hide_attributes
 from garbagetruck.client.errors import LeaseLost
 from garbagetruck.client.records import CleanupArgument, LeaseState, LeaseSummary
-from garbagetruck.client.records.translate import record_of
+from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.v1 import lease_pb2
 
 CLOCK_CHECK_S_MAX = 1.0
@@ -78,7 +78,7 @@ class Deadline:
         self._ttl_changed_ns = self._boottime_ns()
 
 
-@hiding("set", "give_back", "is_in_doubt")
+@hide_attributes("set", "give_back", "is_in_doubt")
 class Lost:
     """A flag that is set when a lease or session ends although its holder has not released it.
 
@@ -202,7 +202,7 @@ class Described:
     @property
     def record(self) -> LeaseSummary:
         if self._decoded is None:
-            self._decoded = record_of(LeaseSummary, lease_pb2.Lease.FromString(self._encoded))
+            self._decoded = record_from_message(LeaseSummary, lease_pb2.Lease.FromString(self._encoded))
         return self._replaced or self._decoded
 
     @record.setter
@@ -212,7 +212,7 @@ class Described:
         self.is_active = record.state is LeaseState.ACTIVE
 
 
-@hiding("described", "deadline", "loss", "wrapped")
+@hide_attributes("described", "deadline", "loss", "wrapped")
 @dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
 class HeldLease:
     """The base class of `Lease` and `SyncLease`, with the properties that they share.

@@ -19,7 +19,7 @@ from typing_extensions import override
 from garbagetruck.client.calls.leases import One
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.calls.snapshots import Snapshots
-from garbagetruck.client.connection.caller import Listing, Page, declared, hiding
+from garbagetruck.client.connection.caller import Listing, Page, declare_attribute, hide_attributes
 from garbagetruck.client.connection.credentials import Tls, Token
 from garbagetruck.client.connection.portal import (
     Portal,
@@ -264,7 +264,7 @@ class SyncSnapshots(SyncWrapper[Snapshots]):
     """Download a snapshot in parts. See `Snapshots.save`."""
 
 
-@hiding("portal", "wrapped")
+@hide_attributes("portal", "wrapped")
 class SyncSession(SyncWrapper[Session]):
     """An open session, which renews all its leases with one background heartbeat. Get one from `SyncTruck.session`."""
 
@@ -396,7 +396,7 @@ class SyncSessionContext(SyncContext[Session, SyncSession]):
         return self.__enter__()
 
 
-@hiding("portal", "wrapped")
+@hide_attributes("portal", "wrapped")
 class SyncTruck(SyncWrapper[Truck]):
     """A synchronous client for one namespace of a cluster. Get one from `connect_sync`. All threads can share it.
 
@@ -407,17 +407,17 @@ class SyncTruck(SyncWrapper[Truck]):
 
     # `__init__` sets these six attributes. They are declared here so that `create_autospec` finds them on the class.
     # Both places have the docstring, because Pyright reads this one and Jedi the other.
-    sessions = declared(SyncSessions)
+    sessions = declare_attribute(SyncSessions)
     """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
-    resources = declared(SyncResources)
+    resources = declare_attribute(SyncResources)
     """Calls that look up resources, put holds on them, or stop tracking them."""
-    cleanups = declared(SyncCleanups)
+    cleanups = declare_attribute(SyncCleanups)
     """Calls that look up, retry, pause and resume cleanups."""
-    namespaces = declared(SyncNamespaces)
+    namespaces = declare_attribute(SyncNamespaces)
     """Calls that look up, create, configure and delete namespaces."""
-    snapshots = declared(SyncSnapshots)
+    snapshots = declare_attribute(SyncSnapshots)
     """Calls that create, list, verify and download the cluster's backups."""
-    access = declared(SyncAccess)
+    access = declare_attribute(SyncAccess)
     """Calls that show this client's permissions, and check a grants file."""
 
     def __init__(self, portal: Portal, truck: Truck) -> None:

@@ -23,7 +23,15 @@ from garbagetruck.client.connection import (
     Incarnation,
     incarnation_from_response,
 )
-from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, declared, hiding, seconds
+from garbagetruck.client.connection.caller import (
+    Caller,
+    Listing,
+    Openable,
+    declare_attribute,
+    hide_attributes,
+    read_consistency,
+    to_seconds,
+)
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.client.connection.outage import Outage, read_fail_fast, shared_outage
@@ -31,7 +39,12 @@ from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnkn
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration, OneCleanup
 from garbagetruck.client.records.overview import ClusterStatus, Event, Handler, Member
-from garbagetruck.client.records.translate import cluster_status, event_type_value, record_of, records_of
+from garbagetruck.client.records.translate import (
+    cluster_status_from_response,
+    event_type_to_proto,
+    record_from_message,
+    records_from_messages,
+)
 from garbagetruck.client.session import Session
 from garbagetruck.client.temporary import TemporaryCalls
 from garbagetruck.client.temporary.blocks import Temporary
@@ -50,7 +63,7 @@ SILENCE_S_MAX = 30.0
 """How long `watch` waits for the next response before it reconnects. A healthy node sends one every 10 seconds."""
 
 
-@hiding("attach", "keeps", "leasing", "note_release", "register_anew")
+@hide_attributes("attach", "keeps", "leasing", "note_release", "register_anew")
 class Truck(Leases, TemporaryCalls, Openable):
     """An asyncio client for one namespace of a cluster. Get one from `connect`.
 
@@ -63,17 +76,17 @@ class Truck(Leases, TemporaryCalls, Openable):
 
     # `__init__` sets these six attributes. They are declared here so that `create_autospec` finds them on the class.
     # Both places have the docstring, because Pyright reads this one and Jedi the other.
-    sessions = declared(Sessions)
+    sessions = declare_attribute(Sessions)
     """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
-    resources = declared(Resources)
+    resources = declare_attribute(Resources)
     """Calls that look up resources, put holds on them, or stop tracking them."""
-    cleanups = declared(Cleanups)
+    cleanups = declare_attribute(Cleanups)
     """Calls that look up, retry, pause and resume cleanups."""
-    namespaces = declared(Namespaces)
+    namespaces = declare_attribute(Namespaces)
     """Calls that look up, create, configure and delete namespaces."""
-    snapshots = declared(Snapshots)
+    snapshots = declare_attribute(Snapshots)
     """Calls that create, list, verify and download the cluster's backups."""
-    access = declared(Access)
+    access = declare_attribute(Access)
     """Calls that show this client's permissions, and check a grants file."""
 
     def __init__(self, caller: Caller) -> None:
@@ -159,7 +172,7 @@ class Truck(Leases, TemporaryCalls, Openable):
                 async with session.lease("uploads/42", cleanup="file:path=42.jpg"):
                     ...  # 42.jpg is protected until this block ends
         """
-        return Session(self._caller, self, holder=holder, ttl=seconds(ttl, "ttl"), resume=resume)
+        return Session(self._caller, self, holder=holder, ttl=to_seconds(ttl, "ttl"), resume=resume)
 
     async def work(
         self,
@@ -232,7 +245,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         answer = await self._caller.read(
             lambda stubs: stubs.cleanup.ListHandlers, timeout, cleanup_pb2.ListHandlersRequest
         )
-        return records_of(Handler, answer.message.handlers)
+        return records_from_messages(Handler, answer.message.handlers)
 
     async def inspect_targets(
         self, cleanups: Sequence[OneCleanup], *, names_only: bool = False, timeout: float | None = None
@@ -263,7 +276,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             timeout: The time limit in seconds. The default is the client's.
         """
         answer = await self._caller.read(lambda stubs: stubs.cluster.GetStatus, timeout, cluster_pb2.GetStatusRequest)
-        return cluster_status(answer.message)
+        return cluster_status_from_response(answer.message)
 
     async def members(self, *, stale: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
         """List the nodes of the cluster, sorted by id.
@@ -276,9 +289,9 @@ class Truck(Leases, TemporaryCalls, Openable):
             lambda stubs: stubs.cluster.ListMembers,
             timeout,
             cluster_pb2.ListMembersRequest,
-            consistency=consistency(stale=stale),
+            consistency=read_consistency(stale=stale),
         )
-        return records_of(Member, answer.message.members)
+        return records_from_messages(Member, answer.message.members)
 
     async def add_member(
         self,
@@ -319,7 +332,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             cluster_pb2.AddMemberRequest,
             member=cluster_pb2.Member(id=member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id),
         )
-        return record_of(Member, answer.message.member)
+        return record_from_message(Member, answer.message.member)
 
     async def remove_member(self, member_id: str, *, timeout: float | None = None) -> Member:
         """Remove a node from the cluster. `members` still lists the node until it has stopped voting.
@@ -340,7 +353,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         answer = await self._caller.mutate(
             lambda stubs: stubs.cluster.RemoveMember, timeout, cluster_pb2.RemoveMemberRequest, member_id=member_id
         )
-        return record_of(Member, answer.message.member)
+        return record_from_message(Member, answer.message.member)
 
     async def transfer_leadership(self, to: str = "", *, timeout: float | None = None) -> str:
         """Make another node the leader.
@@ -389,18 +402,18 @@ class Truck(Leases, TemporaryCalls, Openable):
         Raises:
             InvalidArgument: During iteration, if `types` contains an unknown type.
         """
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.event.ListEvents,
             timeout,
-            lambda: self._caller.request(
+            lambda: self._caller.build_request(
                 event_pb2.ListEventsRequest,
-                consistency=consistency(stale=stale),
+                consistency=read_consistency(stale=stale),
                 all_namespaces=all_namespaces,
                 resource=resource,
-                types=list(map(event_type_value, types)),
+                types=list(map(event_type_to_proto, types)),
                 actor=actor,
             ),
-            lambda answer: records_of(Event, answer.message.events),
+            lambda answer: records_from_messages(Event, answer.message.events),
             page_size,
         )
 
@@ -432,12 +445,12 @@ class Truck(Leases, TemporaryCalls, Openable):
             InvalidArgument: `types` contains an unknown type.
         """
         loop = asyncio.get_running_loop()
-        request = self._caller.request(
+        request = self._caller.build_request(
             event_pb2.WatchRequest,
             from_index=from_index,
             all_namespaces=all_namespaces,
             resource=resource,
-            types=list(map(event_type_value, types)),
+            types=list(map(event_type_to_proto, types)),
         )
         failing_since: float | None = None
         incarnation = UNKNOWN_INCARNATION
@@ -462,7 +475,7 @@ class Truck(Leases, TemporaryCalls, Openable):
                         if answering.number:
                             incarnation = answering
                         for event in response.events:
-                            yield record_of(Event, event)
+                            yield record_from_message(Event, event)
                         request.from_index = response.next_index
             except Unauthenticated:
                 # If the stream was accepted at first, the token has been rotated. The next stream sends the new token.
@@ -531,7 +544,7 @@ def connect(
         namespace = namespace or os.environ.get("GARBAGETRUCK_NAMESPACE", "")
     credentials = Credentials(token=token, tls=tls)
     addresses = parse_endpoints(endpoints)
-    timeout_s = seconds(timeout, "timeout")
+    timeout_s = to_seconds(timeout, "timeout")
     fail_fast = read_fail_fast(fail_fast)
     world = world or real_world()
     if world.own_thread:

@@ -18,7 +18,7 @@ from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client.errors import invalid
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration
-from garbagetruck.client.records.translate import milliseconds
+from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.client.shared import SHARED
 from garbagetruck.testing import messages
 from garbagetruck.testing.clients import Clients
@@ -185,7 +185,7 @@ class Cluster:
         await asyncio.to_thread(self._advance, duration, asyncio.get_running_loop())
 
     def _advance(self, duration: Duration, loop: asyncio.AbstractEventLoop | None) -> None:
-        duration_ms = milliseconds(duration, "duration")
+        duration_ms = to_milliseconds(duration, "duration")
         clients = self._clients
         if not 0 <= duration_ms <= ADVANCE_MS_MAX:
             raise invalid("duration", f"is {duration!r}; time only goes forward, by at most 100 years")

@@ -1,4 +1,4 @@
-"""Reads and writes the values of --cleanup: the text form, and JSON."""
+"""Parses and formats the values of --cleanup, which are either `HANDLER:key=value` text or JSON."""
 
 import dataclasses
 import json
@@ -13,27 +13,38 @@ from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.output.advice import quoted
 from garbagetruck.client import Cleanup, PendingCleanup, Resource, Story
-from garbagetruck.client.records.cleanup_text import cleanup_of_text, text_of_cleanup
+from garbagetruck.client.records.cleanup_text import format_cleanup_text, parse_cleanup_text
 
 CLEANUP_JSON = '{"handler":"file","path":"uploads/42"}'
 NEEDS_HANDLER = f'--cleanup as JSON needs a "handler", as in {CLEANUP_JSON}'
 _ANOTHER_PARAMETER = re.compile(r",\s*(path|root|bucket|key|prefix|upload_id)=")
-"""Matches a second parameter inside a value. Those of `sql` are not listed, since none of them is optional."""
+"""Matches a second parameter that was typed into a value by mistake, as in `s3:bucket=media,key=a`.
+
+The `sql` handler's parameters are not listed: all of them are required, so such a mistake is rejected anyway.
+"""
 
 
-def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
+def _reject_duplicate_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
-        raise ValueError(f"{Counter(key for key, _ in pairs).most_common(1)[0][0]!r} is given twice")
+        duplicate, _count = Counter(key for key, _ in pairs).most_common(1)[0]
+        raise ValueError(f"{duplicate!r} is given twice")
     return fields
 
 
-STRICT_JSON = json.JSONDecoder(object_pairs_hook=_unique)
-"""Refuses a repeated key. Only the last would count, and what the others name would never be cleaned."""
+STRICT_JSON = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys)
+"""A JSON decoder that rejects duplicate keys.
+
+The standard decoder keeps only the last value, so the targets named by the other values would never be cleaned.
+"""
 
 
 def read_cleanups(given: object) -> list[Cleanup]:
-    """Read the text form, JSON, what `resource get -o json` prints as `cleanup` or `steps`, or a list of such."""
+    """Parse one value of --cleanup, or a list of values, into cleanups.
+
+    A value is `HANDLER:key=value` text or JSON. The `cleanup` and `steps` fields from `resource get -o json` are
+    accepted too.
+    """
     match given:
         case str() if given.lstrip().startswith(("{", "[")):
             try:
@@ -43,8 +54,8 @@ def read_cleanups(given: object) -> list[Cleanup]:
         case str():
             return [_cleanup_from_text(given)]
         case {"handler": handler, "parameters": dict(nested), **others}:
-            if strays := [key for key in others if key not in {"target", "done", "outcome"}]:
-                raise UsageError(f'--cleanup has {strays[0]!r} beside "parameters"; move it inside, or remove it')
+            if unknown_keys := [key for key in others if key not in {"target", "done", "outcome"}]:
+                raise UsageError(f'--cleanup has {unknown_keys[0]!r} beside "parameters"; move it inside, or remove it')
             return [_cleanup_from_json(handler, nested)]
         case dict():
             flat = dict(given)
@@ -55,7 +66,7 @@ def read_cleanups(given: object) -> list[Cleanup]:
 
 
 def _cleanup_from_text(text: str) -> Cleanup:
-    cleanup = cleanup_of_text(text)
+    cleanup = parse_cleanup_text(text)
     if cleanup is None or not cleanup.parameters:
         raise UsageError(
             f"--cleanup {text!r}: write HANDLER:key=value, as in file:path=uploads/42; further parameters go before "
@@ -64,7 +75,8 @@ def _cleanup_from_text(text: str) -> Cleanup:
     *others, (key, value) = cleanup.parameters.items()
     parts = _ANOTHER_PARAMETER.split(value)
     if parts[1:]:
-        meant = dict([*others, (key, parts[0]), *zip(parts[1::2], parts[2::2], strict=True)])
+        embedded_parameters = zip(parts[1::2], parts[2::2], strict=True)
+        meant = dict([*others, (key, parts[0]), *embedded_parameters])
         raise UsageError(
             f"--cleanup {text!r}: {parts[1]}= would be a part of {key}; for more than one parameter write "
             f"{quoted(cleanup_argument(Cleanup(cleanup.handler, **meant)))}; "
@@ -76,8 +88,8 @@ def _cleanup_from_text(text: str) -> Cleanup:
 
 
 def cleanup_argument(cleanup: Cleanup) -> str:
-    """The value of --cleanup that `read_cleanups` reads as this cleanup."""
-    text = text_of_cleanup(cleanup)
+    """Format a cleanup as a value of --cleanup, which `read_cleanups` parses back into the same cleanup."""
+    text = format_cleanup_text(cleanup)
     if cleanup.parameters and text and not _ANOTHER_PARAMETER.search(text.partition(":")[2]):
         return text
     is_flat = "handler" not in cleanup.parameters
@@ -85,21 +97,25 @@ def cleanup_argument(cleanup: Cleanup) -> str:
     return json.dumps({"handler": cleanup.handler, **parameters}, ensure_ascii=False)
 
 
-def about(invocation: Invocation, resource: str, cleanups: Iterable[Cleanup]) -> Invocation:
-    """Make the advised commands name this resource and its cleanups."""
+def with_resource_context(invocation: Invocation, resource: str, cleanups: Iterable[Cleanup]) -> Invocation:
+    """Return a copy of the invocation whose suggested commands will name this resource and these cleanups."""
     return dataclasses.replace(invocation, resource=resource, cleanups=tuple(map(cleanup_argument, cleanups)))
 
 
 def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:
+    """Return the record's cleanups, one for each step. The list is empty if the record has no cleanup."""
     if record is None or record.cleanup is None:
         return []
     return [each.cleanup for each in record.steps] or [record.cleanup]
 
 
-def kept_cleanups(story: Story) -> list[Cleanup]:
-    """Empty unless a keep stops the story's resource: a later use of a kept name may have another target."""
-    is_stopped = any(each.kind in (Wait.KEPT, Wait.CONTAINS_KEPT) for each in story.obstacles)
-    return cleanups_in(story.resource) if is_stopped else []
+def cleanups_blocked_by_keep(story: Story) -> list[Cleanup]:
+    """Return the resource's cleanups if a keep is blocking them, and otherwise an empty list.
+
+    If the cleanups are not blocked, the name may have been reused for another target than the one that was kept.
+    """
+    is_blocked_by_keep = any(each.kind in (Wait.KEPT, Wait.CONTAINS_KEPT) for each in story.obstacles)
+    return cleanups_in(story.resource) if is_blocked_by_keep else []
 
 
 def _cleanup_from_json(handler: object, parameters: dict[Any, Any]) -> Cleanup:

@@ -25,7 +25,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import CleanupArgument
-from garbagetruck.client.records.translate import cleanup_message, cleanups_of
+from garbagetruck.client.records.translate import cleanup_message, parse_cleanup_argument
 from garbagetruck.v1.access_pb2 import WhoAmIRequest
 from garbagetruck.v1.lease_pb2 import GetLeaseRequest
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse, Place
@@ -241,7 +241,7 @@ class Keeps:
             earlier_token=kept.token,
             earlier_lease_id=kept.lease_id,
             resource=name if len(name.encode()) <= RESOURCE_BYTES_MAX else "",
-            cleanups=[cleanup_message(each) for each in cleanups_of(kept.cleanup)],
+            cleanups=[cleanup_message(each) for each in parse_cleanup_argument(kept.cleanup)],
             ticket=kept.ticket,
             place=kept.place,
         )

@@ -27,10 +27,10 @@ from garbagetruck.client.connection.caller import (
     Listing,
     Service,
     build_message,
-    consistency,
-    hiding,
+    hide_attributes,
     on_client_thread,
-    seconds,
+    read_consistency,
+    to_seconds,
 )
 from garbagetruck.client.connection.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
 from garbagetruck.client.connection.failures import error_from_status
@@ -54,7 +54,13 @@ from garbagetruck.client.records import (
     LeaseState,
     LeaseSummary,
 )
-from garbagetruck.client.records.translate import cleanups_of, milliseconds, record_of, records_of, write_cleanup
+from garbagetruck.client.records.translate import (
+    parse_cleanup_argument,
+    record_from_message,
+    records_from_messages,
+    to_milliseconds,
+    write_cleanup,
+)
 from garbagetruck.client.world import own_holder, user_at_host
 from garbagetruck.v1 import lease_pb2
 
@@ -71,7 +77,7 @@ logger = logger_of("leases")
 grace_logger = logger_of("grace")
 
 
-@hiding("attach", "register_anew", "note_release")
+@hide_attributes("attach", "register_anew", "note_release")
 class Leases(ShortTracebacks):
     """The calls of a `Truck` that acquire, renew, release and read the leases of one namespace.
 
@@ -286,7 +292,7 @@ class Leases(ShortTracebacks):
             LeaseEnded: A single lease was given, and it has ended.
             LeaseNotFound: A single lease was given, and the cluster does not know it.
         """
-        ttl = seconds(ttl, "ttl")
+        ttl = to_seconds(ttl, "ttl")
         if isinstance(leases, One):
             return await self._renew_one(lease_id_of(leases), ttl, timeout)
         results: list[float | GarbageTruckError] = []
@@ -469,7 +475,7 @@ class Leases(ShortTracebacks):
             lambda stubs: stubs.lease.GetLease,
             timeout,
             lease_pb2.GetLeaseRequest,
-            consistency=consistency(stale=stale),
+            consistency=read_consistency(stale=stale),
             lease_id=lease_id,
         )
         return self._held.build_lease(answer.message.lease, answer.sent_ns)
@@ -496,12 +502,12 @@ class Leases(ShortTracebacks):
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout for each page, in seconds. None uses the client's default.
         """
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.lease.ListLeases,
             timeout,
-            lambda: self._caller.request(
+            lambda: self._caller.build_request(
                 lease_pb2.ListLeasesRequest,
-                consistency=consistency(stale=stale),
+                consistency=read_consistency(stale=stale),
                 resource=resource,
                 holder=holder,
                 session_id=session_id,
@@ -522,13 +528,13 @@ class Leases(ShortTracebacks):
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout for each page, in seconds. None uses the client's default.
         """
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.lease.ListHolders,
             timeout,
-            lambda: self._caller.request(
-                lease_pb2.ListHoldersRequest, consistency=consistency(stale=stale), holder=holder
+            lambda: self._caller.build_request(
+                lease_pb2.ListHoldersRequest, consistency=read_consistency(stale=stale), holder=holder
             ),
-            lambda answer: records_of(Holder, answer.message.holders),
+            lambda answer: records_from_messages(Holder, answer.message.holders),
             page_size,
         )
 
@@ -566,7 +572,7 @@ class Leases(ShortTracebacks):
     async def _renew_one(self, lease_id: str, ttl: Duration, timeout: float | None) -> float:
         with self._held.noting_loss(lease_id), self._held.renewing(lambda: [lease_id], ttl):
             # A renewal with a new TTL is never batched, because the order of such calls decides when the lease ends.
-            options = (("ttl_ms", milliseconds(ttl, "ttl_ms")),)
+            options = (("ttl_ms", to_milliseconds(ttl, "ttl_ms")),)
             answer = await send(self._caller, RENEW, lease_id, timeout, options, alone=bool(ttl) or not lease_id)
         return self._held.note_renewal(lease_id, answer.sent_ns, answer.message.remaining_ms, changed=bool(ttl))
 
@@ -583,7 +589,7 @@ class Leases(ShortTracebacks):
                 self._held.note_loss(lease_id, error)
                 results.append(error)
         unknown = (ids[position] for position, error in refused.items() if isinstance(error, OutcomeUnknown))
-        self._held.note_uncertain_renewal(unknown, answer.first_sent_ns, milliseconds(ttl, "ttl_ms"))
+        self._held.note_uncertain_renewal(unknown, answer.first_sent_ns, to_milliseconds(ttl, "ttl_ms"))
         return results
 
 
@@ -671,7 +677,7 @@ class HeldLeases:
         The lease's deadline does not change.
         """
         self._leases.pop(lease.id, None)
-        lease.described.record = record_of(LeaseSummary, message)
+        lease.described.record = record_from_message(LeaseSummary, message)
         self._leases[lease.id] = lease
 
     def note_renewal(self, lease_id: str, sent_ns: int, remaining_ms: int, *, changed: bool) -> float:
@@ -691,7 +697,7 @@ class HeldLeases:
     def renewing(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
         """Wrap a renewal. If its outcome is unknown, assume that a shorter `ttl` was applied to these leases."""
         sent_ns = self._boottime_ns()
-        ttl_ms = milliseconds(ttl, "ttl_ms")
+        ttl_ms = to_milliseconds(ttl, "ttl_ms")
         try:
             yield
         except (OutcomeUnknown, asyncio.CancelledError):
@@ -794,7 +800,7 @@ class LeaseCalls(Service):
             lease_ids=ids,
             holder=holder,
             page_token=page_token,
-            ttl_ms=milliseconds(ttl, "ttl_ms"),
+            ttl_ms=to_milliseconds(ttl, "ttl_ms"),
         )
 
     async def release(
@@ -900,12 +906,12 @@ def _build_item(
     Only non-empty fields are assigned, which takes half the time of passing all fields to the constructor.
     """
     item = lease_pb2.AcquireItem()
-    cleanups = cleanups_of(cleanup)
+    cleanups = parse_cleanup_argument(cleanup)
     for each in cleanups:
         write_cleanup(each, item.cleanup if len(cleanups) == 1 else item.cleanups.add())
     if grace is not None:
-        item.grace_ms = milliseconds(grace, "grace_ms")
-    item.ttl_ms = milliseconds(ttl, "ttl_ms")
+        item.grace_ms = to_milliseconds(grace, "grace_ms")
+    item.ttl_ms = to_milliseconds(ttl, "ttl_ms")
     if isinstance(unkeep := fields["unkeep"], str) and unkeep:
         if unkeep != "all":
             field_path = f"{at}.unkeep" if at else "unkeep"

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
 from garbagetruck.client.connection import Reply, item_errors
-from garbagetruck.client.connection.caller import Listing, Service, build_message, consistency, hiding
+from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, read_consistency
 from garbagetruck.client.errors import FeatureNotBuilt, FieldViolation, GarbageTruckError, InvalidArgument, invalid
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import (
@@ -35,12 +35,12 @@ from garbagetruck.client.records.overview import (
 )
 from garbagetruck.client.records.story import Story
 from garbagetruck.client.records.translate import (
-    cleanup_outcome_value,
-    milliseconds,
-    record_of,
-    records_of,
-    resource_state_value,
-    verdict_value,
+    cleanup_outcome_to_proto,
+    record_from_message,
+    records_from_messages,
+    resource_state_to_proto,
+    to_milliseconds,
+    verdict_to_proto,
 )
 from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
@@ -56,7 +56,7 @@ PAGE_ROWS_MAX = 1_000
 logger = logger_of("cleanups")
 
 
-@hiding("call_open", "call_renew")
+@hide_attributes("call_open", "call_renew")
 class Sessions(Service):
     """The low-level calls for the sessions of one namespace, available as `truck.sessions`.
 
@@ -82,7 +82,7 @@ class Sessions(Service):
             OutcomeUnknown: The request was sent but not answered in time, so it may have been applied.
         """
         answer = await self.call_open(holder, ttl, timeout)
-        return record_of(SessionRecord, answer.message.session)
+        return record_from_message(SessionRecord, answer.message.session)
 
     async def renew(self, session_id: str, *, timeout: float | None = None) -> float:
         """Renew a session, and with it all its leases.
@@ -171,10 +171,10 @@ class Sessions(Service):
             lambda stubs: stubs.session.GetSession,
             timeout,
             session_pb2.GetSessionRequest,
-            consistency=consistency(stale=stale),
+            consistency=read_consistency(stale=stale),
             session_id=session_id,
         )
-        return record_of(SessionRecord, answer.message.session)
+        return record_from_message(SessionRecord, answer.message.session)
 
     def list(
         self, *, holder: str = "", page_size: int = 0, stale: bool = False, timeout: float | None = None
@@ -187,13 +187,13 @@ class Sessions(Service):
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout for each page, in seconds. None uses the client's default.
         """
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.session.ListSessions,
             timeout,
-            lambda: self._caller.request(
-                session_pb2.ListSessionsRequest, consistency=consistency(stale=stale), holder=holder
+            lambda: self._caller.build_request(
+                session_pb2.ListSessionsRequest, consistency=read_consistency(stale=stale), holder=holder
             ),
-            lambda answer: records_of(SessionRecord, answer.message.sessions),
+            lambda answer: records_from_messages(SessionRecord, answer.message.sessions),
             page_size,
         )
 
@@ -212,7 +212,7 @@ class Sessions(Service):
             session_pb2.OpenSessionRequest,
             request_id=request_id,
             holder=holder,
-            ttl_ms=milliseconds(ttl, "ttl_ms"),
+            ttl_ms=to_milliseconds(ttl, "ttl_ms"),
             resumes=bool(replaces),
             ticket=ticket,
         )
@@ -220,12 +220,12 @@ class Sessions(Service):
     async def call_renew(self, session_id: str, timeout: float | None) -> Reply[session_pb2.RenewSessionResponse]:
         """Renew a session, and return the raw response with its send times. For internal use."""
         caller = self._caller
-        request = caller.request(session_pb2.RenewSessionRequest, session_id=session_id)
+        request = caller.build_request(session_pb2.RenewSessionRequest, session_id=session_id)
         request.request_id = caller.world.new_request_id()
         return await caller.connection.call(
             lambda stubs: stubs.session.RenewSession,
             request,
-            timeout_s=caller.within_s(timeout),
+            timeout_s=caller.resolve_timeout_s(timeout),
             mutates=True,
             renews=True,
         )
@@ -249,10 +249,10 @@ class Resources(Service):
             lambda stubs: stubs.resource.GetResource,
             timeout,
             resource_pb2.GetResourceRequest,
-            consistency=consistency(stale=stale),
+            consistency=read_consistency(stale=stale),
             resource=resource,
         )
-        return record_of(Resource, answer.message.resource)
+        return record_from_message(Resource, answer.message.resource)
 
     def list(
         self,
@@ -285,15 +285,15 @@ class Resources(Service):
             page = answer.message
             if search and page.resources and not page.searched:  # An older node ignores `search`, and lists everything.
                 raise FeatureNotBuilt(f"node {page.header.node_id} cannot search; upgrade it to version 0.3")
-            return records_of(Resource, page.resources)
+            return records_from_messages(Resource, page.resources)
 
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.resource.ListResources,
             timeout,
-            lambda: self._caller.request(
+            lambda: self._caller.build_request(
                 resource_pb2.ListResourcesRequest,
-                consistency=consistency(stale=stale),
-                states=map(resource_state_value, states),
+                consistency=read_consistency(stale=stale),
+                states=map(resource_state_to_proto, states),
                 name_prefix=name_prefix,
                 labels=labels,
                 search=search,
@@ -333,7 +333,7 @@ class Resources(Service):
             FeatureNotEnabled: `duration` was given, and a node of the cluster is too old for it.
             GarbageTruckError: A node older than version 0.4 ignored `duration`, and placed the hold without an end.
         """
-        duration_ms = 0 if duration is None else milliseconds(duration, "duration")
+        duration_ms = 0 if duration is None else to_milliseconds(duration, "duration")
         if duration is not None and duration_ms <= 0:
             raise invalid("duration", f"is {duration!r}; give at least a millisecond, or None for an indefinite hold")
         answer = await self._caller.mutate(
@@ -423,10 +423,10 @@ class Resources(Service):
             lambda stubs: stubs.resource.Explain,
             timeout,
             resource_pb2.ExplainRequest,
-            consistency=consistency(stale=stale),
+            consistency=read_consistency(stale=stale),
             resource=resource,
         )
-        return record_of(Story, answer.message)
+        return record_from_message(Story, answer.message)
 
     async def bound_stories(self, age: Duration, *, timeout: float | None = None) -> None:
         """Set how long the whole cluster remembers cleaned resources, ended leases and sessions, and failures.
@@ -441,7 +441,7 @@ class Resources(Service):
             lambda stubs: stubs.resource.BoundStories,
             timeout,
             resource_pb2.BoundStoriesRequest,
-            age_ms=milliseconds(age, "age"),
+            age_ms=to_milliseconds(age, "age"),
         )
 
 
@@ -467,10 +467,10 @@ class Cleanups(Service):
             lambda stubs: stubs.cleanup.GetCleanup,
             timeout,
             cleanup_pb2.GetCleanupRequest,
-            consistency=consistency(stale=stale),
+            consistency=read_consistency(stale=stale),
             resource=resource,
         )
-        return record_of(PendingCleanup, answer.message.cleanup)
+        return record_from_message(PendingCleanup, answer.message.cleanup)
 
     def list(  # noqa: PLR0913  # Each filter is a keyword argument.
         self,
@@ -512,25 +512,25 @@ class Cleanups(Service):
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout for each page, in seconds. None uses the client's default.
         """
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.cleanup.ListCleanups,
             timeout,
-            lambda: self._caller.request(
+            lambda: self._caller.build_request(
                 cleanup_pb2.ListCleanupsRequest,
                 all_namespaces=all_namespaces,
-                consistency=consistency(stale=stale),
-                states=map(resource_state_value, states),
+                consistency=read_consistency(stale=stale),
+                states=map(resource_state_to_proto, states),
                 handler=handler,
                 name_prefix=name_prefix,
                 error_contains=error_contains,
-                orphaned_for_ms=milliseconds(orphaned_for, "orphaned_for_ms"),
+                orphaned_for_ms=to_milliseconds(orphaned_for, "orphaned_for_ms"),
                 resource=resource,
                 target=target,
-                outcomes=map(cleanup_outcome_value, outcomes),
+                outcomes=map(cleanup_outcome_to_proto, outcomes),
                 since_wall_ms=_to_wall_ms(since),
                 until_wall_ms=_to_wall_ms(until),
             ),
-            lambda answer: records_of(PendingCleanup, answer.message.cleanups),
+            lambda answer: records_from_messages(PendingCleanup, answer.message.cleanups),
             page_size,
             reach=lambda response: (response.record_since_ms, response.record_since_wall_ms),
         )
@@ -607,7 +607,7 @@ class Cleanups(Service):
                 ) from error
             if names and not answer.message.with_causes:
                 raise FeatureNotBuilt("the node cannot search by cause; upgrade it to version 0.4, or use another node")
-            page = record_of(History, answer.message)
+            page = record_from_message(History, answer.message)
             rows += page.rows
             page_token = page.next_page_token
             if not page_token or len(rows) == limit:
@@ -647,15 +647,15 @@ class Cleanups(Service):
                 raise FeatureNotBuilt(f"node {page.header.node_id} cannot preview by label; upgrade it to version 0.4")
             if with_timers and not page.with_timers and not page.next_page_token:
                 logger.warning("node %s is older than version 0.4, so its preview lacks timers", page.header.node_id)
-            return records_of(PendingCleanup, page.cleanups)
+            return records_from_messages(PendingCleanup, page.cleanups)
 
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.cleanup.Preview,
             timeout,
-            lambda: self._caller.request(
+            lambda: self._caller.build_request(
                 cleanup_pb2.PreviewRequest,
-                consistency=consistency(stale=stale),
-                within_ms=milliseconds(within, "within_ms"),
+                consistency=read_consistency(stale=stale),
+                within_ms=to_milliseconds(within, "within_ms"),
                 with_timers=with_timers,
                 labels=dict(labels or {}),
             ),
@@ -753,7 +753,7 @@ class Cleanups(Service):
             timeout,
             cleanup_pb2.SettleRequest,
             resource=resource,
-            verdict=verdict_value(verdict),
+            verdict=verdict_to_proto(verdict),
             reason=reason,
             actor=actor,
             generation=generation,
@@ -811,7 +811,7 @@ class Cleanups(Service):
             lambda stubs: stubs.cleanup.BatchSettle,
             timeout,
             cleanup_pb2.BatchSettleRequest,
-            verdict=verdict_value(verdict),
+            verdict=verdict_to_proto(verdict),
             reason=reason,
             actor=actor,
             items=[
@@ -916,7 +916,7 @@ class Cleanups(Service):
         answer = await self._caller.mutate(
             lambda stubs: stubs.cleanup.AcceptStores, timeout, cleanup_pb2.AcceptStoresRequest, handlers=handlers
         )
-        return records_of(AcceptedStores, answer.message.handlers)
+        return records_from_messages(AcceptedStores, answer.message.handlers)
 
     async def set_fleet_brake(
         self,
@@ -955,7 +955,7 @@ def _to_wall_ms(moment: dt.datetime | None) -> int:
     """
     if moment is None:
         return 0
-    return max(1, milliseconds(moment.timestamp(), "since"))
+    return max(1, to_milliseconds(moment.timestamp(), "since"))
 
 
 class Namespaces(Service):
@@ -977,9 +977,9 @@ class Namespaces(Service):
             timeout,
             namespace_pb2.NamespaceServiceGetRequest,
             namespace=name,
-            consistency=consistency(stale=stale),
+            consistency=read_consistency(stale=stale),
         )
-        return record_of(Namespace, answer.message.namespace)
+        return record_from_message(Namespace, answer.message.namespace)
 
     def list(self, *, page_size: int = 0, stale: bool = False, timeout: float | None = None) -> Listing[Namespace]:
         """List all namespaces, ordered by name.
@@ -989,13 +989,13 @@ class Namespaces(Service):
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout for each page, in seconds. None uses the client's default.
         """
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.namespace.List,
             timeout,
-            lambda: self._caller.request(
-                namespace_pb2.NamespaceServiceListRequest, consistency=consistency(stale=stale)
+            lambda: self._caller.build_request(
+                namespace_pb2.NamespaceServiceListRequest, consistency=read_consistency(stale=stale)
             ),
-            lambda answer: records_of(Namespace, answer.message.namespaces),
+            lambda answer: records_from_messages(Namespace, answer.message.namespaces),
             page_size,
         )
 
@@ -1109,7 +1109,7 @@ class Access(Service):
             Unauthenticated: The node enforces access control, and the client has no valid token or certificate.
         """
         answer = await self._caller.read(lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest)
-        return record_of(Identity, answer.message)
+        return record_from_message(Identity, answer.message)
 
     async def check(self, content: bytes, *, timeout: float | None = None) -> GrantsCheck:
         """Report how a new grants file would affect the existing leases, without changing anything.
@@ -1124,4 +1124,4 @@ class Access(Service):
         answer = await self._caller.read(
             lambda stubs: stubs.access.CheckGrants, timeout, access_pb2.CheckGrantsRequest, content=content
         )
-        return record_of(GrantsCheck, answer.message)
+        return record_from_message(GrantsCheck, answer.message)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from garbagetruck.client.connection.caller import Listing, Service
 from garbagetruck.client.errors import OutcomeUnknown
-from garbagetruck.client.records.translate import record_of, records_of
+from garbagetruck.client.records.translate import record_from_message, records_from_messages
 from garbagetruck.v1 import cluster_pb2
 
 PATIENCE_S_DEFAULT = 600.0
@@ -119,7 +119,7 @@ class Snapshots(Service):
                     raise
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
-                return record_of(Snapshot, answer.message.snapshot)
+                return record_from_message(Snapshot, answer.message.snapshot)
 
     def list(self, *, page_size: int = 0, timeout: float | None = None) -> Listing[Snapshot]:
         """List the stored snapshots of all nodes, the most up-to-date first.
@@ -133,11 +133,11 @@ class Snapshots(Service):
             StorageRefused: The storage refused the request.
             Unavailable: The cluster or the storage is unreachable.
         """
-        return self._caller.listing(
+        return self._caller.build_listing(
             lambda stubs: stubs.cluster.ListSnapshots,
             timeout,
             cluster_pb2.ListSnapshotsRequest,
-            lambda answer: records_of(Snapshot, answer.message.snapshots),
+            lambda answer: records_from_messages(Snapshot, answer.message.snapshots),
             page_size,
         )
 
@@ -156,7 +156,7 @@ class Snapshots(Service):
             StorageRefused: The storage refused the request.
             Unavailable: The node or the storage is unreachable, or the stream broke. A broken stream is not retried.
         """
-        request = self._caller.request(cluster_pb2.VerifySnapshotRequest, snapshot_id=snapshot_id)
+        request = self._caller.build_request(cluster_pb2.VerifySnapshotRequest, snapshot_id=snapshot_id)
         responses = self._caller.connection.stream(
             lambda stubs: stubs.cluster.VerifySnapshot,
             request,
@@ -165,7 +165,7 @@ class Snapshots(Service):
         )
         async with aclosing(responses):
             async for each in responses:
-                yield record_of(SnapshotCheck, each)
+                yield record_from_message(SnapshotCheck, each)
                 if each.done:
                     return
 

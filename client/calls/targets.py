@@ -11,7 +11,7 @@ from typing import NamedTuple
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import FeatureNotBuilt, ServerFault
 from garbagetruck.client.records import Cleanup, OneCleanup
-from garbagetruck.client.records.translate import cleanups_of, write_cleanup
+from garbagetruck.client.records.translate import parse_cleanup_argument, write_cleanup
 from garbagetruck.v1 import resource_pb2
 
 ITEMS_PER_REQUEST_MAX = 1_000
@@ -70,7 +70,7 @@ async def inspect_targets(
     caller: Caller, given: Sequence[OneCleanup], timeout: float | None, *, names_only: bool
 ) -> Inspection:
     """Look up the cleanups' targets in as many requests as needed. See `Truck.inspect_targets`."""
-    cleanups = cleanups_of(given)
+    cleanups = parse_cleanup_argument(given)
     inspection = Inspection()
     is_sendable = [_is_valid_utf8(each) for each in cleanups]
     sent = list(compress(cleanups, is_sendable))
@@ -78,7 +78,10 @@ async def inspect_targets(
         request = _build_request(sent[len(inspection) : len(inspection) + ITEMS_PER_REQUEST_MAX], names_only=names_only)
         try:
             answer = await caller.connection.call(
-                lambda stubs: stubs.resource.InspectTargets, request, timeout_s=caller.within_s(timeout), mutates=False
+                lambda stubs: stubs.resource.InspectTargets,
+                request,
+                timeout_s=caller.resolve_timeout_s(timeout),
+                mutates=False,
             )
         except FeatureNotBuilt as error:
             raise FeatureNotBuilt("the node cannot inspect targets; upgrade every node to version 0.3") from error

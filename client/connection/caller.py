@@ -57,7 +57,7 @@ def build_message(at: str, make: Callable[P, MadeT], *args: P.args, **kwargs: P.
         raise invalid(field_path, _describe_rejected_value(make, name, value, error)) from error
 
 
-def seconds(duration: Any, field: str) -> float:
+def to_seconds(duration: Any, field: str) -> float:
     """Convert a `Duration` (a number, a string or a `timedelta`) to seconds.
 
     Raises `InvalidArgument` for `field` if the value is not a duration.
@@ -190,7 +190,7 @@ class Caller:
     def world(self) -> World:
         return self.connection.world
 
-    def request(self, make: Callable[P, RequestT], *args: P.args, **kwargs: P.kwargs) -> RequestT:
+    def build_request(self, make: Callable[P, RequestT], *args: P.args, **kwargs: P.kwargs) -> RequestT:
         """Build a request, and fill in this caller's namespace unless `namespace` or `all_namespaces` is given."""
         has_namespace = "namespace" in cast("type[Message]", make).DESCRIPTOR.fields_by_name
         if has_namespace and not kwargs.get("namespace") and not kwargs.get("all_namespaces"):
@@ -206,10 +206,10 @@ class Caller:
         **kwargs: P.kwargs,
     ) -> Reply[ResponseT]:
         """Build and send a request that changes the cluster's state, adding a request id if it has none."""
-        request = self.request(make, *args, **kwargs)
+        request = self.build_request(make, *args, **kwargs)
         if not request.request_id:
             request.request_id = self.world.new_request_id()
-        return await self.connection.call(select, request, timeout_s=self.within_s(timeout), mutates=True)
+        return await self.connection.call(select, request, timeout_s=self.resolve_timeout_s(timeout), mutates=True)
 
     async def read(
         self,
@@ -220,10 +220,10 @@ class Caller:
         **kwargs: P.kwargs,
     ) -> Reply[ResponseT]:
         """Build and send a read-only request."""
-        request = self.request(make, *args, **kwargs)
-        return await self.connection.call(select, request, timeout_s=self.within_s(timeout), mutates=False)
+        request = self.build_request(make, *args, **kwargs)
+        return await self.connection.call(select, request, timeout_s=self.resolve_timeout_s(timeout), mutates=False)
 
-    def listing(
+    def build_listing(
         self,
         select: Unary[MessageT, ResponseT],
         timeout: float | None,
@@ -248,15 +248,15 @@ class Caller:
         async def fetch_page(size: int, token: str) -> Page[ItemT]:
             paged = request()
             paged.MergeFrom(build_message("", type(paged), page_size=size, page_token=token))
-            reply = await self.connection.call(select, paged, timeout_s=self.within_s(timeout), mutates=False)
+            reply = await self.connection.call(select, paged, timeout_s=self.resolve_timeout_s(timeout), mutates=False)
             next_page_token = cast("_PageResponse", reply.message).next_page_token
             return Page(items(reply), next_page_token, *reach(reply.message))
 
         return Listing(fetch_page, page_size)
 
-    def within_s(self, timeout: float | None) -> float:
+    def resolve_timeout_s(self, timeout: float | None) -> float:
         """Return `timeout` in seconds, or the default timeout if it is None."""
-        return self.timeout_s if timeout is None else seconds(timeout, "timeout")
+        return self.timeout_s if timeout is None else to_seconds(timeout, "timeout")
 
     async def require_level(self, level: int, feature: str, timeout: float | None) -> float:
         """Check that the cluster has reached feature level `level`, and return the seconds left of `timeout`.
@@ -264,7 +264,7 @@ class Caller:
         Raises `FeatureNotEnabled` otherwise, because an older node would silently ignore the field named by `feature`.
         """
         refuse_if_forked()
-        within_s = self.within_s(timeout)
+        within_s = self.resolve_timeout_s(timeout)
         if (self.connection.feature_level or 0) >= level:
             return within_s
         loop = asyncio.get_running_loop()
@@ -347,7 +347,7 @@ def on_client_thread(method: MethodT) -> MethodT:
     return cast("MethodT", run_on_client_thread)
 
 
-def hiding(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
+def hide_attributes(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
     """Return a class decorator that hides these internal attributes from `dir`, and so from interactive completion."""
 
     def decorate(kind: Any) -> Any:
@@ -357,7 +357,7 @@ def hiding(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
     return decorate
 
 
-def declared(kind: type[ItemT]) -> ItemT:
+def declare_attribute(kind: type[ItemT]) -> ItemT:
     """Return a class-level placeholder for an attribute of type `kind` that `__init__` sets.
 
     `unittest.mock.create_autospec` only finds attributes that exist on the class.
@@ -365,6 +365,6 @@ def declared(kind: type[ItemT]) -> ItemT:
     return cast("ItemT", kind)
 
 
-def consistency(*, stale: bool) -> header_pb2.ReadConsistency.ValueType:
+def read_consistency(*, stale: bool) -> header_pb2.ReadConsistency.ValueType:
     """Return the API's read consistency for the `stale` argument of a call."""
     return header_pb2.READ_CONSISTENCY_STALE if stale else header_pb2.READ_CONSISTENCY_LINEARIZABLE

@@ -131,7 +131,7 @@ async def send(
     `item` is an `AcquireItem` or a lease id. With `alone`, the item is never batched.
     """
     refuse_if_forked()
-    within_s = caller.within_s(timeout)
+    within_s = caller.resolve_timeout_s(timeout)
     level = caller.connection.feature_level
     size_bytes = len(item) if isinstance(item, str) else item.ByteSize()
     if alone or size_bytes > ITEM_BYTES_MAX or (level is not None and level < kind.feature_level):
@@ -159,7 +159,9 @@ async def _send_unary(
     *,
     uncertain_ns: int | None = None,
 ) -> Reply[ResponseT]:
-    request = caller.request(getattr(lease_pb2, f"{kind.method}Request"), **kind.unary_fields(item), **dict(options))
+    request = caller.build_request(
+        getattr(lease_pb2, f"{kind.method}Request"), **kind.unary_fields(item), **dict(options)
+    )
     request.request_id = request.request_id or caller.world.new_request_id()
     return await caller.connection.call(
         lambda stubs: getattr(stubs.lease, kind.method),
@@ -280,7 +282,7 @@ class _Lane:
         within_s = await caller.require_level(kind.feature_level, "coalescing", within_s)
         fields = {kind.items_field: [each.item for each in calls], **dict(self._options)}
         make = getattr(lease_pb2, f"Batch{kind.method}Request")
-        request = caller.request(make, request_id=caller.world.new_request_id(), **fields)
+        request = caller.build_request(make, request_id=caller.world.new_request_id(), **fields)
 
         def prepare_attempt(stubs: Stubs) -> Any:
             """Return the RPC for the next attempt, after removing the cancelled items from the request.

@@ -20,7 +20,7 @@ Only this form has `=` before the first colon, so no text matches both.
 """
 
 
-def cleanup_of_text(text: str) -> Cleanup | None:
+def parse_cleanup_text(text: str) -> Cleanup | None:
     """Parse a cleanup from text. Return None if the text is malformed or contains a parameter twice."""
     if found := _SHORT_FORM.fullmatch(text):
         parameters = {found["key"]: found["value"]} if found["key"] else {}
@@ -34,11 +34,11 @@ def cleanup_of_text(text: str) -> Cleanup | None:
     return None
 
 
-def text_of_cleanup(cleanup: Cleanup) -> str:
+def format_cleanup_text(cleanup: Cleanup) -> str:
     """Format a cleanup as text. Return "" if that is impossible, for example because two values contain a comma."""
     pairs = [f"{key}={value}" for key, value in sorted(cleanup.parameters.items())]
     # Only the last parameter may contain a comma or a colon, so such a parameter goes last. Otherwise `path` does.
     pairs.sort(key=lambda pair: ("," in pair or ":" in pair, pair.startswith("path=")))
     before_colon = ",".join([cleanup.handler, *pairs[:-1]])
     text = f"{before_colon}:{pairs[-1]}" if pairs else before_colon
-    return text if cleanup_of_text(text) == cleanup else ""
+    return text if parse_cleanup_text(text) == cleanup else ""

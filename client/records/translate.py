@@ -19,10 +19,10 @@ from garbagetruck.base.kinds import LeaseKind, of_older_lease
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.client import records
-from garbagetruck.client.connection.caller import build_message, seconds
+from garbagetruck.client.connection.caller import build_message, to_seconds
 from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
 from garbagetruck.client.records import overview
-from garbagetruck.client.records.cleanup_text import cleanup_of_text
+from garbagetruck.client.records.cleanup_text import parse_cleanup_text
 from garbagetruck.client.records.history import HistoryRow
 from garbagetruck.client.records.story import Story
 from garbagetruck.v1 import (
@@ -41,18 +41,18 @@ RecordT = TypeVar("RecordT")
 # -- Requests ----------------------------------------------------------------------------------------------------------
 
 
-def milliseconds(duration: records.Duration, field: str) -> int:
+def to_milliseconds(duration: records.Duration, field: str) -> int:
     """Convert a duration to whole milliseconds.
 
     Raises `InvalidArgument` for `field` if the result does not fit in an int64. The server checks the actual limits.
     """
-    scaled = seconds(duration, field) * MS_PER_S
+    scaled = to_seconds(duration, field) * MS_PER_S
     if abs(scaled) <= INT64_MAX:
         return round(scaled)
     raise invalid(field, f"{duration!r} is not a duration in seconds")
 
 
-def cleanups_of(given: records.CleanupArgument) -> tuple[records.Cleanup, ...]:
+def parse_cleanup_argument(given: records.CleanupArgument) -> tuple[records.Cleanup, ...]:
     """Convert a `cleanup` argument in any of its forms to a tuple of `Cleanup`.
 
     Raises `InvalidArgument` if malformed.
@@ -69,7 +69,7 @@ def cleanups_of(given: records.CleanupArgument) -> tuple[records.Cleanup, ...]:
 def _parse_one_cleanup(given: object) -> records.Cleanup:
     if isinstance(given, records.Cleanup):
         return given
-    if isinstance(given, str) and (found := cleanup_of_text(given)):
+    if isinstance(given, str) and (found := parse_cleanup_text(given)):
         return found
     if isinstance(given, Mapping) and isinstance(given.get("handler"), str):
         fields = {key: value for key, value in given.items() if key != "handler"}
@@ -102,19 +102,19 @@ def write_cleanup(cleanup: records.Cleanup, message: cleanup_spec_pb2.CleanupSpe
         raise
 
 
-def resource_state_value(state: records.ResourceState) -> resource_pb2.ResourceState.ValueType:
+def resource_state_to_proto(state: records.ResourceState) -> resource_pb2.ResourceState.ValueType:
     return resource_pb2.ResourceState.Value("RESOURCE_STATE_" + state.name)
 
 
-def cleanup_outcome_value(outcome: records.CleanupOutcome) -> event_pb2.CleanupOutcome.ValueType:
+def cleanup_outcome_to_proto(outcome: records.CleanupOutcome) -> event_pb2.CleanupOutcome.ValueType:
     return event_pb2.CleanupOutcome.Value("CLEANUP_OUTCOME_" + outcome.upper())
 
 
-def verdict_value(verdict: records.Verdict) -> cleanup_pb2.Verdict.ValueType:
+def verdict_to_proto(verdict: records.Verdict) -> cleanup_pb2.Verdict.ValueType:
     return cleanup_pb2.Verdict.Value("VERDICT_" + verdict.name)
 
 
-def event_type_value(name: str) -> event_pb2.EventType.ValueType:
+def event_type_to_proto(name: str) -> event_pb2.EventType.ValueType:
     """Convert an `Event.type` to the API's value. Raises `InvalidArgument` for an unknown name."""
     try:
         return event_pb2.EventType.Value("EVENT_TYPE_" + name.upper())
@@ -162,7 +162,9 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (overview.CleanupStatus, "unknown_handlers"): lambda status: {
         each.handler: each.waiting for each in status.unknown_handlers
     },
-    (overview.ClusterStatus, "age_ms"): lambda _: 0,  # `cluster_status` fills this in from the response's header.
+    (overview.ClusterStatus, "age_ms"): lambda _: (
+        0
+    ),  # `cluster_status_from_response` fills this in from the response's header.
     (records.ExpectedEnd, "in_ms"): _optional_field_reader("in_ms"),
     (HistoryRow, "removed_bytes"): _optional_field_reader("removed_bytes"),
     (Space, "trash_bytes"): _optional_field_reader("trash_bytes"),
@@ -171,19 +173,19 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
 """The functions that compute a field from the whole message, by (record type, field name)."""
 
 
-def record_of(kind: type[RecordT], message: Message) -> RecordT:
+def record_from_message(kind: type[RecordT], message: Message) -> RecordT:
     """Convert a protobuf message, including its nested messages, to a record of type `kind`."""
     record: RecordT = _build_converter(cast("type", kind), message.DESCRIPTOR)(message)
     return record
 
 
-def records_of(kind: type[RecordT], messages: Iterable[Message]) -> tuple[RecordT, ...]:
-    return tuple(record_of(kind, each) for each in messages)
+def records_from_messages(kind: type[RecordT], messages: Iterable[Message]) -> tuple[RecordT, ...]:
+    return tuple(record_from_message(kind, each) for each in messages)
 
 
-def cluster_status(response: cluster_pb2.GetStatusResponse) -> overview.ClusterStatus:
+def cluster_status_from_response(response: cluster_pb2.GetStatusResponse) -> overview.ClusterStatus:
     """Convert a status response to a `ClusterStatus`, taking `age_ms` from the response's header."""
-    return replace(record_of(overview.ClusterStatus, response.status), age_ms=response.header.age_ms)
+    return replace(record_from_message(overview.ClusterStatus, response.status), age_ms=response.header.age_ms)
 
 
 @cache

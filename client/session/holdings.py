@@ -139,7 +139,7 @@ class Holdings:
             with self._caller.connection.keep_open():
                 await self._registration.release(tracked, timeout, keep_resource=False)
             return
-        wait_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
+        wait_s = self._caller.resolve_timeout_s(timeout) if resumes and timeout is not None else None
         task = asyncio.create_task(self._send_keep(tracked, timeout))
         self._keeps[task] = tracked
         task.add_done_callback(read_failure)

@@ -378,7 +378,7 @@ class Registration:
     async def acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         """Acquire the lease, which also renews the session. Raises the same errors as `Truck.acquire`."""
         session_id = self.session_id
-        within_s = self._caller.within_s(timeout)
+        within_s = self._caller.resolve_timeout_s(timeout)
         with self._tracking_lease_change():
             try:
                 answer = await self._send_acquire(tracked, timeout)
@@ -470,7 +470,7 @@ class Registration:
                 )
             except (LeaseEnded, LeaseNotFound) as error:
                 if tracked.lease.id == lease_id and self._may_recover(tracked, error, is_first=is_first):
-                    await self._recover_before_release(tracked, self._caller.within_s(timeout))
+                    await self._recover_before_release(tracked, self._caller.resolve_timeout_s(timeout))
                 if tracked.lease.id == lease_id:
                     raise
 

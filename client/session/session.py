@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.client.calls.leases import Leases, One, lease_id_of
-from garbagetruck.client.connection.caller import Caller, Openable, hiding, on_client_thread
+from garbagetruck.client.connection.caller import Caller, Openable, hide_attributes, on_client_thread
 from garbagetruck.client.connection.failures import NO_ANSWER
 from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.errors import (
@@ -31,7 +31,7 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.lease import Lease, Lost
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
-from garbagetruck.client.records.translate import cleanups_of
+from garbagetruck.client.records.translate import parse_cleanup_argument
 from garbagetruck.client.session.heartbeat import keep_alive
 from garbagetruck.client.session.holdings import Block, Holdings
 from garbagetruck.client.session.registration import Registration
@@ -44,7 +44,7 @@ RETRIED_RELEASE_ERRORS = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio
 logger = logger_of("session")
 
 
-@hiding(
+@hide_attributes(
     "abandon",
     "beat_now",
     "block",
@@ -203,7 +203,7 @@ class Session(Openable):
         """
         asked = LeaseRequest(
             resource=resource,
-            cleanup=cleanups_of(cleanup),
+            cleanup=parse_cleanup_argument(cleanup),
             grace=grace,
             labels=labels,
             existing=existing,
@@ -283,7 +283,7 @@ class Session(Openable):
         """
         asked = LeaseRequest(
             resource=resource,
-            cleanup=cleanups_of(cleanup),
+            cleanup=parse_cleanup_argument(cleanup),
             grace=grace,
             labels=labels,
             existing=existing,

@@ -169,7 +169,7 @@ class Stream:
                 self._valid_until_s = _now_s() + response.valid_for_ms / 1_000
 
         pace_ms = HEARTBEAT_S_MAX * 1_000
-        request = self._caller.request(AttachSessionRequest, session_id=self._session_id, heartbeat_ms=pace_ms)
+        request = self._caller.build_request(AttachSessionRequest, session_id=self._session_id, heartbeat_ms=pace_ms)
         try:
             if connection.is_open:
                 reason = await connection.listen(lambda stubs: stubs.session.AttachSession, request, on_response)

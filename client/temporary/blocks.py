@@ -30,7 +30,7 @@ from typing_extensions import override
 
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
-from garbagetruck.client.connection.caller import build_message, seconds
+from garbagetruck.client.connection.caller import build_message, to_seconds
 from garbagetruck.client.connection.outage import BriefWait, NoAnswerInTime
 from garbagetruck.client.connection.portal import CANNOT_WAIT
 from garbagetruck.client.connection.process import is_forked, may_block_this_thread
@@ -52,7 +52,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
-from garbagetruck.client.records.translate import milliseconds
+from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
 from garbagetruck.client.temporary import buffers, places, results, scratch
@@ -621,7 +621,7 @@ class Temporary(ShortTracebacks, ABC):
         with self._calls.add("hand_over") as call:
             if self._held[-1].scratch:
                 raise scratch.not_allowed_error("hand_over", "it cannot be passed on", "copy it into another temp_file")
-            ttl_ms = milliseconds(ttl, "ttl")
+            ttl_ms = to_milliseconds(ttl, "ttl")
         return cast("str", self._run_or_return_coroutine(call, partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
@@ -659,7 +659,7 @@ class Temporary(ShortTracebacks, ABC):
                 with suppress(Gone, ResourceNotFound, ResourceBeingCleaned):
                     return await self._leasing.hand_over(asked, timeout)
                 # A restore from backup may have lost the lease. A heartbeat then acquires it again.
-                await self._session.beat_now(self._leasing.caller.within_s(timeout))
+                await self._session.beat_now(self._leasing.caller.resolve_timeout_s(timeout))
             if lease.lost.is_set():
                 raise lease.loss()
             asked["generation"] = lease.generation
@@ -779,7 +779,7 @@ class Temporary(ShortTracebacks, ABC):
         lease = self._block and self._block.lease
         if lease and lease.in_doubt:
             with suppress(GarbageTruckError):
-                await self._session.beat_now(self._leasing.caller.within_s(timeout))
+                await self._session.beat_now(self._leasing.caller.resolve_timeout_s(timeout))
         if lease and lease.lost.is_set():
             raise lease.loss()
         return not (lease and lease.in_doubt)
@@ -911,7 +911,7 @@ class Temporary(ShortTracebacks, ABC):
             held.block = block
 
         asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=self._labels, **fields)
-        await self._run(self._leasing.acquire(asked, seconds(self._terms.ttl, "ttl"), record_lease))
+        await self._run(self._leasing.acquire(asked, to_seconds(self._terms.ttl, "ttl"), record_lease))
         held.lock = places.lock(held.place, is_part=held.is_part)
 
     async def _exit(self, error: BaseException | None) -> None:

@@ -210,7 +210,7 @@ class Leasing:
                 if error.reason != "OWNER_UNKNOWN":
                     raise
             # A restore from backup may have lost the lease. A heartbeat then acquires it again.
-            await session.beat_now(self.caller.within_s(timeout))
+            await session.beat_now(self.caller.resolve_timeout_s(timeout))
             return await self.find_owner(place, "", lease.id, timeout)
 
         try:

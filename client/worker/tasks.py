@@ -25,11 +25,11 @@ from subprocess import CompletedProcess, Popen
 from typing import Any, TypeVar
 from uuid import UUID
 
-from garbagetruck.client.connection.caller import hiding
+from garbagetruck.client.connection.caller import hide_attributes
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import Duration
-from garbagetruck.client.records.translate import milliseconds
+from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
@@ -46,7 +46,7 @@ BYTES_MAX = 2**53 - 1
 logger = logger_of("tasks")
 
 
-@hiding("answer", "clock", "sizes")
+@hide_attributes("answer", "clock", "sizes")
 @dataclass(slots=True, eq=False, kw_only=True)
 class Task:
     """One target that a worker's function must delete, or that its `observe` function must identify first.
@@ -243,7 +243,9 @@ def not_started_answer() -> TaskAnswer:
 
 def _build_answer(outcome: worker_pb2.TaskOutcome.ValueType, reason: object = "", again_in: Duration = 0) -> TaskAnswer:
     text = "".join(each if each.isprintable() else " " for each in str(reason)[:TEXT_CHARACTERS_MAX])
-    return TaskAnswer(outcome=outcome, reason=text.strip(), retry_after_ms=max(0, milliseconds(again_in, "again_in")))
+    return TaskAnswer(
+        outcome=outcome, reason=text.strip(), retry_after_ms=max(0, to_milliseconds(again_in, "again_in"))
+    )
 
 
 # -- Calling a function ------------------------------------------------------------------------------------------------

@@ -5,19 +5,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from garbagetruck import Cleanup, InvalidArgument
-from garbagetruck.client.records.translate import cleanups_of
+from garbagetruck.client.records.translate import parse_cleanup_argument
 
 VALUES = st.lists(st.sampled_from([*"a,:=&?\\ \n", ",root=b", ":path=b", "%2C"])).map("".join)
 
 
 @given(VALUES)
 def test_no_value_behind_the_colon_adds_a_parameter(value):
-    assert cleanups_of(f"file:path={value}") == (Cleanup("file", path=value),)
-    assert cleanups_of(f"file,root=r:path={value}") == (Cleanup("file", root="r", path=value),)
+    assert parse_cleanup_argument(f"file:path={value}") == (Cleanup("file", path=value),)
+    assert parse_cleanup_argument(f"file,root=r:path={value}") == (Cleanup("file", root="r", path=value),)
 
 
 def test_any_number_of_parameters_stand_before_the_colon():
-    assert cleanups_of("sql,statement=row,tag=a=b:id=7") == (Cleanup("sql", statement="row", tag="a=b", id="7"),)
+    assert parse_cleanup_argument("sql,statement=row,tag=a=b:id=7") == (
+        Cleanup("sql", statement="row", tag="a=b", id="7"),
+    )
 
 
 @pytest.mark.parametrize(
@@ -33,4 +35,4 @@ def test_any_number_of_parameters_stand_before_the_colon():
 )
 def test_a_doubtful_text_is_refused(text):
     with pytest.raises(InvalidArgument, match="s3,bucket=media:key=a"):
-        cleanups_of(text)
+        parse_cleanup_argument(text)

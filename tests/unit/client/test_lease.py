@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from garbagetruck.client.errors import LeaseEnded, LeaseLost, OutcomeUnknown, Unavailable
 from garbagetruck.client.lease import Deadline, Described, Lease, Lost
 from garbagetruck.client.records import LeaseSummary
-from garbagetruck.client.records.translate import record_of
+from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import lease_pb2
 from tests.unit.client.fake_cluster import (
@@ -216,7 +216,7 @@ async def test_i1_system_suspend_counts_against_ttl(clock: FakeClock) -> None:
 
 def held(clock: FakeClock) -> Lease:
     deadline = Deadline(clock, clock.now_ns + 30 * 1_000_000_000)
-    return Lease(Described(record_of(LeaseSummary, lease())), deadline, Lost(deadline))
+    return Lease(Described(record_from_message(LeaseSummary, lease())), deadline, Lost(deadline))
 
 
 async def test_loss_cancels_guarded_body(clock: FakeClock) -> None:

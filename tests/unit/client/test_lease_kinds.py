@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.base.kinds import TICKET_HOLDER
 from garbagetruck.client import LeaseSummary
-from garbagetruck.client.records.translate import record_of
+from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.v1.lease_pb2 import Lease
 
 
@@ -21,4 +21,4 @@ from garbagetruck.v1.lease_pb2 import Lease
     ],
 )
 def test_record_has_the_kind(fields, kind):
-    assert record_of(LeaseSummary, Lease(**fields)).kind == kind
+    assert record_from_message(LeaseSummary, Lease(**fields)).kind == kind

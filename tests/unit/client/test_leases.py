@@ -15,7 +15,7 @@ from garbagetruck.client.errors import (
     QuotaExceeded,
     ResourceHasOtherHolders,
 )
-from garbagetruck.client.records.translate import record_of
+from garbagetruck.client.records.translate import record_from_message
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
 from tests.unit.client.fake_cluster import FakeClock, Node, abort, acquired, lease, refusal, truck_of, unavailable
 
@@ -120,7 +120,7 @@ async def test_i11_denied_retry_keeps_item_outcome_unknown(node, clock):
     node.answer("BatchRenew", unknown, lease_pb2.BatchRenewResponse(remaining_ms=[0, 0], errors=errors))
     node.answer("BatchRelease", unknown, lease_pb2.BatchReleaseResponse(errors=errors))
     node.answer("BatchSettle", unknown, cleanup_pb2.BatchSettleResponse(errors=errors))
-    cleanups = [record_of(PendingCleanup, cleanup_pb2.Cleanup())] * 2
+    cleanups = [record_from_message(PendingCleanup, cleanup_pb2.Cleanup())] * 2
     async with truck_of([node], clock) as truck:
         for denied in (OutcomeUnknown, PermissionDenied):
             results = [

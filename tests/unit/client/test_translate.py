@@ -24,15 +24,15 @@ from garbagetruck.v1 import (
 )
 
 TRANSLATED = [
-    (lease_pb2.Lease, partial(translate.record_of, client.LeaseSummary)),
-    (session_pb2.Session, partial(translate.record_of, client.SessionRecord)),
-    (resource_pb2.Resource, partial(translate.record_of, client.Resource)),
-    (cleanup_pb2.Cleanup, partial(translate.record_of, client.PendingCleanup)),
-    (namespace_pb2.Namespace, partial(translate.record_of, client.Namespace)),
-    (cluster_pb2.GetStatusResponse, translate.cluster_status),
-    (cluster_pb2.Member, partial(translate.record_of, client.Member)),
-    (event_pb2.Event, partial(translate.record_of, client.Event)),
-    (resource_pb2.ExplainResponse, partial(translate.record_of, client.Story)),
+    (lease_pb2.Lease, partial(translate.record_from_message, client.LeaseSummary)),
+    (session_pb2.Session, partial(translate.record_from_message, client.SessionRecord)),
+    (resource_pb2.Resource, partial(translate.record_from_message, client.Resource)),
+    (cleanup_pb2.Cleanup, partial(translate.record_from_message, client.PendingCleanup)),
+    (namespace_pb2.Namespace, partial(translate.record_from_message, client.Namespace)),
+    (cluster_pb2.GetStatusResponse, translate.cluster_status_from_response),
+    (cluster_pb2.Member, partial(translate.record_from_message, client.Member)),
+    (event_pb2.Event, partial(translate.record_from_message, client.Event)),
+    (resource_pb2.ExplainResponse, partial(translate.record_from_message, client.Story)),
 ]
 KINDS = [
     (records.LeaseState, lease_pb2.LeaseState, "LEASE_STATE_"),
@@ -115,23 +115,23 @@ def test_every_api_enum_value_has_client_value(words: Any, enum: Any, prefix: st
 
 
 def test_newer_enum_is_unknown_and_absent_is_none() -> None:
-    found = translate.record_of(client.Resource, resource_pb2.Resource(state=99))
+    found = translate.record_from_message(client.Resource, resource_pb2.Resource(state=99))
     assert found.state is records.ResourceState.UNKNOWN
     assert (found.outcome, found.claim, found.cleanup) == (None, None, None)
 
 
 def test_newer_event_type_is_unknown() -> None:
-    assert translate.record_of(client.Event, event_pb2.Event(type=99, index=3)).type == "unknown"  # type: ignore[arg-type]
+    assert translate.record_from_message(client.Event, event_pb2.Event(type=99, index=3)).type == "unknown"  # type: ignore[arg-type]
 
 
 def test_cleanup_round_trips() -> None:
     cleanup = records.Cleanup("http", url="a", method="DELETE")
     message = translate.cleanup_message(cleanup)
     assert isinstance(message, cleanup_spec_pb2.CleanupSpec)
-    assert translate.record_of(records.Cleanup, message) == cleanup
-    assert hash(translate.record_of(records.Cleanup, message)) == hash(cleanup)
+    assert translate.record_from_message(records.Cleanup, message) == cleanup
+    assert hash(translate.record_from_message(records.Cleanup, message)) == hash(cleanup)
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.0, 0), (0.0004, 0), (0.1, 100), (30.0, 30_000), (-1.0, -1_000)])
 def test_seconds_become_milliseconds(seconds: float, expected: int) -> None:
-    assert translate.milliseconds(seconds, "ttl_ms") == expected
+    assert translate.to_milliseconds(seconds, "ttl_ms") == expected
