@@ -62,7 +62,7 @@ class Clients(Observer):
         """
         PROCESS.wait_for_exits()
         for held in self.leases.copy():
-            for lease in held.all():
+            for lease in held.all_leases():
                 if not lease.session_id:
                     lease.deadline.until_ns -= duration_ms * NS_PER_MS
         if self.outage:

@@ -50,13 +50,13 @@ class Calls:
                 result = function(task)
                 if inspect.isawaitable(result):
                     result = self._await_blocking(result)
-                return tasks.cleaned(task, result)
+                return tasks.build_clean_answer(task, result)
         except BaseException as error:  # noqa: BLE001 - `advance` raises it
             if isinstance(error, Exception) and not isinstance(error, AssertionError):
-                return tasks.raised(task, error)
+                return tasks.build_exception_answer(task, error)
             self.error = error
         task.failed("the test has failed", retry=False)
-        return tasks.cleaned(task, None)
+        return tasks.build_clean_answer(task, None)
 
     def _await_blocking(self, result: Awaitable[object]) -> object:
         async def capture_outcome() -> tuple[object, BaseException | None]:

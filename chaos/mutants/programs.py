@@ -117,13 +117,13 @@ def closing_releases_open_blocks_at_once(patch: Patch) -> None:
 )
 def taking_back_ignores_the_generation(patch: Patch) -> None:
     """A program that was cut off leases its resource anew, and confirms a file that was deleted meanwhile."""
-    replacement = recovery.replacement
+    replacement = recovery.build_replacement_request
 
     def anew(lease: Any, asked: Any, *more: Any) -> Any:
         request = replacement(lease, asked, *more)
         return replace(asked, unkeep=False) if request and request.existing else request
 
-    patch.setattr(recovery, "replacement", anew)
+    patch.setattr(recovery, "build_replacement_request", anew)
 
 
 @mutant(

@@ -41,7 +41,7 @@ TOKEN_COUNTER_BITS = 40
 RESOURCE_BYTES_MAX = 1_024
 KEEPS_REMEMBERED_MAX = 4_096
 CONCURRENT_REPEATS_MAX = 16
-ASK_EVERY_S = 5.0
+POLL_INTERVAL_S = 5.0
 """The interval at which an idle client polls the cluster to detect a restore."""
 POLLS_MAX = 720
 """The number of answered polls after which an idle client stops polling.
@@ -50,7 +50,7 @@ These polls take an hour, and by then a backup contains the client's keeps.
 """
 CLOSE_S_MAX = 2.0
 """How long a closing client waits for its repeated keeps to be sent."""
-PASSING = (StorageLow, MemoryLow, Unauthenticated)
+TEMPORARY_REFUSALS = (StorageLow, MemoryLow, Unauthenticated)
 """The refusals that may be temporary, so that a repeated keep or another owed call is retried after them."""
 
 logger = logger_of("keeps")
@@ -91,7 +91,7 @@ class Keeps:
         self.may_be_connecting = False
         """True if the last poll got no answer, so gRPC may still be connecting."""
 
-    def note(self, key: Key, kept: Kept, incarnation: int = 0) -> None:
+    def remember(self, key: Key, kept: Kept, incarnation: int = 0) -> None:
         """Remember a keep that has just succeeded.
 
         `incarnation` is the latest incarnation that had answered before the keep was sent.
@@ -149,7 +149,7 @@ class Keeps:
         connection = self._caller.connection
         while True:
             answers = connection.answers
-            poll_after_s = ASK_EVERY_S if self._polls_left else None
+            poll_after_s = POLL_INTERVAL_S if self._polls_left else None
             with suppress(TimeoutError):
                 async with asyncio.timeout(poll_after_s):
                     await self._is_due.wait()
@@ -165,7 +165,7 @@ class Keeps:
         self.may_be_connecting = True
         with suppress(GarbageTruckError):
             with suppress(Refused):
-                await self._caller.read(lambda stubs: stubs.access.WhoAmI, ASK_EVERY_S, WhoAmIRequest)
+                await self._caller.read(lambda stubs: stubs.access.WhoAmI, POLL_INTERVAL_S, WhoAmIRequest)
             self._polls_left -= 1
             self.may_be_connecting = False
 
@@ -207,7 +207,7 @@ class Keeps:
         except FeatureNotBuilt:
             pass
         except GarbageTruckError as error:
-            if isinstance(error, (*PASSING, NamespaceNotFound)) or not isinstance(error, Refused):
+            if isinstance(error, (*TEMPORARY_REFUSALS, NamespaceNotFound)) or not isinstance(error, Refused):
                 return False
             logger.warning(
                 "a restore may have lost the keep of %r, which cannot be repeated: %s", key[1], error.message
@@ -225,7 +225,7 @@ class Keeps:
                 lambda stubs: stubs.lease.GetLease, None, GetLeaseRequest, lease_id=kept.lease_id
             )
             kept.token = answer.message.lease.fencing_token
-            self.note((key[0], answer.message.lease.resource), kept, kept.incarnation)
+            self.remember((key[0], answer.message.lease.resource), kept, kept.incarnation)
         self.forget(key)
         return True
 

@@ -321,7 +321,9 @@ class Leases(ShortTracebacks):
         page_token = ""
         is_first = True
         while page_token or is_first:
-            with self._held.renewing(lambda: [each.id for each in self._held.all() if each.holder == holder], ttl):
+            with self._held.renewing(
+                lambda: [each.id for each in self._held.all_leases() if each.holder == holder], ttl
+            ):
                 answer = await self._calls.renew_many((), ttl, timeout, holder=holder, page_token=page_token)
             ids = answer.message.lease_ids
             results.update(zip(ids, self._note_renewals(ids, answer, ttl), strict=True))
@@ -422,7 +424,7 @@ class Leases(ShortTracebacks):
             name = lease.resource
             token = lease.fencing_token
             cleanup = lease.described.cleanup
-        self.keeps.note((self._caller.namespace, name), Kept("", token, lease_id, cleanup), incarnation)
+        self.keeps.remember((self._caller.namespace, name), Kept("", token, lease_id, cleanup), incarnation)
 
     async def release_holder(
         self, holder: str, *, on_behalf: bool = True, reason: str = "", timeout: float | None = None
@@ -630,7 +632,7 @@ class HeldLeases:
     """Tracks the `Lease` objects that this client acquired, by id, and updates them after renewals and releases.
 
     The references are weak, so a lease that the program drops is freed. Any thread may call `build_lease`, `remember`
-    and `all`. The other methods must run on the connection's event loop.
+    and `all_leases`. The other methods must run on the connection's event loop.
     """
 
     def __init__(self, boottime_ns: Callable[[], int]) -> None:
@@ -725,7 +727,7 @@ class HeldLeases:
     def get(self, lease_id: str) -> Lease | None:
         return self._leases.get(lease_id)
 
-    def all(self) -> list[Lease]:
+    def all_leases(self) -> list[Lease]:
         """Return the tracked leases that the program still refers to."""
         return [lease for each in self._leases.valuerefs() if (lease := each())]
 

@@ -112,7 +112,7 @@ class Holdings:
             self._state.request_heartbeat()
 
     def _on_acquire_done(self, task: asyncio.Task[None]) -> None:
-        read_failure(task)
+        retrieve_exception(task)
         self._acquires.pop(task).set()
 
     def _require_open_session(self) -> None:
@@ -142,7 +142,7 @@ class Holdings:
         wait_s = self._caller.resolve_timeout_s(timeout) if resumes and timeout is not None else None
         task = asyncio.create_task(self._send_keep(tracked, timeout))
         self._keeps[task] = tracked
-        task.add_done_callback(read_failure)
+        task.add_done_callback(retrieve_exception)
         task.add_done_callback(self._keeps.pop)
         try:
             await asyncio.wait([task], timeout=wait_s)
@@ -348,7 +348,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
             raise self._tracked.lease.loss()
 
 
-def read_failure(task: asyncio.Task[Any]) -> None:
+def retrieve_exception(task: asyncio.Task[Any]) -> None:
     """Retrieve a finished task's exception, so that asyncio does not log it if the caller has stopped waiting."""
     if not task.cancelled():
         task.exception()

@@ -117,7 +117,9 @@ class Recovery:
                 continue
             if isinstance(error, PermissionDenied | Unauthenticated | Unavailable):
                 raise error  # The lease may still be active, so the check must be repeated.
-            request = replacement(tracked.lease, tracked.asked, error, incarnation.follows(tracked.incarnation))
+            request = build_replacement_request(
+                tracked.lease, tracked.asked, error, incarnation.follows(tracked.incarnation)
+            )
             is_forgotten = isinstance(error, LeaseNotFound) and tracked.lease.session_id == self.session_id
             if request and not request.existing:
                 requests[tracked] = request
@@ -185,7 +187,7 @@ class Recovery:
         # A retried request returns the lease of its first attempt, which may have expired since.
         if self.resumes and lease.end_reason == SESSION_EXPIRED:
             return Unavailable(f"session {self.session_id} expired before its leases were acquired again")
-        if reason := loss_despite_grant(item.generation, lease.generation):
+        if reason := describe_generation_mismatch(item.generation, lease.generation):
             self.leaked.lease_ids.append(lease.id)
             mark_lease_lost(tracked, reason)
         else:
@@ -199,7 +201,7 @@ class Recovery:
         """Handle a refused acquire: mark the lease as lost, or return the error if the acquire must be retried."""
         if isinstance(error, OutcomeUnknown):
             self.leaked.add_acquires(item.request_id)
-        asked = after_refusal(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
+        asked = decide_after_refusal(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
         if isinstance(asked, str):
             mark_lease_lost(tracked, asked)
             return None
@@ -209,7 +211,7 @@ class Recovery:
         return error
 
 
-def follows_restore(end: GarbageTruckError, lease: Lease) -> bool:
+def is_after_restore(end: GarbageTruckError, lease: Lease) -> bool:
     """Return True if the error `end` comes from a later incarnation of the cluster than the one that granted `lease`.
 
     This is for leases without a session. A session detects a restore from its heartbeats.
@@ -217,7 +219,9 @@ def follows_restore(end: GarbageTruckError, lease: Lease) -> bool:
     return incarnation_from_error(end).number > lease.fencing_token >> TOKEN_COUNTER_BITS
 
 
-def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_later: bool) -> LeaseRequest | None:
+def build_replacement_request(
+    lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_later: bool
+) -> LeaseRequest | None:
     """Return the request that acquires an ended lease again, or None if somebody ended the lease on purpose.
 
     `end` is the error with which the lease's renewal was refused, and `is_later` is True if the cluster was restored
@@ -249,7 +253,7 @@ async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest,
     return False
 
 
-def loss_despite_grant(asked_generation: int, generation: int) -> str:
+def describe_generation_mismatch(asked_generation: int, generation: int) -> str:
     """Return the reason why a newly granted lease cannot replace the old one, or "" if it can.
 
     It cannot if the node did not confirm the requested generation.
@@ -259,7 +263,9 @@ def loss_despite_grant(asked_generation: int, generation: int) -> str:
     return "it expired, and the node is too old to confirm that the resource was not deleted in the meantime"
 
 
-def after_refusal(asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool) -> LeaseRequest | str:
+def decide_after_refusal(
+    asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool
+) -> LeaseRequest | str:
     """Return the request to retry with after acquiring a lease again was refused, or the reason why the lease is
     lost.
     """

@@ -452,7 +452,7 @@ class Registration:
             lease = tracked.lease
             asked = tracked.asked
             kept = Kept(self.holder, lease.fencing_token, lease.id, asked.cleanup, asked.ticket, tracked.place)
-            self._leases.keeps.note((self._caller.namespace, lease.resource), kept, incarnation)
+            self._leases.keeps.remember((self._caller.namespace, lease.resource), kept, incarnation)
 
     async def _send_release(
         self, tracked: TrackedLease, timeout: float | None, *, is_first: bool, keep_resource: bool

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from garbagetruck.base.levels import LOW_LEVEL_REMEDY
 from garbagetruck.base.roots import DRAWN_NAME, TEMPORARY_HOLDER
-from garbagetruck.client.calls.keeps import PASSING, Kept
+from garbagetruck.client.calls.keeps import TEMPORARY_REFUSALS, Kept
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
@@ -37,7 +37,7 @@ from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
-from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block, read_failure
+from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block, retrieve_exception
 from garbagetruck.client.temporary import places
 from garbagetruck.client.world import own_holder
 from garbagetruck.v1.temporary_pb2 import (
@@ -110,7 +110,7 @@ class Leasing:
             closers.add(cancel)
             task.add_done_callback(lambda _: closers.discard(cancel))
             task.add_done_callback(lambda _: self._shared_calls.pop(key))
-            task.add_done_callback(read_failure)
+            task.add_done_callback(retrieve_exception)
         await asyncio.wait([task])
         error = task.exception()
         if isinstance(error, GarbageTruckError):
@@ -230,7 +230,7 @@ class Leasing:
             raise FeatureNotBuilt(KEEP_TOO_OLD) from None
         if answer.token:
             key = (self.caller.namespace, places.location_of(answer.place))
-            self._leases.keeps.note(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
+            self._leases.keeps.remember(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
         return answer
 
     async def keep_if_possible(self, place: Place, ticket: str, timeout: float | None) -> None:
@@ -280,7 +280,7 @@ class Leasing:
         """
         try:
             ticket = await self.hand_over(fields | {"ttl_ms": min(fields["ttl_ms"], UNWANTED_TICKET_MS)}, timeout)
-        except PASSING:
+        except TEMPORARY_REFUSALS:
             raise
         except Refused:  # the ticket does not exist, or its file is already gone
             return

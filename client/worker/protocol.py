@@ -41,10 +41,10 @@ from garbagetruck.client.worker.tasks import (
     Function,
     Task,
     Threads,
-    clean_with,
+    call_clean_function,
+    call_observe_function,
     failed_answer,
     not_started_answer,
-    observe_with,
 )
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
@@ -409,7 +409,7 @@ class _Worker:
             await self._report_answer(message, answer)
         else:
             async with asyncio.TaskGroup() as group:
-                observation = group.create_task(self._run_in_slot(observe_with, self._offer.observe, task))
+                observation = group.create_task(self._run_in_slot(call_observe_function, self._offer.observe, task))
                 await asyncio.wait([observation], timeout=task.remaining)
                 if observation.done():
                     await self._report_answer(message, observation.result())
@@ -443,7 +443,7 @@ class _Worker:
             return
         identity = None if self._offer.observe is None else message.identity
         task = self._build_task(message, identity, deadline_ns)
-        answer = await self._run_in_slot(clean_with, self._offer.function, task)
+        answer = await self._run_in_slot(call_clean_function, self._offer.function, task)
         await self._report_answer(message, answer)
 
     async def _run_in_slot(

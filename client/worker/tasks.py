@@ -314,17 +314,17 @@ class _TooLate(Exception):
     """Raised when the task's deadline passed before the function could start."""
 
 
-async def observe_with(function: Function, threads: Threads, task: Task) -> TaskAnswer:
+async def call_observe_function(function: Function, threads: Threads, task: Task) -> TaskAnswer:
     """Call the program's `observe` function for the task, and return the answer for the cluster."""
     return await _call_and_build_answer(function, threads, task, _build_observe_answer)
 
 
-async def clean_with(function: Function, threads: Threads, task: Task) -> TaskAnswer:
+async def call_clean_function(function: Function, threads: Threads, task: Task) -> TaskAnswer:
     """Call the program's delete function for the task, and return the answer for the cluster.
 
     A synchronous function cannot be cancelled, so it is awaited even past its deadline.
     """
-    return await _call_and_build_answer(function, threads, task, cleaned)
+    return await _call_and_build_answer(function, threads, task, build_clean_answer)
 
 
 async def _call_and_build_answer(
@@ -339,10 +339,10 @@ async def _call_and_build_answer(
         current = asyncio.current_task()
         if current is not None and current.cancelling():
             raise  # The worker itself is being cancelled.
-        return raised(task, error)
+        return build_exception_answer(task, error)
 
 
-def raised(task: Task, error: BaseException) -> TaskAnswer:
+def build_exception_answer(task: Task, error: BaseException) -> TaskAnswer:
     """Log the exception that a function raised, and return a failure answer that describes it."""
     logger.warning("the function failed for %r", task.path, exc_info=error)
     text = ""
@@ -413,7 +413,7 @@ async def _await_until_deadline(result: Awaitable[object], task: Task) -> object
     return found
 
 
-def cleaned(task: Task, result: object) -> TaskAnswer:
+def build_clean_answer(task: Task, result: object) -> TaskAnswer:
     """Return the answer for a task whose delete function returned `result`. Raises `TypeError` for a generator."""
     _reject_lazy_result(result)
     return _add_removed_bytes(task, _decide_clean_outcome(task, result))

@@ -315,7 +315,7 @@ def holds(api, name):
 @pytest.mark.parametrize("lost", ["lease", "resource", "reader's lease", "lease without a session", "other's lease"])
 async def test_i14_keep_of_any_lease_is_repeated_by_target(api, lost, monkeypatch):
     """The session is closed, and the program makes no further call."""
-    monkeypatch.setattr(keeps, "ASK_EVERY_S", 0.05)
+    monkeypatch.setattr(keeps, "POLL_INTERVAL_S", 0.05)
     name, cleanup = "s3://media/ours/upload", garbagetruck.Cleanup("media", key="ours/upload")
     if lost != "resource":
         await api.admin.acquire(name, ttl=600, cleanup=cleanup)

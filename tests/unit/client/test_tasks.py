@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from garbagetruck import Task
-from garbagetruck.client.worker.tasks import Threads, clean_with, observe_with
+from garbagetruck.client.worker.tasks import Threads, call_clean_function, call_observe_function
 from tests.unit.client.dispatcher import outcome
 
 
@@ -111,27 +111,27 @@ class Unprintable(Exception):
     ],
 )
 async def test_function_result_decides_answer(threads, function, expected):
-    assert outcome(await clean_with(function, threads, Task(path="a"))) == expected
+    assert outcome(await call_clean_function(function, threads, Task(path="a"))) == expected
 
 
 async def test_a_failure_carries_its_details(threads):
     def function(task):
         task.failed("busy", again_in="2s", of_target=True, untouched=True)
 
-    answer = await clean_with(function, threads, Task(path="a"))
+    answer = await call_clean_function(function, threads, Task(path="a"))
     assert (answer.reason, answer.retry_after_ms, answer.of_target, answer.untouched) == ("busy", 2_000, True, True)
 
 
 async def test_exception_text_is_sanitized(threads, caplog):
     caplog.set_level("ERROR", "garbagetruck.client.tasks")  # pytest cannot pass such a log between its processes
-    answer = await clean_with(raising(OSError("a\udcffb\n\u202e" + "x" * 10_000)), threads, Task(path="a"))
+    answer = await call_clean_function(raising(OSError("a\udcffb\n\u202e" + "x" * 10_000)), threads, Task(path="a"))
     assert answer.reason.startswith("OSError: a b  xxx")
     assert len(answer.reason) == 512
     assert (answer.of_target, answer.untouched) == (False, False)
 
 
 async def test_exception_is_logged_with_its_traceback(threads, caplog):
-    await clean_with(raising(OSError("full")), threads, Task(path="a"))
+    await call_clean_function(raising(OSError("full")), threads, Task(path="a"))
     assert caplog.records[0].exc_info
     caplog.clear()  # the report of a test cannot hold that text
 
@@ -141,13 +141,13 @@ async def test_exception_is_logged_with_its_traceback(threads, caplog):
     [(None, ""), ("v1", "v1"), (b"v1", "v1"), (0, "0"), (uuid.UUID(int=0), "00000000-0000-0000-0000-000000000000")],
 )
 async def test_observe_returns_an_identity(threads, result, identity):
-    answer = await observe_with(lambda task: result, threads, Task(path="a"))
+    answer = await call_observe_function(lambda task: result, threads, Task(path="a"))
     assert (outcome(answer), answer.identity) == ("observed", identity)
 
 
 @pytest.mark.parametrize("result", [True, (1,), b"\xff", "a\nb", "x" * 513], ids=range(5))
 async def test_identity_that_cannot_round_trip_fails(threads, result):
-    answer = await observe_with(lambda task: result, threads, Task(path="a"))
+    answer = await call_observe_function(lambda task: result, threads, Task(path="a"))
     assert outcome(answer) == "failed"
     assert "; return " in answer.reason
 
@@ -162,19 +162,19 @@ async def test_identity_that_cannot_round_trip_fails(threads, result):
     ],
 )
 async def test_observe_verdicts_map_to_outcomes(threads, function, expected):
-    assert outcome(await observe_with(function, threads, Task(path="a"))) == expected
+    assert outcome(await call_observe_function(function, threads, Task(path="a"))) == expected
 
 
 async def test_deadline_is_checked_on_function_thread(threads):
     called, loop_thread = [], threading.current_thread()
     task = Task(path="a", clock=lambda: 1.0 if threading.current_thread() is loop_thread else 0.0)
-    assert outcome(await clean_with(called.append, threads, task)) == "not_started"
+    assert outcome(await call_clean_function(called.append, threads, task)) == "not_started"
     assert not called
 
 
 async def test_return_after_deadline_is_failure(threads):
     left = iter([1.0, 0.0, 0.0])
-    answer = await clean_with(Task.may_proceed, threads, Task(path="a", clock=lambda: next(left)))
+    answer = await call_clean_function(Task.may_proceed, threads, Task(path="a", clock=lambda: next(left)))
     assert (outcome(answer), answer.reason) == ("failed", "the function returned after its deadline")
 
 
@@ -188,7 +188,7 @@ async def test_a_returned_coroutine_does_not_start_late(threads):
         left[0] = 0.0
         return delete()
 
-    assert outcome(await clean_with(function, threads, Task(path="a", clock=lambda: left[0]))) == "failed"
+    assert outcome(await call_clean_function(function, threads, Task(path="a", clock=lambda: left[0]))) == "failed"
     assert not started
 
 
@@ -197,7 +197,7 @@ async def test_swallowed_cancellation_is_failure(threads):
         with suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
 
-    answer = await clean_with(function, threads, Task(path="a", clock=lambda: 0.01))
+    answer = await call_clean_function(function, threads, Task(path="a", clock=lambda: 0.01))
     assert (outcome(answer), answer.untouched) == ("failed", False)
     assert "deadline" in answer.reason
 

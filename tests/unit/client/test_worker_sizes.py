@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from garbagetruck.cli.processes.worker_files import FileCleaner
-from garbagetruck.client.worker.tasks import Task, Threads, clean_with, observe_with
+from garbagetruck.client.worker.tasks import Task, Threads, call_clean_function, call_observe_function
 from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.handlers.interface import CleanupResult, SizedIdentity, Verdict
 from garbagetruck.cluster.handlers.witnesses import CachedIdentity
@@ -33,13 +33,13 @@ async def answer_of(call, function):
     ],
 )
 async def test_sizes_reach_the_result(function, verdict, size):
-    result = convert_worker_answer(await answer_of(clean_with, function), "")
+    result = convert_worker_answer(await answer_of(call_clean_function, function), "")
     assert (result.verdict, result.removed_bytes) == (verdict, size)
 
 
 @pytest.mark.parametrize("size", [-1, 1.5, float("nan"), True, None, "7", 2**53 - 1, 10**30])
 async def test_bad_size_is_unknown_and_fails_nothing(size, caplog):
-    answer = await answer_of(clean_with, lambda task: [task.removed(7), task.removed(size)])
+    answer = await answer_of(call_clean_function, lambda task: [task.removed(7), task.removed(size)])
     assert answer == TaskAnswer(outcome="TASK_OUTCOME_DONE")
     assert "whole number of bytes" in caplog.text
 
@@ -60,7 +60,7 @@ def test_leader_drops_bad_size(size):
     ],
 )
 async def test_observed_size_is_answered(identity, fields):
-    answer = await answer_of(observe_with, lambda task: identity)
+    answer = await answer_of(call_observe_function, lambda task: identity)
     assert answer == TaskAnswer(outcome="TASK_OUTCOME_OBSERVED", identity="v1", **fields)
 
 
@@ -70,4 +70,4 @@ async def test_file_worker_passes_sizes_on(size):
         return CleanupResult.done(removed_bytes=size)
 
     cleaner = FileCleaner(SimpleNamespace(clean=clean, canonical_target=str))
-    assert convert_worker_answer(await answer_of(clean_with, cleaner.clean), "").removed_bytes == size
+    assert convert_worker_answer(await answer_of(call_clean_function, cleaner.clean), "").removed_bytes == size
