@@ -53,7 +53,7 @@ TIMEOUTS_BEFORE_HINT = 3
 """The number of timeouts after which the client logs the advice to use `fail_fast`."""
 CLUSTERS_REMEMBERED_MAX = 64
 HINT = (
-    f"several calls have waited in vain for the cluster. In a server, set {FAIL_FAST_VARIABLE}=1, so that calls fail at "
+    f"several calls to the cluster have timed out. In a server, set {FAIL_FAST_VARIABLE}=1, so that calls fail at "
     "once during an outage and do not hold up other requests; see `garbagetruck docs outages`"
 )
 
@@ -141,8 +141,8 @@ class Outage:
         if self._warned_s is None or self._warned_s < self._answered_s < waited_since_s:
             self._warned_s = _now_s()
             fallback_logger.warning(
-                "the cluster does not answer, so scratch falls back to the system's temporary folder, where it stays "
-                "if this program is killed: %s",
+                "the cluster does not answer, so the client falls back to the system's temporary folder, where files "
+                "stay if this program is killed: %s",
                 self.cause or "no answer within a second",
             )
 

@@ -16,8 +16,9 @@ const SILENCE_MS_MAX = 60_000; // the API promises a response every 20 s
 const HEARTBEAT_MS_MAX = 7000; // at any TTL, because only then can a node tell an exit from a cut
 const ALIKE_MS = 500;
 const ALIKE_STREAMS_MAX = 3; // if so many in a row last equally long, something on the way limits their duration
-const REFUSED = "it has no stream, so if this program is stopped or cut off for a TTL, its things are cleaned";
-const CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession";
+const REFUSED = "it has no stream, so its resources are cleaned if this program is stopped or disconnected for a TTL";
+const CUT_SHORT =
+  "its streams keep ending, which the cluster may take for an exit; remove any proxy timeout on AttachSession";
 
 /** For each channel of calls: `{ client, streams }` of itself, and then of its spare connections. */
 const lanes = new WeakMap();

@@ -23,11 +23,11 @@ const OUT_OF_SERVICE = /^(|NOT_LEADER|NO_LEADER|NO_QUORUM|DRAINING|STARTING|OUTC
 /** Reasons with which a working cluster says no. They are of the kind "unavailable", because they may pass. */
 const RETRIED_REFUSALS = /^(HANDLER_DISABLED|OWNER_UNKNOWN|RATE_LIMITED)$/;
 const HINT =
-  "several calls have waited in vain for the cluster. In a server, set GARBAGETRUCK_FAIL_FAST=1, so that calls fail " +
+  "several calls to the cluster have timed out. In a server, set GARBAGETRUCK_FAIL_FAST=1, so that calls fail " +
   "at once during an outage and do not hold up other requests; see `garbagetruck docs outages`";
 const FALLS_BACK =
-  "the cluster does not answer, so scratch falls back to the system's temporary folder, where it stays if this " +
-  "program is killed";
+  "the cluster does not answer, so the client falls back to the system's temporary folder, where files stay if " +
+  "this program is killed";
 
 /** @typedef {import("garbagetruck-cluster").GarbageTruckError} ClientError */
 
