@@ -124,10 +124,10 @@ def test_grpc_error_stays_reachable(truck):
 
 
 def test_bug_keeps_its_frames(truck, monkeypatch):
-    monkeypatch.setattr(Connection, "_attempt", lambda *_: 1 / 0)
+    monkeypatch.setattr(Connection, "_send_attempt", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError) as raised:
         truck.status()
-    assert {"status", "read", "call", "_retry"} <= {each.name for each in raised.traceback}
+    assert {"status", "read", "call", "_call_with_retries"} <= {each.name for each in raised.traceback}
 
 
 def test_refusal_in_a_body_keeps_the_programs_frames():
