@@ -22,7 +22,7 @@ from pathlib import Path
 
 from typing_extensions import override
 
-from garbagetruck.base.hosts import holder_host
+from garbagetruck.base.hosts import get_holder_hostname
 from garbagetruck.base.platforms import CLOCK_BOOTTIME, IS_LINUX
 
 CLOCK_REALTIME_COARSE = 5
@@ -107,7 +107,7 @@ def user_at_host() -> str:
 @cache
 def own_holder() -> str:
     """Return the default holder name, `user@host`. Hosts that are all called `localhost` get distinct names."""
-    return f"{_user_name()}@{holder_host()}"
+    return f"{_user_name()}@{get_holder_hostname()}"
 
 
 def _user_name() -> str:

@@ -26,7 +26,7 @@ from typing import NamedTuple, TypeVar
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
-from garbagetruck.base.space import Space, merged
+from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 from garbagetruck.base.waits import (
     CLOSE_IF_SILENT,
@@ -328,7 +328,7 @@ def space_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
     """
     reports = [(status.node_id, space) for status in statuses for space in status.spaces]
     yield from dict.fromkeys(f"{node_id}: {space.warning}" for node_id, space in reports if space.warning)
-    for title, space in merged(reports):
+    for title, space in merge_space_reports(reports):
         free = space.free_bytes
         floor = space.floor_bytes
         trash = space.trash_bytes
@@ -348,7 +348,7 @@ def space_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
             if trash and not space.purge_problem:
                 purge = f"erase the {format_bytes(trash)} in its trash (`garbagetruck trash purge --help`), "
             yield Critical(f"{left}, so it is nearly full; {purge}{remedy}")
-    for title, space in merged(each for each in reports if each[1].purge_problem):
+    for title, space in merge_space_reports(each for each in reports if each[1].purge_problem):
         yield f"purging the trash in {title} fails: {space.purge_problem}; fix that, and it is tried again automatically"
 
 

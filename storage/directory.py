@@ -36,7 +36,7 @@ from zlib import crc32
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.base.files import UNFINISHED, is_there, listed, replace_file, sync_folder
+from garbagetruck.base.files import UNFINISHED, list_folder, path_exists, replace_file, sync_folder
 from garbagetruck.storage import rules
 from garbagetruck.storage.directory_files import locked, make_folder, storage_errors, write_all
 from garbagetruck.storage.directory_history import DirectoryHistory
@@ -130,16 +130,16 @@ class ClusterFolder:
         return read_record(self.archive(incarnation) / "head", Head) or Head()
 
     def heads(self) -> dict[int, "Head"]:
-        numbers = sorted(int(path.name) for path in listed(self.folder / "archive", "[0-9]*"))
+        numbers = sorted(int(path.name) for path in list_folder(self.folder / "archive", "[0-9]*"))
         return {number: self.head(number) for number in numbers}
 
     def whole(self) -> Sequence[StoredSnapshot]:
         """The complete snapshots, the latest first, without those whose header or end is damaged."""
-        found = [_describe(path) for path in listed(self.snapshots, f"*{WHOLE}")]
+        found = [_describe(path) for path in list_folder(self.snapshots, f"*{WHOLE}")]
         return sorted((each for each in found if each is not None), key=lambda each: each.age_key, reverse=True)
 
     def reservations(self) -> Sequence[Reservation]:
-        paths = sorted(path for path in listed(self.folder / "incarnations") if path.name.isdigit())
+        paths = sorted(path for path in list_folder(self.folder / "incarnations") if path.name.isdigit())
         return [found for path in paths if (found := read_record(path, Reservation))]
 
     def require(self, incarnation: Incarnation) -> None:
@@ -182,7 +182,7 @@ class DirectoryIncarnations(IncarnationStorage):
         highest = max((each.incarnation.number for each in self.cluster.reservations()), default=0)
         heads = self.cluster.heads().values()
         sizes = []
-        for path in listed(self.cluster.snapshots):
+        for path in list_folder(self.cluster.snapshots):
             with suppress(FileNotFoundError):  # deleted meanwhile
                 sizes.append(path.stat().st_size)
         written_at_ms = max((head.written_at_ms for head in heads if head.written_at_ms is not None), default=None)
@@ -274,7 +274,7 @@ class DirectorySnapshots(SnapshotStorage):
         cluster.require(header.incarnation)
         make_folder(cluster.snapshots)
         part = cluster.snapshots / f"{header.snapshot_id}{PART}"
-        if is_there(part) or is_there(part.with_suffix(WHOLE)):
+        if path_exists(part) or path_exists(part.with_suffix(WHOLE)):
             raise SnapshotTaken(header.snapshot_id)
         for path, other in self._unfinished():
             if other is None or (other.node_id, other.incarnation) == (header.node_id, header.incarnation):
@@ -285,7 +285,7 @@ class DirectorySnapshots(SnapshotStorage):
 
     def _unfinished(self) -> Iterator[tuple[Path, SnapshotHeader | None]]:
         """Yield each unfinished file with its header, or with None if the header is torn."""
-        for path in listed(self.cluster.snapshots, f"*{PART}"):
+        for path in list_folder(self.cluster.snapshots, f"*{PART}"):
             with path.open("rb") as file:
                 yield path, _read_header(file)
 
@@ -313,7 +313,7 @@ class DirectorySnapshots(SnapshotStorage):
         found = False
         for suffix in (WHOLE, PART):
             path = self.cluster.snapshots / f"{snapshot_id}{suffix}"
-            found |= is_there(path)
+            found |= path_exists(path)
             path.unlink(missing_ok=True)
         if found:
             sync_folder(self.cluster.snapshots)
@@ -604,5 +604,5 @@ class DirectoryStorage(Storage):
     @override
     @_on_executor("listing clusters in")
     def cluster_ids(self) -> Sequence[str]:
-        folders = listed(self.cluster.folder.parent, f"{PREFIX}*")
-        return sorted(each.name.removeprefix(PREFIX) for each in folders if is_there(each / "incarnations"))
+        folders = list_folder(self.cluster.folder.parent, f"{PREFIX}*")
+        return sorted(each.name.removeprefix(PREFIX) for each in folders if path_exists(each / "incarnations"))

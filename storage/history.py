@@ -11,7 +11,7 @@ from functools import cached_property, lru_cache
 
 import msgspec
 
-from garbagetruck.base.targets import searchable, touches
+from garbagetruck.base.targets import matches_search, normalize_for_search
 from garbagetruck.storage.errors import HistoryMoved
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
@@ -125,7 +125,7 @@ class Search:
         )
 
     def matches_target(self, target: str) -> bool:
-        return not self.target or touches(plain(target), self.plain_target)
+        return not self.target or matches_search(plain(target), self.plain_target)
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +208,7 @@ def storable_search(search: Search) -> Search:
 
 def plain(target: str) -> str:
     """The spelling in which targets are compared."""
-    return storable(searchable(target))
+    return storable(normalize_for_search(target))
 
 
 # -- Changing the extent -----------------------------------------------------------------------------------------------

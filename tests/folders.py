@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from garbagetruck.base.mounts import MOUNTS, rows
+from garbagetruck.base.mounts import MOUNTS, read_table_rows
 
 
 def empty(folder):
@@ -16,4 +16,4 @@ def empty(folder):
 def mounts_in(folder):
     """The mount points at or below a folder, the oldest first."""
     real = folder.resolve()
-    return [Path(point) for point, _ in rows(MOUNTS, 4) if Path(point).is_relative_to(real)]
+    return [Path(point) for point, _ in read_table_rows(MOUNTS, 4) if Path(point).is_relative_to(real)]

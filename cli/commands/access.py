@@ -29,7 +29,7 @@ app = typer.Typer(name="access", help="Make tokens, check grants, and show your 
     common=LOCAL,
     examples=["garbagetruck access token", "garbagetruck access token --save resizer.token --expires 2040-06-30"],
 )
-def token(
+def create_token(
     invocation: Invocation,
     save: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Write the token to this new file, and print only the proof.")
@@ -59,7 +59,7 @@ def token(
 @command(
     app, "check", examples=["garbagetruck access check grants.toml", "garbagetruck access check new.toml --offline"]
 )
-def check(
+def check_grants(
     invocation: Invocation,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A grants file.")],
     offline: Annotated[bool, typer.Option("--offline", help="Check only the file, and ask no cluster.")] = False,
@@ -73,7 +73,7 @@ def check(
         content = grants.read_grants(file)
         parsed = grants.parse_grants(content)
     except FileError as error:
-        if error.is_of_content:
+        if error.is_content_error:
             fail(error)
         raise typer.BadParameter(str(error), param_hint="FILE") from error
     except grants.GrantsError as error:
@@ -93,7 +93,9 @@ def check(
             note(f"Warning: {warning}")
         fields["warnings"] = [*warnings, *fields["warnings"]]
     if invocation.output in {Output.TABLE, Output.WIDE}:
-        changes = [] if offline else fields["changes"] or ["It changes nothing."]
+        changes = []
+        if not offline:
+            changes = fields["changes"] or ["It changes nothing."]
         say("\n".join(map(printable, [valid, *changes])))
     else:
         print_one(invocation.output, fields, (), "digest")
@@ -102,7 +104,7 @@ def check(
 
 
 @command(app, "who", examples=["garbagetruck access who --token-file resizer.token"])
-def who(invocation: Invocation) -> None:
+def show_own_grant(invocation: Invocation) -> None:
     """Show the grant of your token or certificate, and what it allows."""
     identity = call(invocation, lambda truck: truck.access.who())
     grant = identity.grant

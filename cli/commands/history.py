@@ -1,6 +1,6 @@
-"""`garbagetruck cleanup history`: search the storage's record of how cleanups ended.
+"""`garbagetruck cleanup history`: searches the history of finished cleanups, which is kept in the cluster's storage.
 
-Invariant: every answer says which time it covers, so that "nothing found" is never taken for "not deleted".
+The output always states which period the history covers, so that "nothing found" is not mistaken for "not deleted".
 """
 
 import asyncio
@@ -19,16 +19,16 @@ from garbagetruck.cli.arguments.flags import (
     EVERYWHERE,
     PAGING,
     Invocation,
-    choices,
-    chooser,
+    choice_option,
     command,
-    moment,
-    period,
-    read_choices,
+    filter_option,
+    parse_time_range,
+    time_option,
+    validate_choices,
 )
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
+from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace_column
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import advised
+from garbagetruck.cli.output.advice import inline_command
 from garbagetruck.cli.output.render import Column, ListPrinter, local_time, note
 from garbagetruck.client import History, HistoryCause, HistoryOutcome, Truck
 from garbagetruck.client.errors import GarbageTruckError
@@ -36,13 +36,13 @@ from garbagetruck.client.errors import GarbageTruckError
 app = typer.Typer()
 
 QUIET_S_MAX = 3.0
-"""A search that has printed nothing for this long says that it goes on."""
+"""The number of seconds without a result after which the command prints "Still searching"."""
 OUTCOMES = [each.value for each in HistoryOutcome if each is not HistoryOutcome.UNKNOWN]
 CAUSES = [each.value for each in HistoryCause]
 COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: local_time(row["at"])),
-    Column("OUTCOME", lambda row: shapes.in_trash(row).replace("was ", "deleted; was ") or row["outcome"]),
+    Column("OUTCOME", lambda row: shapes.describe_trash_status(row).replace("was ", "deleted; was ") or row["outcome"]),
     Column("HANDLER"),
     Column("LAST HOLDER"),
     Column("TARGET"),
@@ -51,9 +51,11 @@ COLUMNS = (
     Column("LABELS", wide=True),
     Column(
         "SIZE",
-        lambda row: words.size_words(row["outcome"], row["removed_bytes"], is_trashed=bool(row["trash_until_at"])),
+        lambda row: words.format_removed_size(
+            row["outcome"], row["removed_bytes"], is_trashed=bool(row["trash_until_at"])
+        ),
     ),
-    Column("CAUSE", lambda row: words.cause_words(row["cause"], row["actor"])),
+    Column("CAUSE", lambda row: words.format_cause(row["cause"], row["actor"])),
     Column("REASON"),
     Column("PROGRAM", lambda row: row["labels"].get("program")),
 )
@@ -71,28 +73,31 @@ COLUMNS = (
         "garbagetruck cleanup history --cause erased --since 30d",
     ],
 )
-def history(
+def search_history(
     invocation: Invocation,
     resource: Annotated[str | None, typer.Argument(metavar="[RESOURCE]", help="Only this resource.")] = None,
     *,
-    prefix: Annotated[str, chooser(help="Only resources whose names have this prefix.")] = "",
-    target: Annotated[str, chooser(help="Only if the target contains this text, or is a folder above it.")] = "",
+    prefix: Annotated[str, filter_option(help="Only resources whose names have this prefix.")] = "",
+    target: Annotated[str, filter_option(help="Only if the target contains this text, or is a folder above it.")] = "",
     since: Annotated[
         Moment | None,
-        moment("--since", help="Only cleanups that ended since then: 30d, 02:00, 'yesterday 23:00', 2026-12-23."),
+        time_option("--since", help="Only cleanups that ended since then: 30d, 02:00, 'yesterday 23:00', 2026-12-23."),
     ] = None,
-    until: Annotated[Moment | None, moment("--until", help="Only cleanups that ended until then.")] = None,
-    outcome: Annotated[list[str] | None, choices("outcome", OUTCOMES)] = None,
-    cause: Annotated[list[str] | None, choices("cause", CAUSES)] = None,
+    until: Annotated[Moment | None, time_option("--until", help="Only cleanups that ended until then.")] = None,
+    outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
+    cause: Annotated[list[str] | None, choice_option("cause", CAUSES)] = None,
 ) -> None:
     """Search the lasting record of deletions and keeps.
 
     It lists how and why cleanups ended, the latest first, and which period it covers. The nodes need a storage for it.
     """
-    if resource == "":  # None is allowed
+    if resource == "":  # an omitted argument is None, and is allowed
         raise typer.BadParameter("is empty; name a resource, or leave it out to list all", param_hint="RESOURCE")
     printer = ListPrinter(
-        invocation.output, "cleanups", with_namespace(COLUMNS) if invocation.all_namespaces else COLUMNS, "resource"
+        invocation.output,
+        "cleanups",
+        with_namespace_column(COLUMNS) if invocation.all_namespaces else COLUMNS,
+        "resource",
     )
     sums = Sums()
     found = _print_rows(
@@ -102,27 +107,27 @@ def history(
         resource=resource or "",
         name_prefix=prefix,
         target=target,
-        outcomes=[HistoryOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")],
-        causes=[HistoryCause(each) for each in read_choices(cause, CAUSES, "cause")],
-        **period(since, until),
+        outcomes=[HistoryOutcome(each) for each in validate_choices(outcome, OUTCOMES, "outcome")],
+        causes=[HistoryCause(each) for each in validate_choices(cause, CAUSES, "cause")],
+        **parse_time_range(since, until),
     )
     printer.finish(found.next_page_token, **shapes.to_json(found), **asdict(sums))
     if not invocation.output.is_structured:
-        hints = _hints(invocation, target, cause, has_rows=bool(printer.printed))
-        note(*sums.lines(), *_coverage_lines(invocation, found), *hints)
+        hints = _search_hints(invocation, target, cause, has_rows=bool(printer.printed))
+        note(*sums.format_summary(), *_coverage_lines(invocation, found), *hints)
 
 
 def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filters: Any) -> History:
-    """Print the rows while they arrive, and return the last answer."""
+    """Print the matching rows page by page, add their sizes to `sums`, and return the last page."""
     limit = invocation.rows_max or sys.maxsize
 
-    def tell_if_quiet() -> None:
+    def report_slow_search() -> None:
         if not printer.printed:
             note("Still searching; --since shortens a search.")
 
-    async def work(truck: Truck) -> History:
+    async def print_pages(truck: Truck) -> History:
         token = invocation.page_token
-        asyncio.get_running_loop().call_later(QUIET_S_MAX, tell_if_quiet)
+        asyncio.get_running_loop().call_later(QUIET_S_MAX, report_slow_search)
         while True:
             size = min(PAGE_ITEMS_MAX, limit - printer.printed)
             found = await truck.cleanups.history(
@@ -131,11 +136,12 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
             printer.add(list(map(shapes.to_json, found.rows)))
             for row in found.rows:
                 sums.add(row.outcome, row.removed_bytes, is_trashed=bool(row.trash_until_wall_ms))
-            if not (token := found.next_page_token) or printer.printed >= limit:
+            token = found.next_page_token
+            if not token or printer.printed >= limit:
                 return found
 
     try:
-        return call(invocation, work)
+        return call(invocation, print_pages)
     except typer.Exit as ended:
         if printer.printed and isinstance(ended.__cause__, GarbageTruckError):
             note(f"The list is incomplete: it broke off after {counted(printer.printed, 'row')}.")
@@ -143,23 +149,25 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
 
 
 def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
+    """Yield lines that state which period the history covers, and where it is incomplete."""
     if not found.history_since_wall_ms:
         yield "The history has recorded nothing yet, so it does not tell what was deleted."
-        yield f"If that lasts, storage.history_retention is 0, or {advised(invocation, 'status')} names the cause."
+        yield f"If that lasts, storage.history_retention is 0, or {inline_command(invocation, 'status')} names the cause."
         return
-    yield words.reach_words(found.history_since_wall_ms, found.history_until_wall_ms, shapes.local)
+    yield words.describe_coverage(found.history_since_wall_ms, found.history_until_wall_ms, shapes.format_local)
     for gap in found.gaps:
-        yield f"Warning: it {words.gap_words(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.local)}"
+        yield f"Warning: it {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_local)}"
     if found.limited_by_grant:
         yield words.LIMITED_BY_GRANT
 
 
-def _hints(invocation: Invocation, target: str, causes: list[str] | None, *, has_rows: bool) -> Iterator[str]:
+def _search_hints(invocation: Invocation, target: str, causes: list[str] | None, *, has_rows: bool) -> Iterator[str]:
+    """Yield hints on what the search has left out, and how to widen it."""
     if causes and HistoryCause.UNKNOWN not in causes:
         yield "Rows without a recorded cause, as before version 0.4, were left out; --cause unknown lists them."
     if not invocation.all_namespaces:
         yield f"Only namespace {invocation.namespace} was searched; -A searches all."
     if not has_rows:
-        pending = advised(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
+        pending = inline_command(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
         yield f"Cleanups that have deleted only a part are not listed here; {pending} shows them."
-    yield from words.target_hints(target)
+    yield from words.suggest_search_tips(target)

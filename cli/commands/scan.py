@@ -1,4 +1,7 @@
-"""`garbagetruck scan`: reads the flags, runs the steps, prints the report, and writes the import file."""
+"""`garbagetruck scan`: finds files or objects that nothing refers to, and can list them for `resource import`.
+
+This module handles the flags and the output. The scan itself is in `cli/scan`.
+"""
 
 import os
 import sys
@@ -12,18 +15,18 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.base.files import replacing
+from garbagetruck.base.files import open_replacement_file
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.plurals import counted
-from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command, duration
+from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration_option, filter_option
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.listings import Format, Pattern, Template
 from garbagetruck.cli.listings.spool import LINES_MAX
 from garbagetruck.cli.listings.template import NAME_WORDS
-from garbagetruck.cli.output.advice import advised
+from garbagetruck.cli.output.advice import inline_command
 from garbagetruck.cli.output.render import fail, local_time, note
-from garbagetruck.cli.output.shapes import moment
+from garbagetruck.cli.output.shapes import format_utc_or_none
 from garbagetruck.cli.scan import guards, inputs, report
 from garbagetruck.cli.scan.bucket import open_bucket
 from garbagetruck.cli.scan.comparison import Advance, Comparison
@@ -40,6 +43,15 @@ app = typer.Typer()
 
 GIVE_REFERENCES = "give --references FILE, or after -- a command that prints them"
 
+CleanupTemplate = Annotated[list[str], typer.Option(metavar="TEMPLATE", help="A thing's cleanup: 'file:path={path}'.")]
+ReferencesCommand = Annotated[
+    list[str] | None, typer.Argument(metavar="[COMMAND]", help="A program that prints the references, after --.")
+]
+BucketAddress = Annotated[str, filter_option(metavar="s3://B/PREFIX", help="Scan these objects. Names are whole keys.")]
+ReferenceFiles = Annotated[
+    list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
+]
+
 
 @command(
     app,
@@ -52,24 +64,24 @@ GIVE_REFERENCES = "give --references FILE, or after -- a command that prints the
 def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     context: typer.Context,
-    cleanup: Annotated[list[str], typer.Option(metavar="TEMPLATE", help="A thing's cleanup: 'file:path={path}'.")],
-    argv: Annotated[
-        list[str] | None, typer.Argument(metavar="[COMMAND]", help="A program that prints the references, after --.")
-    ] = None,
-    folder: Annotated[str, chooser(metavar="DIR", help="Scan this folder. Names are relative to it.")] = "",
-    bucket: Annotated[str, chooser(metavar="s3://B/PREFIX", help="Scan these objects. Names are whole keys.")] = "",
-    listing: Annotated[str, chooser(metavar="FILE", help="Scan what this file lists; `-` is stdin.")] = "",
-    prefix: Annotated[str, chooser(help="Of a folder or listing, scan only the names that begin with this.")] = "",
-    references: Annotated[
-        list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
-    ] = None,
-    older_than: Annotated[int, duration(help="Things that changed within this time are too young to report.")] = "3d",  # type: ignore[assignment]  # typer parses it
+    cleanup: CleanupTemplate,
+    argv: ReferencesCommand = None,
+    folder: Annotated[str, filter_option(metavar="DIR", help="Scan this folder. Names are relative to it.")] = "",
+    bucket: BucketAddress = "",
+    listing: Annotated[str, filter_option(metavar="FILE", help="Scan what this file lists; `-` is stdin.")] = "",
+    prefix: Annotated[
+        str, filter_option(help="Of a folder or listing, scan only the names that begin with this.")
+    ] = "",
+    references: ReferenceFiles = None,
+    older_than: Annotated[
+        int, duration_option(help="Things that changed within this time are too young to report.")
+    ] = "3d",  # type: ignore[assignment]  # typer parses it
     import_file: Annotated[str, typer.Option(metavar="FILE", help="List the findings for `resource import`.")] = "",
     name: Annotated[str, typer.Option(metavar="TEMPLATE", help="A resource's name in the import file.")] = "{name}",
     allow: Annotated[
         list[Doubt] | None, typer.Option(help="Write the import file despite this problem; may be repeated.")
     ] = None,
-    format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002  # the flag
+    format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002
     column: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME", help="The references' column of names; once, or once for each list."),
@@ -86,17 +98,16 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     started_s = time.time()
     references = references or []
     _check_flags(invocation, [folder, bucket, listing], references, cleanup)
-    if column and column[1:] and len(column) != len(references) + bool(argv):
-        raise typer.BadParameter("is given twice or more, but not once for each list", param_hint="--column")
+    _check_columns(column or [], references, has_command=bool(argv))
     template = Template.parse(cleanup[0])
     pattern = Pattern.parse_name(name)
-    if not listing and (words := {*template.words, *pattern.words} - NAME_WORDS - ({"bucket"} if bucket else set())):
-        raise typer.BadParameter(f"only a listing has columns such as {{{min(words)}}}; write {{name}}")
+    if not listing:
+        _check_placeholders({*template.words, *pattern.words}, is_bucket=bool(bucket))
     if argv and "--" not in context.meta["typed"][1]:
         raise typer.BadParameter(f"{argv[0]!r} belongs to no flag; write a command after --")
     if import_file:
         _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
-    with interrupted_by_termination(), _ending_on_failure(), ExitStack() as stack:
+    with interrupted_by_termination(), _exit_on_scan_error(), ExitStack() as stack:
         used = list(inputs.open_references(references, argv or (), format, column or [], stack))
         started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
         listed = Reading(inputs.title_of(listing), listing_format, listing_column, "--listing-")
@@ -108,9 +119,10 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         else:
             store = ListedStore(listed.open(Input(listing, stack).file).rows, prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
-        with listed.naming_errors(), _progress("things") as advance:
+        with listed.naming_errors(), _progress_bar("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))
-        _finish(invocation, comparison, used, _compare(invocation, comparison, used, stack), import_file, allow or ())
+        trials = _compare_with_references(invocation, comparison, used, stack)
+        _report_and_write_import_file(invocation, comparison, used, trials, import_file, allow or ())
 
 
 def _check_flags(invocation: Invocation, stores: list[str], references: list[str], cleanups: list[str]) -> None:
@@ -122,6 +134,22 @@ def _check_flags(invocation: Invocation, stores: list[str], references: list[str
         raise typer.BadParameter("is given twice; name the cleanup of the scanned things alone", param_hint="--cleanup")
     if invocation.output is Output.NAME:
         raise typer.BadParameter("a report has no names; use --import-file, or -o json", param_hint="--output")
+
+
+def _check_columns(columns: list[str], references: list[str], *, has_command: bool) -> None:
+    """Raise a usage error unless --column is given at most once, or once for each list of references."""
+    list_count = len(references) + (1 if has_command else 0)
+    if len(columns) > 1 and len(columns) != list_count:
+        raise typer.BadParameter("is given twice or more, but not once for each list", param_hint="--column")
+
+
+def _check_placeholders(placeholders: set[str], *, is_bucket: bool) -> None:
+    """Raise a usage error if a template for a folder or bucket uses a placeholder that only a listing provides."""
+    unknown = placeholders - NAME_WORDS
+    if is_bucket:
+        unknown -= {"bucket"}
+    if unknown:
+        raise typer.BadParameter(f"only a listing has columns such as {{{min(unknown)}}}; write {{name}}")
 
 
 def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
@@ -145,14 +173,19 @@ def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack)
     return Objects(stack.enter_context(open_bucket(address, endpoint_url=endpoint_url)))
 
 
-def _compare(invocation: Invocation, comparison: Comparison, used: list[References], stack: ExitStack) -> list[Trial]:
-    """The steps after the store was read."""
+def _compare_with_references(
+    invocation: Invocation, comparison: Comparison, used: list[References], stack: ExitStack
+) -> list[Trial]:
+    """Compare the scanned files with the user's references. The store must have been read already.
+
+    Return the resources that the cluster is going to delete although the references name them.
+    """
     lists = [_read_references(invocation, comparison, each, stack) for each in used]
-    with _progress("second look"):
+    with _progress_bar("second look"):
         comparison.conclude()
     if not used:
         return []
-    with _progress("mentions"):
+    with _progress_bar("mentions"):
         comparison.read_mentions((each.summary.title, each.text) for each in lists)
     for each in used:
         if each.file:
@@ -163,13 +196,13 @@ def _compare(invocation: Invocation, comparison: Comparison, used: list[Referenc
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
     opened = used.opened or used.reading.open(stack.enter_context(output_of(used.argv, note)))
     comparison.inventory.begin_list(opened.summary)
-    with used.reading.naming_errors(), _progress("references") as advance:
+    with used.reading.naming_errors(), _progress_bar("references") as advance:
         call(invocation, partial(comparison.read_references, opened.rows, advance=advance))
     return opened
 
 
 @contextmanager
-def _ending_on_failure() -> Iterator[None]:
+def _exit_on_scan_error() -> Iterator[None]:
     try:
         yield
     except (ScanError, HostError) as error:
@@ -177,8 +210,11 @@ def _ending_on_failure() -> Iterator[None]:
 
 
 @contextmanager
-def _progress(title: str) -> Iterator[Advance]:
-    """A bar at a terminal. Nobody knows the total, so it shows a count and the time."""
+def _progress_bar(title: str) -> Iterator[Advance]:
+    """Show a progress bar if stderr is a terminal.
+
+    The total is unknown, so the bar shows a count and the elapsed time.
+    """
     if sys.stderr is None or not sys.stderr.isatty():
         yield lambda _: None
         return
@@ -190,7 +226,7 @@ def _progress(title: str) -> Iterator[Advance]:
         yield partial(bar.advance, bar.add_task(title, total=None))
 
 
-def _finish(
+def _report_and_write_import_file(
     invocation: Invocation,
     comparison: Comparison,
     used: list[References],
@@ -198,6 +234,10 @@ def _finish(
     file: str,
     allowed: Sequence[Doubt],
 ) -> None:
+    """Print the report and its warnings, and write the import file if one was requested.
+
+    Exit without writing the file if the result is unreliable for a reason that --allow does not cover.
+    """
     doubts = guards.doubts(comparison.inventory) if used else {}
     if any(each.file and each.file.modified_s is None for each in used):
         doubts[Doubt.PIPE] = "a pipe does not tell whether its writer failed half-way; write the command after --"
@@ -207,20 +247,23 @@ def _finish(
     keeps = list(keep_commands(invocation, trials))
     on_trial = [{key: getattr(each, key) for key in ("namespace", "resource", "command")} for each in trials]
     report.print_report(invocation.output, fields | {"on_trial": on_trial, "keep_commands": keeps})
-    for line in chain(_remarks(comparison, used), _doubt_warnings(invocation, trials, keeps), _trial_warnings(trials)):
+    for line in chain(
+        _notes_on_result(comparison, used), _in_doubt_warnings(invocation, trials, keeps), _trial_lease_warnings(trials)
+    ):
         note(line)
     for each in doubts.values():
         note(f"Warning: {each}")
     if not file:
         return
-    if lacking := " ".join(f"--allow {each}" for each in doubts if each not in allowed):
+    if missing_flags := " ".join(f"--allow {each}" for each in doubts if each not in allowed):
         stale = " (the file that is there is an older one)" if os.path.lexists(file) else ""
         problem = f"{file} was not written{stale}, because it could list things that are in use"
-        fail(f"{problem}; remove the cause of each warning, or add {lacking}", Exit.PRECONDITION)
+        fail(f"{problem}; remove the cause of each warning, or add {missing_flags}", Exit.PRECONDITION)
     _write_import_file(invocation, comparison, file)
 
 
-def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
+def _notes_on_result(comparison: Comparison, used: list[References]) -> Iterator[str]:
+    """Yield notes and warnings that help the user to interpret the scan's result."""
     inventory = comparison.inventory
     keeps = comparison.keeps
     if comparison.example is None:
@@ -239,18 +282,23 @@ def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
     if not keeps.keeps_remembered:
         yield "Warning: the cluster remembers no keeps, so only references protect kept things"
     elif keeps.keeps_since_ms:
-        since = local_time(moment(keeps.keeps_since_wall_ms))
-        yield f"Warning: only references protect what was kept {f'before {since}' if since else 'long ago'}"
+        since = local_time(format_utc_or_none(keeps.keeps_since_wall_ms))
+        when = f"before {since}" if since else "long ago"
+        yield f"Warning: only references protect what was kept {when}"
 
 
-def _doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
+def _in_doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
+    """Yield a warning about referenced resources whose keeps a restore may have lost, and the commands that keep
+    them.
+    """
     if number := sum(each.in_doubt for each in trials):
         yield f"Warning: the references name {counted(number, 'thing')} in doubt, which the end of the wait would delete"
     if not invocation.output.is_structured:
         yield from (f"To keep what they name, run `{each}`" for each in keeps)
 
 
-def _trial_warnings(trials: list[Trial]) -> Iterator[str]:
+def _trial_lease_warnings(trials: list[Trial]) -> Iterator[str]:
+    """Yield warnings about referenced resources that will be deleted when their trial lease from an import expires."""
     trials = [each for each in trials if not each.in_doubt]
     for each in trials[:SAMPLES_MAX]:
         yield (
@@ -263,12 +311,12 @@ def _trial_warnings(trials: list[Trial]) -> Iterator[str]:
 
 def _write_import_file(invocation: Invocation, comparison: Comparison, file: str) -> None:
     try:
-        with replacing(Path(file), shared_folder=True) as written:
+        with open_replacement_file(Path(file), shared_folder=True) as written:
             written.writelines(islice(comparison.import_lines(), LINES_MAX))
     except OSError as error:
         fail(f"{file} was not written: {error.strerror}; name another place")
     count = sum(1 for _ in comparison.inventory.unexplained())
-    importing = advised(invocation, "resource import", file)
+    importing = inline_command(invocation, "resource import", file)
     note(f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}. After {importing} they are deleted in a day.")
     if count > LINES_MAX:
         note(f"An import takes no more. Import these, and scan again for the other {count - LINES_MAX:,}.")

@@ -1,4 +1,4 @@
-"""`garbagetruck status` and `watch`: the cluster's health, and its events."""
+"""`garbagetruck status`, which shows the cluster's health, and `garbagetruck watch`, which streams its events."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -12,20 +12,20 @@ import typer
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
-from garbagetruck.base.quorum import quorum_of
-from garbagetruck.base.space import Space, merged
+from garbagetruck.base.quorum import compute_quorum
+from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import MIB, MINUTE_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command
+from garbagetruck.cli.arguments.flags import Invocation, Output, command, filter_option
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import command_text, completed, completed_pipe
+from garbagetruck.cli.output.advice import command_text, expand_commands, expand_pipeline_commands
 from garbagetruck.cli.output.render import Column, local_time, note, print_line, print_one, print_rows, say
 from garbagetruck.client import ClusterStatus, Event, Truck
 
 NOTICES_SHOWN_MAX = 20
-"""Further notices appear only in the JSON."""
+"""The maximum number of notices of one kind in the text output. The JSON output includes all of them."""
 CRITICAL = "[critical] "
 UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "not yet"))
 REMOVED = ("deleted_bytes", "trashed_bytes", "unknown_sizes")
@@ -41,12 +41,17 @@ COLUMNS = (
 )
 
 
-def _grants(node: Mapping[str, Any]) -> str:
+def _format_grants_digest(node: Mapping[str, Any]) -> str:
     access = node["access"] or {}
-    return f"{access.get('grants_digest') or '-'}{' (bad file)' if access.get('grants_problem') else ''}"
+    digest = access.get("grants_digest") or "-"
+    suffix = " (bad file)" if access.get("grants_problem") else ""
+    return f"{digest}{suffix}"
 
 
-ACCESS_COLUMNS = (Column("ACCESS", lambda node: node["access"] and node["access"]["mode"]), Column("GRANTS", _grants))
+ACCESS_COLUMNS = (
+    Column("ACCESS", lambda node: node["access"] and node["access"]["mode"]),
+    Column("GRANTS", _format_grants_digest),
+)
 
 app = typer.Typer()
 
@@ -64,29 +69,34 @@ def status(
     ] = False,
 ) -> None:
     """Show the cluster at a glance, and what is held back. Exit code 0: healthy, 1: degraded, 3: unreachable."""
-    found = call(invocation, _with_quorum if safe_to_stop else Truck.status)
+    found = call(invocation, _fetch_status_with_quorum if safe_to_stop else Truck.status)
     shown = shapes.to_json(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
-        _complete_commands(notice, invocation)
+        _expand_notice_commands(notice, invocation)
     if invocation.output.is_structured:
         print_one(invocation.output, shown, COLUMNS, "cluster_id")
     else:
         has_access = any(node["access"] for node in shown["nodes"])
         if invocation.output is not Output.NAME:
-            access = _access(shown["nodes"], wide=invocation.output is Output.WIDE) if has_access else ()
-            say("\n".join(map(printable, (_headline(shown, found), *_summary(shown), *_room(found), *access))))
-        print_rows(invocation.output, shown["nodes"], (*COLUMNS, *(ACCESS_COLUMNS if has_access else ())), "id")
+            access = _access_summary_lines(shown["nodes"], wide=invocation.output is Output.WIDE) if has_access else ()
+            lines = (_format_headline(shown, found), *_summary_lines(shown), *_space_and_quorum_lines(found), *access)
+            say("\n".join(map(printable, lines)))
+        columns = (*COLUMNS, *ACCESS_COLUMNS) if has_access else COLUMNS
+        print_rows(invocation.output, shown["nodes"], columns, "id")
     for warning in shown["warnings"]:
         mark = CRITICAL if warning in found.critical_warnings else ""
-        note(f"Warning: {mark}{completed(invocation, warning, found.warning_advice.get(warning, ''))}")
-    fails = not shown["healthy"] or (strict and _causes(shown["cleanup"]))
+        note(f"Warning: {mark}{expand_commands(invocation, warning, found.warning_advice.get(warning, ''))}")
+    fails = not shown["healthy"] or (strict and _held_back_reasons(shown["cleanup"]))
     if safe_to_stop:
         fails = not shown["quorum"]["safe_to_stop"]
     raise typer.Exit(Exit.REFUSED if fails else Exit.DONE)
 
 
-async def _with_quorum(truck: Truck) -> ClusterStatus:
-    """The status, with a quorum even from a node before version 0.4. Only its warnings tell who lacks a leader."""
+async def _fetch_status_with_quorum(truck: Truck) -> ClusterStatus:
+    """Fetch the cluster's status, and compute its `quorum` field here if the node is older than version 0.4.
+
+    Such a node reports only in its warnings which nodes have no leader.
+    """
     found = await truck.status()
     if found.quorum:
         return found
@@ -97,22 +107,25 @@ async def _with_quorum(truck: Truck) -> ClusterStatus:
         and f"{each.id} knows no leader" not in found.warnings
     }
     roles = {each.id: each.role for each in await truck.members(stale=True)}
-    return replace(found, quorum=quorum_of(roles, serving, found.leader_id))
+    return replace(found, quorum=compute_quorum(roles, serving, found.leader_id))
 
 
-def _complete_commands(notice: shapes.Fields, invocation: Invocation) -> None:
-    """Make a notice's commands work where `status` ran."""
+def _expand_notice_commands(notice: shapes.Fields, invocation: Invocation) -> None:
+    """Add the current endpoints, credentials and namespace to the commands that a notice suggests, in place."""
     there = replace(invocation, namespace=notice["namespace"] or invocation.namespace)
-    notice["description"] = completed(there, notice["description"] or "")
+    notice["description"] = expand_commands(there, notice["description"] or "")
     for key in ("look", "go_on"):
         if notice[key]:
             notice[key] = command_text(there, notice[key].removeprefix("garbagetruck "))
     if "keep_all" in notice:
-        notice["keep_all"] = completed_pipe(there, notice["keep_all"])
+        notice["keep_all"] = expand_pipeline_commands(there, notice["keep_all"])
 
 
-def _causes(cleanup: shapes.Fields) -> list[str]:
-    """What holds cleanups back until somebody acts, each kind once. An older node sends no notices."""
+def _held_back_reasons(cleanup: shapes.Fields) -> list[str]:
+    """Return the distinct reasons why cleanups are held back until an operator acts.
+
+    The reasons come from the status's notices. Older nodes send no notices, so other fields are used as a fallback.
+    """
     without_notices = {
         Wait.PAUSED: cleanup["paused"] or cleanup["paused_namespaces"],
         Wait.FLEET_BRAKE: cleanup["fleet_brake"]["engaged"],
@@ -128,9 +141,10 @@ def _causes(cleanup: shapes.Fields) -> list[str]:
     return [kind.replace("_", " ") for kind in dict.fromkeys(kinds)]
 
 
-def _headline(shown: shapes.Fields, found: ClusterStatus) -> str:
+def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
+    """Return the first line of `status`, with the cluster's id, health, leader and term."""
     health = "healthy" if shown["healthy"] else "degraded"
-    if causes := _causes(shown["cleanup"]):
+    if causes := _held_back_reasons(shown["cleanup"]):
         held = f"cleanups are held back ({', '.join(causes)})"
         up = "its only node is up" if len(shown["nodes"]) == 1 else "all nodes are up"
         health = f"{held}, {up}" if shown["healthy"] else f"degraded, {held}"
@@ -143,35 +157,46 @@ def _headline(shown: shapes.Fields, found: ClusterStatus) -> str:
     return f"{line}; something is critical" if is_critical else line
 
 
-def _summary(shown: shapes.Fields) -> Iterator[str]:
+def _summary_lines(shown: shapes.Fields) -> Iterator[str]:
+    """Yield the lines of `status` about held-back cleanups, totals and keeps."""
     cleanup = shown["cleanup"]
-    yield from _notices("held back", cleanup["held_back"]) if cleanup["held_back"] else _of_older_node(cleanup)
-    yield from _notices("finds nothing", cleanup["finds_nothing"])
-    yield from _overdue([each for each in cleanup["overdue"] if each["age_ms"] >= MINUTE_MS])
+    if cleanup["held_back"]:
+        yield from _notice_lines("held back", cleanup["held_back"])
+    else:
+        yield from _held_back_lines_without_notices(cleanup)
+    yield from _notice_lines("finds nothing", cleanup["finds_nothing"])
+    yield from _overdue_cleanup_lines([each for each in cleanup["overdue"] if each["age_ms"] >= MINUTE_MS])
     yield ", ".join(counted(shown[f"{noun}s"], noun) for noun in ("lease", "session", "resource"))
     dead = counted(cleanup["dead_letter"], "dead letter")
-    among = ", ".join(f"{cleanup[key]} {words}" for key, words in UNFINISHED if cleanup[key])
-    yield f"cleanups: {cleanup['due']} due, {cleanup['claimed']} claimed, {dead}{among and f'; of these {among}'}"
+    unfinished = ", ".join(f"{cleanup[key]} {words}" for key, words in UNFINISHED if cleanup[key])
+    details = f"; of these {unfinished}" if unfinished else ""
+    yield f"cleanups: {cleanup['due']} due, {cleanup['claimed']} claimed, {dead}{details}"
     if cleanup["deleted"] or cleanup["already_gone"] or cleanup["kept"]:
         kept = f", {counted(cleanup['kept'], 'kept target')} passed over" if cleanup["kept"] else ""
         trashed = f" ({cleanup['trashed']} into a trash)" if cleanup["trashed"] else ""
         yield f"so far: {cleanup['deleted']} deleted{trashed}, {cleanup['already_gone']} already gone{kept}"
     if removed := cleanup["removed"]:
         deleted, moved, unknown = (sum(each[key] for each in removed) for key in REMOVED)
-        sizes = f"{format_bytes(deleted)} freed" + (f", {format_bytes(moved)} moved into a trash" if moved else "")
-        yield f"removed: {sizes}" + (f", {counted(unknown, 'cleanup')} of unknown size" if unknown else "")
-    yield f"keeps: {_memory(shown['keeps'])}"
+        sizes = f"{format_bytes(deleted)} freed"
+        if moved:
+            sizes += f", {format_bytes(moved)} moved into a trash"
+        if unknown:
+            sizes += f", {counted(unknown, 'cleanup')} of unknown size"
+        yield f"removed: {sizes}"
+    yield f"keeps: {_describe_keeps(shown['keeps'])}"
 
 
-def _room(found: ClusterStatus) -> Iterator[str]:
-    """How much space is left in each store, and how many voters may fail."""
-    for title, space in merged((node.id, each) for node in found.nodes if node.reachable for each in node.spaces):
+def _space_and_quorum_lines(found: ClusterStatus) -> Iterator[str]:
+    """Yield a line on the free space in each store, and a line on how many voter failures the cluster can tolerate."""
+    for title, space in merge_space_reports(
+        (node.id, each) for node in found.nodes if node.reachable for each in node.spaces
+    ):
         size = "not measured yet" if space.trash_bytes is None else format_bytes(space.trash_bytes)
         parts = (
             f"{format_bytes(space.free_bytes)} of {format_bytes(space.total_bytes)} free",
             f"floor {format_bytes(space.floor_bytes)}" if space.floor_bytes else "",
             f"{counted(space.trash_entries, 'thing')} in the trash ({size})" if space.trash_entries else "",
-            _purged_early(space) if space.purged_early else "",
+            _describe_early_purges(space) if space.purged_early else "",
             counted(space.purges_failed, "failed purge") if space.purges_failed else "",
         )
         yield f"{title}: {', '.join(filter(None, parts))}"
@@ -181,23 +206,27 @@ def _room(found: ClusterStatus) -> Iterator[str]:
         yield f"voters: {quorum.voters_ready} of {quorum.voters} ready, {tolerated} tolerated; {verdict}"
 
 
-def _purged_early(space: Space) -> str:
-    when = f" (last at {shapes.local(space.purged_early_wall_ms)})" if space.purged_early_wall_ms else ""
+def _describe_early_purges(space: Space) -> str:
+    when = f" (last at {shapes.format_local(space.purged_early_wall_ms)})" if space.purged_early_wall_ms else ""
     return f"{counted(space.purged_early, 'thing')} purged early for lack of space{when}"
 
 
-def _memory(keeps: shapes.Fields) -> str:
+def _describe_keeps(keeps: shapes.Fields) -> str:
+    """Describe how many keeps the cluster remembers, how much memory they use, and how far back they reach."""
     if not keeps["remembered"]:
         return "not remembered, so a later lease with the same cleanup makes a kept thing temporary again"
     used = f"{keeps['count']:,} remembered in {keeps['bytes'] / MIB:.1f} of {keeps['bytes_max'] // MIB} MiB"
-    since = events.time_or_cluster_time(keeps["since_at"], keeps["since_ms"])
-    reach = f"all since {since if keeps['since_ms'] else 'the cluster was founded'}"
-    return f"{used}, {reach}" + (f"; {keeps['forgotten']:,} older ones were forgotten" if keeps["forgotten"] else "")
+    since = events.format_local_or_cluster_time(keeps["since_at"], keeps["since_ms"])
+    if not keeps["since_ms"]:
+        since = "the cluster was founded"
+    forgotten = f"; {keeps['forgotten']:,} older ones were forgotten" if keeps["forgotten"] else ""
+    return f"{used}, all since {since}{forgotten}"
 
 
-def _notices(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
+def _notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
     for each in notices[:NOTICES_SHOWN_MAX]:
-        yield f"{title}: {CRITICAL if each['severity'] == 'critical' else ''}{each['description']}"
+        mark = CRITICAL if each["severity"] == "critical" else ""
+        yield f"{title}: {mark}{each['description']}"
         if each["severity"] == "info":
             yield "  Nobody needs to act."
         yield f"  look:  {each['look']}"
@@ -209,7 +238,7 @@ def _notices(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
         yield f"{title}: -o json shows {len(notices) - NOTICES_SHOWN_MAX} more"
 
 
-def _overdue(rows: list[shapes.Fields]) -> Iterator[str]:
+def _overdue_cleanup_lines(rows: list[shapes.Fields]) -> Iterator[str]:
     for each in rows[:NOTICES_SHOWN_MAX]:
         age = format_remaining(each["age_ms"])
         yield f"overdue: in namespace {each['namespace']}, the oldest thing has been due for {age} ({each['reason']})"
@@ -217,8 +246,11 @@ def _overdue(rows: list[shapes.Fields]) -> Iterator[str]:
         yield f"overdue: -o json shows {len(rows) - NOTICES_SHOWN_MAX} more"
 
 
-def _of_older_node(cleanup: shapes.Fields) -> Iterator[str]:
-    """A node that is not upgraded yet sends no notices."""
+def _held_back_lines_without_notices(cleanup: shapes.Fields) -> Iterator[str]:
+    """Yield a line for each pause, brake and open breaker.
+
+    This is the fallback for older nodes, which send no notices.
+    """
     if cleanup["paused"]:
         yield f"cleanups are paused in the whole cluster: {cleanup['pause_reason'] or 'no reason given'}"
     if cleanup["paused_namespaces"]:
@@ -231,8 +263,11 @@ def _of_older_node(cleanup: shapes.Fields) -> Iterator[str]:
         yield f"the breaker of handler {breaker['handler']} is open: {breaker['reason']}"
 
 
-def _access(nodes: list[shapes.Fields], *, wide: bool) -> Iterator[str]:
-    """Add up what the nodes say about access. Their problems are among the cluster's warnings."""
+def _access_summary_lines(nodes: list[shapes.Fields], *, wide: bool) -> Iterator[str]:
+    """Yield lines that summarize the denied requests and the expiring credentials of all nodes.
+
+    Problems with a node's access settings are not included, because they appear among the cluster's warnings.
+    """
     counts: Counter[str] = Counter()
     latest: dict[str, str] = {}
     expiries: dict[tuple[str, str], list[str]] = {}
@@ -251,16 +286,18 @@ def _access(nodes: list[shapes.Fields], *, wide: bool) -> Iterator[str]:
         yield f"refused: -o json shows {len(counts) - NOTICES_SHOWN_MAX} more"
     if not counts and all(node["access"] and node["access"]["mode"] == "observe" for node in nodes):
         yield "would be refused: nobody since the nodes started"
-    for (at, name), where in sorted(expiries.items())[: None if wide else 1]:
-        yield f"{'expires' if wide else 'expires first'}: {name} ({', '.join(where)}), {local_time(at)}"
+    label = "expires" if wide else "expires first"
+    shown_max = None if wide else 1
+    for (at, name), node_ids in sorted(expiries.items())[:shown_max]:
+        yield f"{label}: {name} ({', '.join(node_ids)}), {local_time(at)}"
 
 
 # -- watch -------------------------------------------------------------------------------------------------------------
 
 INDEX_MAX = 2**64 - 1
-"""What the API can carry."""
+"""The largest event index that the API accepts, as it is an unsigned 64-bit integer."""
 TYPE_WIDTH = 21
-"""The length of the longest type, so that the columns align."""
+"""The width of the event type column in the output of `watch`. It fits the longest type."""
 
 
 watch_app = typer.Typer()
@@ -288,8 +325,8 @@ def watch(
             help="The first event wanted. 0: from now on.",
         ),
     ] = 0,
-    resource: Annotated[str, chooser(help="Only events of this resource.")] = "",
-    type: Annotated[  # noqa: A002  # it names the flag and its variable
+    resource: Annotated[str, filter_option(help="Only events of this resource.")] = "",
+    type: Annotated[  # noqa: A002  # typer derives the environment variable from this name
         list[str] | None, typer.Option("--type", metavar="TYPE", help="Only events of this type; may be repeated.")
     ] = None,
     all_namespaces: Annotated[
@@ -306,7 +343,7 @@ def watch(
     Nodes may fail meanwhile: no event is missed and none comes twice.
     """
 
-    async def work(truck: Truck) -> None:
+    async def print_events(truck: Truck) -> None:
         # Fail within --timeout if no node answers. After that, wait through failovers.
         await truck.status()
         stream = truck.watch(
@@ -320,14 +357,14 @@ def watch(
                 if printed == limit:
                     return
 
-    call(invocation, work)
+    call(invocation, print_events)
 
 
 def _print_event(output: Output, event: Event) -> None:
     subject = event.resource or event.session_id or event.namespace or "-"
     fields = shapes.to_json(event)
-    parts = [f"{event.index:<8}", events.time_of(event), f"{event.type:<{TYPE_WIDTH}}", subject]
-    parts += [each for each in (shapes.outcomes(event), event.target) if each]
+    parts = [f"{event.index:<8}", events.format_event_time(event), f"{event.type:<{TYPE_WIDTH}}", subject]
+    parts += [each for each in (shapes.format_outcomes(event), event.target) if each]
     if output is Output.WIDE:
         details = {"lease": event.lease_id, "holder": event.holder, "token": event.fencing_token}
         parts += [f"{name}={value}" for name, value in details.items() if value]

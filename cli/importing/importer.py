@@ -1,11 +1,13 @@
-"""Checks the lines of an import, sends them in batches, and counts what became of each.
+"""Validates the lines of an import, sends them to the cluster in batches, and counts the outcomes.
 
-- All lines are checked first, here and then by a node. If one is bad, nothing is sent without --skip-bad.
-- A resource that has its trial lease is left alone, so an import can be repeated. Any other gets one, also an orphan
-  and what others lease; otherwise it could be cleaned right after a successful import.
-- The request id is derived from the lines, so a call repeated within a minute has one effect. A resource that was
-  forgotten in between is acquired again.
-- Each line succeeds or is refused by itself, and the report gives the reasons.
+A *trial lease* is the timer lease that an import takes on each resource. Nothing is cleaned before it expires.
+
+- All lines are validated first, locally and then by a node. If one is bad, nothing is sent without --skip-bad.
+- A resource that already has its trial lease is skipped, so an import can be repeated. Every other resource gets one,
+  even an orphan or a resource that others hold. Otherwise it could be cleaned right after a successful import.
+- The request id is derived from the lines, so a call that is repeated within a minute takes effect only once. A
+  resource that was forgotten in between is acquired again.
+- Each line succeeds or is refused independently, and the report gives the reasons.
 """
 
 import asyncio
@@ -18,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from garbagetruck.base.batching import batched
-from garbagetruck.base.kinds import LeaseKind, after_renewal
+from garbagetruck.base.kinds import LeaseKind, kind_after_renewal
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.cleanups import cleanups_in
@@ -43,45 +45,48 @@ from garbagetruck.client.errors import (
 DOT_FOLDER = re.compile(r"(^|/)(\./)+")
 T = TypeVar("T")
 Trials = dict[int, int]
-"""The longest TTL among a resource's trial leases, by the fingerprint of its name and cleanups."""
+"""Maps the hash of a resource's name and cleanups to the longest TTL, in milliseconds, among its trial leases."""
 
 DENIED = (PermissionDenied, Unauthenticated)
 BATCH_LINES_MAX = 1_000
-BATCHES_AT_ONCE_MAX = 2
-"""The next batch is prepared while the cluster applies one."""
+CONCURRENT_BATCHES_MAX = 2
+"""The most concurrent batches. With two, the next batch is prepared while the cluster applies the current one."""
 LINES_PER_PAGE = 100
-"""One page of a list costs about as much as looking up this many resources."""
-READS_AT_ONCE_MAX = 64
-"""Resources that are looked up at the same time, before their batch is sent."""
+"""The number of single resource lookups that cost about as much as fetching one page of a list."""
+CONCURRENT_READS_MAX = 64
+"""The most concurrent resource lookups for one batch."""
 REFUSALS_SHOWN_MAX = 1_000
-"""The report only counts further refusals."""
+"""The most refusals that the report lists. Further refusals are only counted."""
 
 
 @dataclass
 class ImportReport:
-    """The outcome of the lines."""
+    """The counts and errors of an import, which the command prints at the end."""
 
     lines: int = 0
-    """Those that are not empty, from the first one asked for."""
+    """The number of non-empty lines, starting at --from-line."""
     imported: int = 0
     already_there: int = 0
     refused: int = 0
     bad: int = 0
     kept: int = 0
-    """Imported, but kept before. `contains_kept` and `similar` count the other remarks of an acquire."""
+    """The number of imported resources that had been kept (made permanent) before."""
     contains_kept: int = 0
+    """The number of imported folders that contain something that was kept."""
     similar: int = 0
+    """The number of imported resources whose name is similar to that of another resource."""
     next_line: int | None = None
     """Where to resume an interrupted import."""
     refusals: list[Fields] = field(default_factory=list)
     refusals_left_out: int = 0
     remarks: dict[str, str] = field(default_factory=dict)
-    """The first example of each, by the name of its count. Only for people."""
+    """One example message each for `kept`, `contains_kept` and `similar`. It is not part of the JSON output."""
     causes: dict[str, int] = field(default_factory=dict)
-    """How many lines were refused with each of the messages in `refusals`. Only for people."""
+    """How many lines were refused with each message in `refusals`. It is not part of the JSON output."""
     describe: Callable[[GarbageTruckError], str] = str
 
     def count(self, line: ImportLine, outcome: Lease | GarbageTruckError | None) -> None:
+        """Count a line's outcome: a new lease, an error, or None if the resource was already imported."""
         if isinstance(outcome, GarbageTruckError):
             self.refused += 1
             self.refuse(line.line, line.resource, outcome.reason, self.describe(outcome))
@@ -103,6 +108,7 @@ class ImportReport:
             self.remarks.setdefault("similar", leases.similar_name_warning(lease))
 
     def refuse(self, line: int, resource: str | None, reason: str, message: str) -> None:
+        """Record why a line was not imported."""
         if len(self.refusals) < REFUSALS_SHOWN_MAX:
             self.refusals.append({"line": line, "resource": resource, "reason": reason, "message": message})
             self.causes.setdefault(message, 0)
@@ -114,29 +120,33 @@ class ImportReport:
 
 @dataclass(slots=True)
 class Importer:
-    """One import. Call `check`, then `check_with_node` if bad lines are to stop it, and then `send`."""
+    """Runs one import. Call `check`, then `check_with_node` unless bad lines are to be skipped, and then `send`."""
 
     read: Callable[[], Iterator[ImportLine | BadLine]]
-    """Each call begins at the first line."""
+    """A function that returns a new iterator over the input, starting at the first line."""
     hosting: Hosting
     from_line: int
     holder: str
     report: ImportReport
     _prefix: str | None = None
-    """What all names begin with."""
+    """The common prefix of all resource names, which `check` computes."""
     _unfinished: set[int] = field(default_factory=set)
-    """The first line of each batch that was begun, and is not counted yet."""
+    """The first line number of each batch that has been started but is not yet counted in the report."""
 
     @property
     def next_line(self) -> int:
-        """Where to go on after a failure."""
+        """The line at which to resume the import after a failure."""
         return min(self._unfinished, default=self.from_line)
 
     def check(self) -> None:
-        """Count the lines, and report the bad ones. Raises `UsageError`."""
-        last = dotted = 0
+        """Validate and count the lines locally, and add the bad ones to the report.
+
+        Raise `UsageError` if --from-line is beyond the last line.
+        """
+        last = 0
+        dotted = 0
         example = ""
-        for each in self._lines():
+        for each in self._read_lines():
             last = each.line
             if each.line < self.from_line:
                 continue
@@ -146,11 +156,11 @@ class Importer:
                 self.report.refuse(each.line, None, "BAD_LINE", each.problem)
                 continue
             if DOT_FOLDER.search(each.resource):
-                dotted = dotted + 1
+                dotted += 1
                 example = example or each.resource
             if self._prefix is None or not each.resource.startswith(self._prefix):
                 self._prefix = common_prefix([self._prefix or each.resource, each.resource])
-        if last < self.from_line != 1:
+        if self.from_line != 1 and last < self.from_line:
             problem = f"is {self.from_line}, and the last non-empty line is {last}; nothing was sent"
             raise UsageError(problem, flag="--from-line")
         if dotted:
@@ -163,14 +173,15 @@ class Importer:
             note("Warning: the input names no resource")
 
     async def check_with_node(self, truck: Truck) -> None:
-        """Report the lines that a node would refuse in any state, as for their handler, path, labels or TTL.
+        """Have a node validate the lines, and report those with an invalid handler, path, labels or TTL.
 
-        A line that is not permitted is sent all the same, since its refusal is a sign of life (I12).
+        Permission errors are not reported here. Such a line is still sent later, because a denied acquire shows the
+        cluster that the holder is alive (I12).
         """
         progress = Progress()
 
-        async def check(batch: list[ImportLine]) -> None:
-            errors = await truck.check_acquires([_request_of(each, self.holder) for each in batch])
+        async def check_batch(batch: list[ImportLine]) -> None:
+            errors = await truck.check_acquires([_build_lease_request(each, self.holder) for each in batch])
             for line, error in zip(batch, errors, strict=True):
                 if error is not None and not isinstance(error, DENIED):
                     self.report.count(line, error)
@@ -178,7 +189,7 @@ class Importer:
 
         try:
             with suppress(*DENIED):
-                await self._in_batches(check)
+                await self._process_in_batches(check_batch)
         except FeatureNotBuilt:
             note("Warning: the node is older than 0.3, so it checks each line only when it imports it")
 
@@ -189,33 +200,38 @@ class Importer:
         progress = Progress()
         with suppress(*DENIED):
             holder = holder or await truck.default_holder()
-        leased = await _list_trials(truck, holder, self._prefix or "", report.lines)
+        leased = await _list_trial_leases(truck, holder, self._prefix or "", report.lines)
         denials: list[GarbageTruckError] = []
 
         async def send_batch(batch: list[ImportLine]) -> None:
             self._unfinished.add(batch[0].line)
             try:
                 await import_batch(truck, batch, holder, report, leased)
-            except DENIED as error:  # every batch is sent, since its refusal is a sign of life (I12)
+            except DENIED as error:
+                # The other batches are still sent, because a denied acquire shows that the holder is alive (I12).
                 denials.append(error)
                 return
             self._unfinished.remove(batch[0].line)
             progress.note(f"{report.imported + report.already_there + report.refused:,} of {report.lines:,} lines")
 
-        await self._in_batches(send_batch)
+        await self._process_in_batches(send_batch)
         if denials:
             raise denials[0]
 
-    async def _in_batches(self, take: Callable[[list[ImportLine]], Awaitable[None]]) -> None:
-        wanted = (each for each in self._lines() if isinstance(each, ImportLine) and each.line >= self.from_line)
+    async def _process_in_batches(self, process: Callable[[list[ImportLine]], Awaitable[None]]) -> None:
+        """Call `process` for each batch of valid lines from --from-line onwards, with several batches running
+        concurrently.
+        """
+        wanted = (each for each in self._read_lines() if isinstance(each, ImportLine) and each.line >= self.from_line)
 
-        async def take_in_turn() -> None:
+        async def process_remaining_batches() -> None:
             for batch in batched(wanted, BATCH_LINES_MAX):
-                await take(batch)
+                await process(batch)
 
-        await together(take_in_turn() for _ in range(BATCHES_AT_ONCE_MAX))
+        await together(process_remaining_batches() for _ in range(CONCURRENT_BATCHES_MAX))
 
-    def _lines(self) -> Iterator[ImportLine | BadLine]:
+    def _read_lines(self) -> Iterator[ImportLine | BadLine]:
+        """Yield the input's lines. With --root, the root's host id is added to their cleanups."""
         for each in self.read():
             if isinstance(each, BadLine) or not self.hosting.host:
                 yield each
@@ -226,58 +242,66 @@ class Importer:
                 yield BadLine(each.line, str(error))
 
 
-async def _list_trials(truck: Truck, holder: str, prefix: str, lines: int) -> Trials | None:
-    """The holder's trial leases under a prefix. None if it is cheaper to look each line up."""
+async def _list_trial_leases(truck: Truck, holder: str, prefix: str, lines: int) -> Trials | None:
+    """List the holder's trial leases on the resources whose names begin with `prefix`.
+
+    Return None if looking up each of the `lines` resources is cheaper than listing, or if listing is refused.
+    """
     ttls_ms: dict[int, int] = {}
     trials: Trials = {}
 
-    def take_lease(lease: Lease) -> None:
+    def record_lease(lease: Lease) -> None:
         name = hash(lease.resource)
-        ttls_ms[name] = max(ttls_ms.get(name, 0), _trial_ms(lease.record, holder))
+        ttls_ms[name] = max(ttls_ms.get(name, 0), _trial_ttl_ms(lease.record, holder))
 
-    def take_resource(known: Resource) -> None:
+    def record_resource(known: Resource) -> None:
         trials[_fingerprint(known)] = ttls_ms.get(hash(known.name), 0)
 
     own = truck.list_leases(holder=holder, page_size=PAGE_ITEMS_MAX)
     live = truck.resources.list(states=[ResourceState.LIVE], name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
     pages_max = lines // LINES_PER_PAGE
-    with suppress(*DENIED, InvalidArgument):  # each line is then judged by itself
-        if await _read_all(own, take_lease, pages_max) and (
-            not ttls_ms or await _read_all(live, take_resource, pages_max)
-        ):
+    with suppress(*DENIED, InvalidArgument):  # the caller then looks up each line separately
+        if not await _process_pages(own, record_lease, pages_max):
+            return None
+        if not ttls_ms or await _process_pages(live, record_resource, pages_max):
             return trials
     return None
 
 
-async def _read_all(listing: Listing[T], take: Callable[[T], None], pages_max: int) -> bool:
-    """False: the list has more pages."""
+async def _process_pages(listing: Listing[T], process: Callable[[T], None], pages_max: int) -> bool:
+    """Call `process` for each item in up to `pages_max` pages. Return True if the end of the list was reached."""
     token = ""
     for _ in range(pages_max):
         page = await listing.page(token)
         for each in page.items:
-            take(each)
+            process(each)
         if not (token := page.next_page_token):
             return True
     return False
 
 
-async def _look_up_trials(truck: Truck, holder: str, batch: list[ImportLine]) -> Trials:
-    gate = asyncio.Semaphore(READS_AT_ONCE_MAX)
+async def _look_up_trial_leases(truck: Truck, holder: str, batch: list[ImportLine]) -> Trials:
+    """Find the holder's trial leases on the resources of a batch, with one request for each resource."""
+    semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
     trials: Trials = {}
 
-    async def look(each: ImportLine) -> None:
-        async with gate:
-            with suppress(ResourceNotFound, *DENIED, InvalidArgument):  # the acquire reports all but the first
+    async def look_up_line(each: ImportLine) -> None:
+        async with semaphore:
+            # A missing resource is normal, and the acquire that follows reports the other errors.
+            with suppress(ResourceNotFound, *DENIED, InvalidArgument):
                 known = await truck.resources.get(each.resource)
-                trials[_fingerprint(known)] = max((_trial_ms(lease, holder) for lease in known.leases), default=0)
+                trials[_fingerprint(known)] = max((_trial_ttl_ms(lease, holder) for lease in known.leases), default=0)
 
-    await together(map(look, batch))
+    await together(map(look_up_line, batch))
     return trials
 
 
-def _trial_ms(lease: LeaseSummary, holder: str) -> int:
-    """The TTL of a lease that an import by this holder may have taken; else 0. A renewal can change its kind."""
-    may_be_trial = lease.kind in {LeaseKind.TIMER, after_renewal(lease.ttl_ms)} and not lease.session_id
+def _trial_ttl_ms(lease: LeaseSummary, holder: str) -> int:
+    """Return the lease's TTL if an import by this holder may have taken the lease, and otherwise 0.
+
+    An import takes a timer lease, but a renewal may have turned it into a heartbeat lease.
+    """
+    may_be_trial = lease.kind in {LeaseKind.TIMER, kind_after_renewal(lease.ttl_ms)} and not lease.session_id
     return lease.ttl_ms if lease.holder == holder and may_be_trial else 0
 
 
@@ -286,7 +310,7 @@ def _fingerprint(known: Resource) -> int:
 
 
 def request_id_of(wanted: list[ImportLine], holder: str) -> str:
-    """A request id for these lines: the same whenever the same is asked for."""
+    """Return a deterministic request id for these lines and this holder, so that a repeated request is idempotent."""
     asked = [
         [
             each.resource,
@@ -300,7 +324,7 @@ def request_id_of(wanted: list[ImportLine], holder: str) -> str:
     return "import-" + hashlib.blake2b(json.dumps([holder, asked]).encode(), digest_size=20).hexdigest()
 
 
-def _request_of(line: ImportLine, holder: str) -> LeaseRequest:
+def _build_lease_request(line: ImportLine, holder: str) -> LeaseRequest:
     return LeaseRequest(
         resource=line.resource,
         holder=holder,
@@ -314,22 +338,24 @@ def _request_of(line: ImportLine, holder: str) -> LeaseRequest:
 async def import_batch(
     truck: Truck, batch: list[ImportLine], holder: str, report: ImportReport, leased: Trials | None = None
 ) -> None:
-    """Count each line as imported, already there or refused. If a call fails, none of the batch is counted.
+    """Acquire the trial leases and holds of a batch, and count each line as imported, already there or refused.
 
     A line is already there if its resource has the same cleanups, and a lease of `holder` with at least the line's TTL.
-    Otherwise the cluster decides.
+    All other lines are sent to the cluster. If a call fails, no line of the batch is counted.
     """
     if leased is None:
-        leased = await _look_up_trials(truck, holder, batch)
+        leased = await _look_up_trial_leases(truck, holder, batch)
     missing = [each for each in batch if leased.get(hash((each.resource, *each.cleanups)), 0) < max(1, each.ttl_ms)]
-    requests = [_request_of(each, holder) for each in missing]
+    requests = [_build_lease_request(each, holder) for each in missing]
     answers = await truck.acquire_many(requests, request_id=request_id_of(missing, holder)) if missing else []
-    # An ended lease is the stored answer to an earlier import, so the resource needs a new one.
-    old = [
+    # A lease that has already ended is the cached response to an earlier request with this id. Acquire it again.
+    ended_indexes = [
         at for at, answer in enumerate(answers) if isinstance(answer, Lease) and answer.state is not LeaseState.ACTIVE
     ]
-    if old:
-        for at, answer in zip(old, await truck.acquire_many([requests[at] for at in old]), strict=True):
+    if ended_indexes:
+        for at, answer in zip(
+            ended_indexes, await truck.acquire_many([requests[at] for at in ended_indexes]), strict=True
+        ):
             answers[at] = answer
     outcomes = {each.line: answer for each, answer in zip(missing, answers, strict=True)}
     for each in batch:

@@ -1,4 +1,4 @@
-"""Turns a file into pieces of text, and those into lines. It unpacks gzip, and takes the encodings of `reading`."""
+"""Reads a file as chunks of text and splits them into lines. It unpacks gzip and detects the encoding."""
 
 import codecs
 import io
@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import IO, Self
 
-from garbagetruck.base.reading import TextError, encoding_of
+from garbagetruck.base.reading import TextError, detect_text_encoding
 
 PIECE_BYTES = 256 << 10
 LINE_BYTES_MAX = 1 << 20
 BLANK_BYTES_MAX = 64 << 20
-"""So many empty lines in a row end the reading."""
+"""The most bytes of consecutive empty lines. An input with more is rejected."""
 HEAD_LINES_MAX = 200
-"""The format is told from so many lines."""
+"""The number of lines at the start of a file that are used to detect its format."""
 
 SURROGATE = re.compile(r"[\ud800-\udfff]")
 _BOM = "\ufeff"
@@ -24,35 +24,40 @@ _BOM = "\ufeff"
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """A file that can be read once. Reading raises `OSError` and `TextError`."""
+    """The decoded content of a file, which can be iterated only once. Reading raises `OSError` and `TextError`."""
 
     start: str
-    """The first piece. It is the whole text, or has at least `PIECE_BYTES`."""
+    """The first chunk. It is either the whole text, or was decoded from at least `PIECE_BYTES` bytes."""
     pieces: Iterator[str]
-    """All pieces, also the first. Bytes that are not UTF-8 are surrogates."""
+    """All chunks, including the first. Bytes that are not valid UTF-8 appear as surrogates."""
     is_whole: bool
-    was_packed: bool
+    """True if `start` is the whole text."""
+    was_gzipped: bool
 
     @classmethod
-    def of(cls, file: IO[bytes], *, is_utf8: bool = False) -> Self:
-        start, rest = _with_start(_pieces_of(file))
-        if was_packed := start.startswith(b"\x1f\x8b"):
-            start, rest = _with_start(_unpacked(chain([start], rest)))
-        pieces = _decoded(chain([start], rest), "utf-8" if is_utf8 else _encoding(start))
+    def from_file(cls, file: IO[bytes], *, is_utf8: bool = False) -> Self:
+        start, rest = _split_off_start(_read_chunks(file))
+        was_gzipped = start.startswith(b"\x1f\x8b")
+        if was_gzipped:
+            start, rest = _split_off_start(_gunzip(chain([start], rest)))
+        encoding = "utf-8" if is_utf8 else _detect_encoding(start)
+        pieces = _decode_chunks(chain([start], rest), encoding)
         first = next(pieces, "").lstrip(_BOM)
-        return cls(first, chain([first], pieces), len(start) < PIECE_BYTES, was_packed)
+        return cls(first, chain([first], pieces), len(start) < PIECE_BYTES, was_gzipped)
 
     @property
     def line_end(self) -> str:
         return "\r" if "\n" not in self.start and "\r" in self.start else "\n"
 
     def head(self) -> list[str]:
-        """The first lines, without their ends."""
+        """Return the first complete lines, without their line endings."""
         lines = self.start.split(self.line_end, HEAD_LINES_MAX)
         is_cut = len(lines) > HEAD_LINES_MAX or (len(lines) > 1 and not self.is_whole)
-        return [each.removesuffix("\r") for each in (lines[:-1] if is_cut else lines)]
+        complete = lines[:-1] if is_cut else lines
+        return [each.removesuffix("\r") for each in complete]
 
     def valid_pieces(self) -> Iterator[str]:
+        """Yield the chunks, and raise `TextError` at invalid UTF-8 or a NUL byte."""
         line = 1
         for piece in self.pieces:
             if not piece.isascii() and (bad := SURROGATE.search(piece)):
@@ -64,19 +69,23 @@ class Text:
             yield piece
 
     def lines(self) -> Iterator[str]:
-        """Each line, with the CR of a CRLF. Files that were joined may each have a byte order mark."""
+        """Yield each line. The CR of a CRLF ending is left in place.
+
+        A byte order mark is removed from the start of any line, because the input may be several concatenated files.
+        """
         return (each.removeprefix(_BOM) for each in split(self.valid_pieces(), self.line_end))
 
 
 def split(pieces: Iterator[str], end: str) -> Iterator[str]:
-    """The parts that end with `end`, without it, and a last part that lacks it."""
+    """Split a stream of chunks at the terminator `end`. A last part without the terminator is also yielded."""
     rest = ""
     blank = 0
     for piece in pieces:
         parts = (rest + piece).split(end)
         if len(parts[0]) > LINE_BYTES_MAX:
             raise TextError(f"has a line of more than {LINE_BYTES_MAX >> 20} MiB", "check that it is the right file")
-        if (blank := 0 if piece.strip("\0\r\n") else blank + len(piece)) > BLANK_BYTES_MAX:
+        blank = 0 if piece.strip("\0\r\n") else blank + len(piece)
+        if blank > BLANK_BYTES_MAX:
             raise TextError(f"has more than {BLANK_BYTES_MAX >> 20} MiB of empty lines", "remove them")
         rest = parts.pop()
         yield from parts
@@ -84,23 +93,27 @@ def split(pieces: Iterator[str], end: str) -> Iterator[str]:
         yield rest
 
 
-def _pieces_of(file: IO[bytes]) -> Iterator[bytes]:
-    """A short read of a buffered file is its end. Another read would wait at a terminal."""
+def _read_chunks(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the file's content in chunks.
+
+    A short read from a buffered file is treated as the end of the file, because on a terminal another read would block.
+    """
     while piece := file.read(PIECE_BYTES):
         yield piece
         if len(piece) < PIECE_BYTES and isinstance(file, io.BufferedIOBase):
             return
 
 
-def _with_start(pieces: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
+def _split_off_start(pieces: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
+    """Read at least `PIECE_BYTES` if there are that many, and return those bytes and the remaining chunks."""
     start = b""
     while len(start) < PIECE_BYTES and (piece := next(pieces, b"")):
         start += piece
     return start, pieces
 
 
-def _unpacked(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Files that were joined are read one after the other. No piece is empty."""
+def _gunzip(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Decompress gzip data, which may be several concatenated gzip files. No yielded chunk is empty."""
     member = zlib.decompressobj(wbits=31)
     try:
         for piece in pieces:
@@ -117,9 +130,13 @@ def _unpacked(pieces: Iterator[bytes]) -> Iterator[bytes]:
         raise TextError("is a gzip file that is cut off", "fetch it again")
 
 
-def _encoding(start: bytes) -> str:
-    """Short names that end with NUL look like UTF-16 without a byte order mark, but have no line end in it."""
-    encoding = encoding_of(start)
+def _detect_encoding(start: bytes) -> str:
+    """Detect a file's encoding from its first bytes.
+
+    A list of short NUL-terminated names can look like UTF-16 without a byte order mark. So that guess is accepted only
+    if the decoded text has a line break or begins like JSON.
+    """
+    encoding = detect_text_encoding(start)
     if encoding.endswith(("-le", "-be")) and not re.search(
         r'[\r\n]|^\s*[\[{]\s*["{\]]', start.decode(encoding, "ignore")
     ):
@@ -127,8 +144,9 @@ def _encoding(start: bytes) -> str:
     return encoding
 
 
-def _decoded(pieces: Iterator[bytes], encoding: str) -> Iterator[str]:
+def _decode_chunks(pieces: Iterator[bytes], encoding: str) -> Iterator[str]:
+    errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
     try:
-        yield from codecs.iterdecode(pieces, encoding, "surrogateescape" if encoding.startswith("utf-8") else "strict")
+        yield from codecs.iterdecode(pieces, encoding, errors)
     except UnicodeError:
         raise TextError("is not UTF-8 text", "save it as UTF-8") from None

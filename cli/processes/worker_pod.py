@@ -1,11 +1,13 @@
 """Prepares a host's scratch folder for the pods of `deploy/worker/daemonset.yaml`.
 
-The DaemonSet runs `python -m` with this module twice:
+The DaemonSet runs this module twice with `python -m`:
 
-- `give ROOT USER:GROUP` runs as root in the init container, because Kubernetes creates a missing folder for root.
-- `name ROOT HANDLER NODE` runs before each start of the worker, which would name a new host after its pod.
+- `give ROOT USER:GROUP` changes the folder's owner. It runs as root in the init container, because Kubernetes creates
+  a missing folder with root as its owner.
+- `name ROOT HANDLER NODE` creates a host id from the Kubernetes node's name. It runs before each start of the worker,
+  which would otherwise derive a new id from its pod's name.
 
-Neither changes a file that is there already.
+Neither command changes an existing file.
 """
 
 import os
@@ -13,21 +15,21 @@ import stat
 import sys
 from pathlib import Path
 
-from garbagetruck.base.hosts import HOST_FILE, HostError, label_of_node
+from garbagetruck.base.hosts import HOST_FILE, HostError, make_label_from_node_name
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 
-OF_A_NEW_DISK = frozenset({"lost+found"})
+EMPTY_DISK_ENTRIES = frozenset({"lost+found"})
 
 
-def give(root: Path, user: int, group: int) -> None:
-    """Give the folder to this user, if it is empty and only root can write to it. Raises `OSError`."""
+def change_owner(root: Path, user: int, group: int) -> None:
+    """Change the folder's owner to this user, if it is empty and only root can write to it. Raises `OSError`."""
     found = root.lstat()
     if found.st_uid == user:
         return
     is_shared = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
     if found.st_uid != 0 or is_shared or not stat.S_ISDIR(found.st_mode):
         problem = "other users may be using it"
-    elif any(each.name not in OF_A_NEW_DISK for each in root.iterdir()):
+    elif any(each.name not in EMPTY_DISK_ENTRIES for each in root.iterdir()):
         problem = "it is not empty"
     else:
         os.chown(root, user, group, follow_symlinks=False)
@@ -35,10 +37,10 @@ def give(root: Path, user: int, group: int) -> None:
     sys.stderr.write(f"Note: {root} is not given to user {user}, because {problem}\n")
 
 
-def name(root: Path, handler: str, node: str) -> None:
-    """Draw a host id that begins with the node's name, unless the root has one. Raises `HostError`."""
+def create_host_id(root: Path, handler: str, node: str) -> None:
+    """Create a random host id that begins with the node's name, unless the root already has one. Raises `HostError`."""
     if not os.path.lexists(root / HOST_FILE):
-        HostRoot(os.path.realpath(root), handler).open(label_of_node(node))
+        HostRoot(os.path.realpath(root), handler).open(make_label_from_node_name(node))
 
 
 def main(arguments: list[str]) -> None:
@@ -46,9 +48,9 @@ def main(arguments: list[str]) -> None:
         match arguments:
             case ["give", root, owner]:
                 user, _, group = owner.partition(":")
-                give(Path(root), int(user), int(group or user))
+                change_owner(Path(root), int(user), int(group or user))
             case ["name", root, handler, node]:
-                name(Path(root), handler, node)
+                create_host_id(Path(root), handler, node)
             case _:
                 sys.exit("Error: the arguments are `give ROOT USER:GROUP`, or `name ROOT HANDLER NODE`")
     except (HostError, OSError) as error:

@@ -1,15 +1,15 @@
-"""The operator's folder for a cluster on machines with systemd.
+"""Generates the folder of `garbagetruck init` for a cluster on machines with systemd.
 
 ::
 
     FOLDER/
-      cluster.toml, grants.toml, NAME.token, secrets/, tls/     the sources, which belong to the operator
-      HOST/, NAME.env, machines, send                           derived from the sources at each run
-      HOST/founder     exists from the creating run until that machine has founded the cluster
-      written.json     the machines, and the digest of each derived file
+      cluster.toml, grants.toml, NAME.token, secrets/, tls/     the source files, which the operator may edit
+      HOST/, NAME.env, machines, send                           generated from the source files at each run
+      HOST/founder     marks the machine that will bootstrap the cluster, until it has done so
+      written.json     the list of machines, and the hash of each generated file
 
-A source is only created or appended to. The founder is chosen only by the run that creates the folder.
-`operator_folder.py` has the other invariants.
+A source file is only ever created or appended to. The founder is chosen only by the run that creates the folder. See
+`operator_folder.py` for the other invariants.
 """
 
 import re
@@ -22,7 +22,7 @@ import tomlkit
 from typing_extensions import override
 
 from garbagetruck.base.addresses import is_loopback
-from garbagetruck.base.files import is_there
+from garbagetruck.base.files import path_exists
 from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine, operator_folder
@@ -35,7 +35,7 @@ from garbagetruck.cluster.handlers.file.handler import configured_roots
 REPEAT_ROOT = "repeat --root for each folder"
 CLUSTER = "cluster.toml"
 FOUNDER = "founder"
-# Releases have offered these names here.
+# These aliases remain because earlier releases exported the names from this module.
 RECORD = operator_folder.RECORD
 FILE_BYTES_MAX = operator_folder.FILE_BYTES_MAX
 CERTIFICATE_DAYS = operator_folder.CERTIFICATE_DAYS
@@ -43,25 +43,25 @@ SetupError = operator_folder.SetupError
 
 _RESERVED = re.compile(r"tls|secrets|send|machines|ca|api-ca|.*\.(toml|token|env|json)")
 _ENVIRONMENTS = {"app": "", "worker": "", SCRATCH: SCRATCH}
-"""The grants whose variables each machine gets, with their namespaces."""
+"""The grants for which each machine gets a NAME.env file, mapped to the namespace that the file selects."""
 _NODE_HEADER = "# Made by `garbagetruck init` from cluster.toml. To change all nodes, edit that file.\n\n"
 
 
 class Folder(OperatorFolder):
-    """The operator's folder, and in it a folder for each machine."""
+    """The folder that `init` generates for a systemd deployment, with a subfolder for each machine."""
 
     def __init__(self, path: Path, templates: Path) -> None:
         super().__init__(path, templates)
         self.hosts: list[str] = []
 
     @override
-    def _remembered(self) -> dict[str, Any]:
+    def _state_to_save(self) -> dict[str, Any]:
         return {"machines": self.hosts}
 
     @override
-    def _recall(self, record: dict[str, Any]) -> None:
+    def _load_state(self, record: dict[str, Any]) -> None:
         recorded = choices.hosts_of(record["machines"])
-        self.hosts = [each for each in recorded if is_there(self.path / each)]
+        self.hosts = [each for each in recorded if path_exists(self.path / each)]
         self.warnings += [
             f"{each} has no folder any more, and is forgotten" for each in recorded if each not in self.hosts
         ]
@@ -70,45 +70,50 @@ class Folder(OperatorFolder):
 
     @property
     def founder(self) -> str:
-        return next((each for each in self.hosts if self._has(f"{each}/{FOUNDER}")), "")
+        """The machine that has yet to bootstrap the cluster, or "" if there is none."""
+        return next((each for each in self.hosts if self._has_file(f"{each}/{FOUNDER}")), "")
 
     # -- Sources -------------------------------------------------------------------------------------------------------
 
     def create(self, roots: Sequence[str], scratch: str) -> None:
-        """Plan the sources of a new cluster."""
+        """Prepare the source files of a new cluster in memory. `write` saves them."""
         for root in roots:
             check_new_root(root, "--root", REPEAT_ROOT)
-        cluster_id = self._begin_cluster(self.path.resolve().name)
+        cluster_id = self._create_cluster_identity(self.path.resolve().name)
         self._append(CLUSTER, choices.cluster_tables(cluster_id, roots, has_scratch=bool(scratch)))
-        proofs = {each: self._new_token(each) for each in ("admin", "app", "worker")}
-        self._append(GRANTS, choices.first_grants([*roots, scratch] if scratch else roots, **proofs))
+        proofs = {each: self._ensure_token(each) for each in ("admin", "app", "worker")}
+        all_roots = [*roots, scratch] if scratch else roots
+        self._append(GRANTS, choices.initial_grants(all_roots, **proofs))
 
     def require_roots(self, roots: Sequence[str]) -> None:
-        if missing := [each for each in roots if each not in self._roots()]:
+        """Raise `UsageError` unless each of these roots is already configured, because only the first run can set
+        roots.
+        """
+        if missing := [each for each in roots if each not in self._configured_roots()]:
             check_new_root(missing[0], "--root", REPEAT_ROOT)
             remedy = f"add it to a handler in {self.path / CLUSTER}, and to `cleanups` in {self.path / GRANTS}"
             raise UsageError(f"only the first `init` sets roots, and {missing[0]} is not one; {remedy}", "--root")
 
     def add_scratch(self, root: str) -> bool:
-        """Returns whether it is new."""
-        handler = HANDLERS.parse(self._tables(CLUSTER).get("handlers", {})).get("tmp")
+        """Add a handler and a grant for a scratch folder. Return False if that folder is already configured."""
+        handler = HANDLERS.parse(self._read_toml(CLUSTER).get("handlers", {})).get("tmp")
         if isinstance(handler, dict) and handler.get("roots") == [root]:
             return False
         check_new_root(root, "--scratch", "name one folder")
-        if root in self._roots():
+        if root in self._configured_roots():
             raise UsageError(f"{root} is a root already; name a folder of its own", "--scratch")
-        grant = self._tables(GRANTS).get(SCRATCH)  # an interrupted run may have added it
+        grant = self._read_toml(GRANTS).get(SCRATCH)  # an interrupted run may have added it
         if handler is not None or (grant is not None and f"{root}/" not in str(grant)):
             remedy = f"edit {self.path / CLUSTER} and {self.path / GRANTS}"
             raise UsageError(f"there is a handler `tmp` or a grant `scratch` already; {remedy}", "--scratch")
         if grant is None:
-            self._append(GRANTS, choices.scratch_grant(root, self._new_token(SCRATCH)))
+            self._append(GRANTS, choices.scratch_grant(root, self._ensure_token(SCRATCH)))
         self._append(CLUSTER, choices.scratch_table(root))
         return True
 
     def add_storage(self, dsn: str) -> bool:
-        """Returns whether it is new."""
-        storage = self._tables(CLUSTER).get("storage")
+        """Configure PostgreSQL as the backup storage. Return False if this DSN is already configured."""
+        storage = self._read_toml(CLUSTER).get("storage")
         if storage is None:
             self._append(CLUSTER, choices.storage_table(dsn))
         elif not isinstance(storage, dict) or storage.get("dsn") != dsn:
@@ -116,7 +121,7 @@ class Folder(OperatorFolder):
         return storage is None
 
     def add_machine(self, host: str) -> None:
-        """A machine that had a folder before gets its keys again."""
+        """Add a machine, and issue its certificates. If `tls/` already has keys for the machine, they are reused."""
         if _RESERVED.fullmatch(host) or any(f"api-{host}" == each or f"api-{each}" == host for each in self.hosts):
             raise UsageError(f"the folder needs the name {host!r} for other files; use another one", "--node")
         if self.hosts and is_loopback(host) != is_loopback(self.hosts[0]):
@@ -126,78 +131,88 @@ class Folder(OperatorFolder):
         if self.is_new and not self.founder:
             self._append(f"{host}/{FOUNDER}", "This machine has yet to found the cluster. `send` removes this file.\n")
         node_id = node_id_of(host)
-        cluster_id = self._checked_settings(self.hosts[0])["cluster"]["id"]
+        cluster_id = self._build_node_settings(self.hosts[0])["cluster"]["id"]
         self._ensure_node_certificate(cluster_id, node_id)
         self._ensure_api_certificate(f"api-{node_id}", [host])
 
-    def _roots(self, handler: str = "") -> list[str]:
-        tables = HANDLERS.parse(self._tables(CLUSTER).get("handlers", {}))
+    def _configured_roots(self, handler: str = "") -> list[str]:
+        tables = HANDLERS.parse(self._read_toml(CLUSTER).get("handlers", {}))
         roots = configured_roots(parse_handler(name, table) for name, table in tables.items() if handler in ("", name))
-        machine.refuse_own_folders(roots, machine.OWN_FOLDERS)
+        machine.check_roots_avoid_node_folders(roots, machine.OWN_FOLDERS)
         return roots
 
     # -- Derived files -------------------------------------------------------------------------------------------------
 
-    def _checked_settings(self, host: str) -> dict[str, Any]:
-        """The founder knows only itself, so that it founds alone."""
-        tables = machine.node_settings(self._tables(CLUSTER), host, [host] if host == self.founder else self.hosts)
-        if self._has(f"secrets/{DATABASE_PASSWORD}") and "storage" in tables:
-            tables = machine.merged({"storage": {"password_file": DATABASE_PASSWORD}}, tables)
+    def _build_node_settings(self, host: str) -> dict[str, Any]:
+        """Build and validate the node.toml settings for a machine.
+
+        The founder's member list has only the founder itself, so that it bootstraps the cluster alone.
+        """
+        shared = self._read_toml(CLUSTER)
+        members = [host] if host == self.founder else self.hosts
+        tables = machine.node_settings(shared, host, members)
+        if self._has_file(f"secrets/{DATABASE_PASSWORD}") and "storage" in tables:
+            tables = machine.merge_tables({"storage": {"password_file": DATABASE_PASSWORD}}, tables)
         load_settings(self.path / CLUSTER, {}, table=machine.without_handlers(tables))
         return tables
 
     @override
-    def _derived(self) -> Iterator[tuple[str, bytes]]:
+    def _generate_files(self) -> Iterator[tuple[str, bytes]]:
         self._check_grants(("admin", *_ENVIRONMENTS))
         self.warnings += self._admin_warnings()
-        texts = self._variables(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH))
+        texts = self._render_env_files(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH))
         texts["machines"] = "".join(f"{each}\n" for each in self.hosts)
-        texts["send"] = machine.script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
+        texts["send"] = machine.render_script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
         yield from ((name, text.encode()) for name, text in texts.items())
         for host in self.hosts:
-            yield from ((f"{host}/{name}", content) for name, content in self._files_of(host).items())
+            yield from ((f"{host}/{name}", content) for name, content in self._generate_machine_files(host).items())
 
     def _admin_warnings(self) -> Iterator[str]:
-        """Version 0.5 wrote neither key. Any value is the operator's choice."""
-        admin = self._tables(GRANTS).get("admin", {})
+        """Yield a warning if the admin's grant lacks `holders` or `cleanups`, which version 0.5 did not write.
+
+        Any value for these keys is accepted as the operator's choice.
+        """
+        admin = self._read_toml(GRANTS).get("admin", {})
         missing = " and ".join(f"`{line}`" for key, line in choices.ADMIN_LINES.items() if key not in admin)
-        for number, line in enumerate(self._text(GRANTS).split("\n"), start=1):
+        for number, line in enumerate(self._read_text(GRANTS).split("\n"), start=1):
             if missing and admin.get("role") == "admin" and line.lstrip().startswith("[admin]"):
                 yield (
                     f"the admin cannot undo a mistake or erase a kept file; in {self.path / GRANTS}, add {missing}"
                     f" below line {number}, `[admin]`, and run `send`. Narrower values end this warning, too"
                 )
 
-    def _variables(self, authority: str, names: Sequence[str]) -> dict[str, str]:
-        """The operator may keep a token elsewhere."""
-        return {
-            "operator.env" if name == "admin" else f"{name}.env": machine.variables(
-                self.hosts,
-                authority,
-                self._token(name),
-                namespace=_ENVIRONMENTS.get(name, ""),
-                export=name == "admin",
-            )
-            for name in names
-            if self._has(f"{name}.token")
-        }
+    def _render_env_files(self, authority: str, names: Sequence[str]) -> dict[str, str]:
+        """Return the text of the .env file for each of these grants, by file name.
 
-    def _files_of(self, host: str) -> dict[str, bytes]:
-        settings = self._checked_settings(host)
-        roots = self._roots()
+        A grant without a token file is skipped, because the operator may store the token elsewhere.
+        """
+        files = {}
+        for name in names:
+            if self._has_file(f"{name}.token"):
+                is_admin = name == "admin"
+                file = "operator.env" if is_admin else f"{name}.env"
+                namespace = _ENVIRONMENTS.get(name, "")
+                files[file] = machine.render_env_file(
+                    self.hosts, authority, self._read_token(name), namespace=namespace, export=is_admin
+                )
+        return files
+
+    def _generate_machine_files(self, host: str) -> dict[str, bytes]:
+        settings = self._build_node_settings(host)
+        roots = self._configured_roots()
         systemd = self._templates / "systemd"
         node_id = node_id_of(host)
-        own_scratch = self._roots("tmp") if self.hosts == [host] else []
+        own_scratch = self._configured_roots("tmp") if self.hosts == [host] else []
         values = {"cluster": settings["cluster"]["id"], "roots": "\n".join(roots), "scratch": "\n".join(own_scratch)}
-        texts = self._variables(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {
+        texts = self._render_env_files(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {
             "node.toml": _NODE_HEADER + tomlkit.dumps(settings),
-            "garbagetruck.service": machine.unit(systemd / "garbagetruck.service", roots),
-            "install": machine.script(systemd / "install", node=node_id, **values),
+            "garbagetruck.service": machine.render_systemd_unit(systemd / "garbagetruck.service", roots),
+            "install": machine.render_script(systemd / "install", node=node_id, **values),
         }
         copied = {GRANTS: GRANTS, **{f"{each}.pem": f"tls/{each}.pem" for each in AUTHORITIES}}
         for suffix in ("pem", "key"):
             copied |= {f"node.{suffix}": f"tls/{node_id}.{suffix}", f"api.{suffix}": f"tls/api-{node_id}.{suffix}"}
         files = {name: text.encode() for name, text in texts.items()}
         files["garbagetruck-worker@.service"] = (self._templates / "worker/garbagetruck-worker@.service").read_bytes()
-        files |= {name: self._bytes(source) for name, source in copied.items()}
-        return files | self._secrets(taken_names=(*files, FOUNDER))
+        files |= {name: self._read_bytes(source) for name, source in copied.items()}
+        return files | self._read_secrets(taken_names=(*files, FOUNDER))

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from garbagetruck.base.kinds import LeaseKind, of_older_lease
+from garbagetruck.base.kinds import LeaseKind, infer_older_lease_kind
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.client import records
@@ -147,7 +147,7 @@ def _infer_lease_kind(lease: lease_pb2.Lease) -> str:
     """
     is_promised = bool(lease.session_id)
     was_renewed = lease.renewed_ms > lease.created_ms
-    kind = of_older_lease(lease.holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)
+    kind = infer_older_lease_kind(lease.holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)
     return "" if lease.end_reason and kind is LeaseKind.TIMER else kind.value
 
 

@@ -22,7 +22,7 @@ from itertools import count
 from pathlib import Path
 
 from garbagetruck.base import mounts, nfs
-from garbagetruck.base.hosts import HOST_FILE, machine_of
+from garbagetruck.base.hosts import HOST_FILE, fingerprint_root_folder
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME, CLUSTER_FILE, DRAWN_NAME, HANDLER_FILE, ID_FILE
@@ -87,7 +87,7 @@ def place_of(location: str) -> Place:
     place = _place_from_markers(path)
     if place.root and mounts.mount_id(Path(place.root)) == mounts.mount_id(path):
         return place
-    views = mounts.views(path)
+    views = mounts.find_equivalent_paths(path)
     for other_path, _ in views[1:]:
         found = _place_from_markers(other_path)
         if found.root:
@@ -195,7 +195,7 @@ def places_passed_through(typed: str) -> Iterator[Place]:
     """Yield the possibly temporary places that a path passes through: its links, and the folders that `..` leaves."""
     if typed.startswith(BUCKET_SCHEME):
         return
-    for step in nfs.steps_of(Path(typed), Path()):
+    for step in nfs.iter_path_lookups(Path(typed), Path()):
         if step.name == ".." and DRAWN_NAME.search(step.parent.name):
             yield place_of(str(step.parent))
         elif os.path.islink(step):  # noqa: PTH114 - never raises
@@ -280,7 +280,7 @@ def root_identity(place: Place) -> tuple[str, str, str] | None:
     """
     if is_in_bucket(place):
         return None
-    return place.root, place.root_id or place.host, place.host and machine_of(place.root)
+    return place.root, place.root_id or place.host, place.host and fingerprint_root_folder(place.root)
 
 
 def describe_root_mismatch(place: Place, asked: Place | None = None) -> str:
@@ -425,7 +425,7 @@ def _describe_link_or_mount(root: Path, folder: Path) -> str:
     if folder.stat().st_dev != root.stat().st_dev:
         return f"{folder} is on another file system than its root {root}, and cleanups stay on that one"
     is_mounted = mounts.mount_id(real) != mounts.mount_id(root.resolve())
-    if is_mounted and real not in (each for each, _ in mounts.views(real)[1:]):
+    if is_mounted and real not in (each for each, _ in mounts.find_equivalent_paths(real)[1:]):
         return f"another folder is mounted at {folder}, which the cleaner of {root} may not see"
     return ""
 

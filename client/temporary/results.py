@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from garbagetruck.base.mounts import mount_id
-from garbagetruck.base.nfs import steps_of
+from garbagetruck.base.nfs import iter_path_lookups
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
@@ -97,7 +97,7 @@ def find_links_to_temporary(thing: Path, stays: bool) -> dict[Path, Path]:
     for link, mode in islice(_walk(real), entries_max):
         if not stat.S_ISLNK(mode):
             continue
-        for step in steps_of(Path(link.name), link.parent):
+        for step in iter_path_lookups(Path(link.name), link.parent):
             is_temporary_outside = DRAWN_NAME.search(step.name) and real not in step.parents
             if is_temporary_outside and not (stays and real.is_relative_to(step)):
                 found[step] = link

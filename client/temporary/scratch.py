@@ -250,7 +250,7 @@ def _delete(path: Path, owner_pid: int) -> None:
 
 
 def _delete_folder(folder: Path) -> None:
-    for mount in mounts.table():
+    for mount in mounts.read_mounts():
         if f"{mount.point}/".startswith(f"{folder}/"):  # the mounted files are not ours to delete
             raise OSError(f"something is mounted at {mount.point}")
     shutil.rmtree(folder, ignore_errors=True)

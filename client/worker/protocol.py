@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from garbagetruck.base.hosts import HostError, ensure_host_id, host_id, machine_of
+from garbagetruck.base.hosts import HostError, ensure_host_id, fingerprint_root_folder, host_id
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S, NS_PER_US
 from garbagetruck.client.connection import CallBackoff, Connection
 from garbagetruck.client.connection.caller import build_message
@@ -344,7 +344,7 @@ class _Worker:
     async def _poll_forever(self) -> None:
         if self._root is not None:
             self._host = await self._threads.run(partial(ensure_host_id, self._root))
-            self._machine = await self._threads.run(partial(machine_of, self._root))
+            self._machine = await self._threads.run(partial(fingerprint_root_folder, self._root))
         world = self._connection.world
         accepted = False
         failures = _PollFailures(self._offer.handler, lambda: world.boottime_ns() / NS_PER_S)

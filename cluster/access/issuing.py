@@ -1,8 +1,8 @@
-"""Makes and renews certificates, for development and small deployments.
+"""Issues and renews certificates, for development and small deployments.
 
-The authority `ca` signs nodes, which identify each other by the URI
-`spiffe://TRUST-DOMAIN/garbagetruck/CLUSTER-ID/NODE-ID`. The authority `api-ca` signs the API's certificates and the
-clients', so that no client can pass for a node. Only its owner can read a key, and no key is ever overwritten.
+There are two CAs. `ca` signs the certificates of nodes, which identify each other by the URI
+`spiffe://TRUST-DOMAIN/garbagetruck/CLUSTER-ID/NODE-ID`. `api-ca` signs the certificates of the API and of clients, so
+that a client cannot impersonate a node. Key files are readable only by their owner, and are never overwritten.
 """
 
 import datetime as dt
@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from garbagetruck.base.files import PRIVATE, create_file, replacing
+from garbagetruck.base.files import PRIVATE, create_file, open_replacement_file
 from garbagetruck.base.reading import read_pem
 
 TRUST_DOMAIN = "garbagetruck.local"
@@ -30,25 +30,25 @@ _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _SERVER = ExtendedKeyUsageOID.SERVER_AUTH
 _CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
 _CLOCK_SKEW = dt.timedelta(hours=1)
-"""A certificate is valid from a little before it was made: clocks of machines differ."""
+"""How far the start of a certificate's validity is backdated, because the clocks of machines differ."""
 
 
 @dataclass(frozen=True, slots=True)
 class Signed:
-    """A certificate with its key."""
+    """A certificate and its private key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
 def make_authority(cluster_id: str, *, now: dt.datetime, days: int) -> Signed:
-    """Make a self-signed authority."""
+    """Create a self-signed CA."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"garbagetruck {cluster_id} authority"[:64])])
     certificate = (
-        _builder(name, name, key.public_key(), now, days)
+        _certificate_builder(name, name, key.public_key(), now, days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
@@ -58,7 +58,7 @@ def make_authority(cluster_id: str, *, now: dt.datetime, days: int) -> Signed:
 def make_node(authority: Signed, *, cluster_id: str, node_id: str, now: dt.datetime, days: int) -> Signed:
     """Make a node's certificate, for both client and server authentication."""
     uri = x509.UniformResourceIdentifier(f"spiffe://{TRUST_DOMAIN}/garbagetruck/{cluster_id}/{node_id}")
-    return _sign(authority, node_id, [uri], [_SERVER, _CLIENT], now=now, days=days)
+    return _issue_certificate(authority, node_id, [uri], [_SERVER, _CLIENT], now=now, days=days)
 
 
 def make_api(authority: Signed, hosts: Sequence[str], *, now: dt.datetime, days: int) -> Signed:
@@ -69,19 +69,21 @@ def make_api(authority: Signed, hosts: Sequence[str], *, now: dt.datetime, days:
             names.append(x509.IPAddress(ipaddress.ip_address(host)))
         except ValueError:
             names.append(x509.DNSName(host))
-    return _sign(authority, hosts[0], names, [_SERVER], now=now, days=days)
+    return _issue_certificate(authority, hosts[0], names, [_SERVER], now=now, days=days)
 
 
 def make_client(authority: Signed, name: str, *, now: dt.datetime, days: int) -> Signed:
-    return _sign(authority, name, [x509.UniformResourceIdentifier(client_proof(name))], [_CLIENT], now=now, days=days)
+    return _issue_certificate(
+        authority, name, [x509.UniformResourceIdentifier(client_proof(name))], [_CLIENT], now=now, days=days
+    )
 
 
 def client_proof(name: str) -> str:
-    """How a grant names this client's certificate."""
+    """Return the URI in this client's certificate, which is also the entry that a grant lists in `proofs`."""
     return f"spiffe://{TRUST_DOMAIN}/clients/{name}"
 
 
-def _sign(
+def _issue_certificate(
     authority: Signed,
     common_name: str,
     names: Sequence[x509.GeneralName],
@@ -90,13 +92,14 @@ def _sign(
     now: dt.datetime,
     days: int,
 ) -> Signed:
+    """Generate a key, and issue a leaf certificate for it that is signed by `authority`."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])])
     signer = authority.key.public_key()
     certificate = (
-        _builder(name, authority.certificate.subject, key.public_key(), now, days)
+        _certificate_builder(name, authority.certificate.subject, key.public_key(), now, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer), critical=False)
@@ -106,7 +109,7 @@ def _sign(
 
 
 def ensure_authority(folder: Path, name: str, cluster_id: str, now: dt.datetime) -> Signed:
-    """Read the folder's authority of that name, or make it. Raises OSError, ValueError."""
+    """Return the CA `name` from the folder, and create it first if it is missing. Raises OSError, ValueError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not any((folder / f"{name}.{suffix}").exists() for suffix in ("pem", "key")):
         write(folder, name, new_authority(name, cluster_id, now))
@@ -118,7 +121,7 @@ def new_authority(name: str, cluster_id: str, now: dt.datetime) -> Signed:
 
 
 def ensure_local(folder: Path, clients: Sequence[str] = ()) -> None:
-    """Make the files that are missing for an API on loopback and for its clients. Raises OSError, ValueError."""
+    """Create any missing certificates for an API on loopback and for the named clients. Raises OSError, ValueError."""
     now = dt.datetime.now(dt.UTC)
     authority = ensure_authority(folder, API_AUTHORITY, "local", now)
     wanted = {f"client-{name}": make_client(authority, name, now=now, days=AUTHORITY_DAYS) for name in clients}
@@ -129,27 +132,29 @@ def ensure_local(folder: Path, clients: Sequence[str] = ()) -> None:
 
 
 def renew(folder: Path, name: str, *, now: dt.datetime, days: int) -> dt.datetime:
-    """Replace `NAME.pem` atomically, and return until when it can be used. Raises OSError, ValueError.
+    """Renew the certificate `NAME.pem`, and return when it or its CA expires. Raises OSError, ValueError.
 
-    Its key and names stay, so no reader ever finds a certificate and a key that do not match.
+    The file is replaced atomically. The key and the names do not change, so a concurrent reader never finds a
+    certificate and a key that do not match.
     """
     path = folder / f"{name}.pem"
     old = read_certificate(path)
-    authority = _issuer(folder, old)
+    authority = _find_issuer(folder, old)
     if authority is None:
         raise ValueError(f"no authority in {folder} has signed {path.name}; name only certificates of `tls init`")
-    builder = _builder(old.subject, old.issuer, old.public_key(), now, days)
+    builder = _certificate_builder(old.subject, old.issuer, old.public_key(), now, days)
     for extension in old.extensions:
         builder = builder.add_extension(extension.value, extension.critical)
     new = builder.sign(authority.key, hashes.SHA256())
-    with replacing(path) as file:
+    with open_replacement_file(path) as file:
         os.fchmod(file.fileno(), path.stat().st_mode)
         file.write(new.public_bytes(serialization.Encoding.PEM))
     signer = new if old == authority.certificate else authority.certificate
     return min(new.not_valid_after_utc, signer.not_valid_after_utc)
 
 
-def _issuer(folder: Path, certificate: x509.Certificate) -> Signed | None:
+def _find_issuer(folder: Path, certificate: x509.Certificate) -> Signed | None:
+    """Return the CA in the folder that has signed the certificate, or None if neither CA has."""
     for name in (NODE_AUTHORITY, API_AUTHORITY):
         if not (path := folder / f"{name}.pem").exists():
             continue
@@ -171,23 +176,23 @@ def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
 
 
 def missing_hosts(certificate: x509.Certificate, hosts: Sequence[str]) -> list[str]:
-    """Those of the DNS names that the certificate does not list."""
-    listed = {each.value for each in _names_of(certificate)}
+    """Return the DNS names in `hosts` that the certificate does not list."""
+    listed = {each.value for each in _subject_alternative_names(certificate)}
     return [each for each in hosts if each not in listed]
 
 
 def with_hosts(authority: Signed, old: x509.Certificate, hosts: Sequence[str], *, now: dt.datetime, days: int) -> bytes:
-    """Sign a certificate again, for the same key and with more DNS names. Returns it in PEM."""
-    builder = _builder(old.subject, old.issuer, old.public_key(), now, days)
+    """Reissue a certificate for the same key, with `hosts` as additional DNS names. Return it in PEM."""
+    builder = _certificate_builder(old.subject, old.issuer, old.public_key(), now, days)
     for extension in old.extensions:
         if not isinstance(extension.value, x509.SubjectAlternativeName):
             builder = builder.add_extension(extension.value, extension.critical)
-    names = x509.SubjectAlternativeName([*_names_of(old), *map(x509.DNSName, hosts)])
+    names = x509.SubjectAlternativeName([*_subject_alternative_names(old), *map(x509.DNSName, hosts)])
     new = builder.add_extension(names, critical=False).sign(authority.key, hashes.SHA256())
     return new.public_bytes(serialization.Encoding.PEM)
 
 
-def _names_of(certificate: x509.Certificate) -> list[x509.GeneralName]:
+def _subject_alternative_names(certificate: x509.Certificate) -> list[x509.GeneralName]:
     try:
         return list(certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
     except x509.ExtensionNotFound:
@@ -205,7 +210,7 @@ def read(folder: Path, name: str) -> Signed:
     key = folder / f"{name}.key"
     private = serialization.load_pem_private_key(read_pem(key), password=None)
     if not isinstance(private, ec.EllipticCurvePrivateKey):
-        raise ValueError(f"{key} was not made by this command")  # noqa: TRY004  # a file, not an argument
+        raise ValueError(f"{key} was not made by this command")  # noqa: TRY004  # the file is at fault
     return Signed(read_certificate(certificate), private)
 
 
@@ -217,13 +222,13 @@ def write(folder: Path, name: str, signed: Signed) -> None:
 
 
 def encoded(signed: Signed) -> tuple[bytes, bytes]:
-    """The certificate and the key, in PEM."""
+    """Return the certificate and the private key in PEM."""
     pem = serialization.Encoding.PEM
     key = signed.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return signed.certificate.public_bytes(pem), key
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: CertificatePublicKeyTypes, now: dt.datetime, days: int
 ) -> x509.CertificateBuilder:
     return (
@@ -237,7 +242,7 @@ def _builder(
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
-from garbagetruck.base.targets import searchable, touches
+from garbagetruck.base.targets import matches_search, normalize_for_search
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
@@ -54,6 +54,7 @@ WALL_MS_MAX = 2**53
 
 
 async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) -> cleanup_pb2.ListCleanupsResponse:
+    """List one page of the pending cleanups, or of the finished cleanups if the state CLEANED is requested."""
     size = pages.page_size(request.page_size)
     after = pages.page_after(request, request.page_token)
     states = translate.resource_states(request.states, LISTED_STATES | {ResourceState.CLEANED})
@@ -65,13 +66,13 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
     since_ms = 0
     if ResourceState.CLEANED in states:
         since_ms = view.machine.deletions_since_ms
-        cleanups, after = await _done_page(call, request, view.machine, after, size)
+        cleanups, after = await _finished_cleanups_page(call, request, view.machine, after, size)
     else:
         cleanups, after = await pages.read(
             call,
             namespace_or_all(request),
-            partial(_pending_page, call, request, view, states),
-            lambda each: _pending(call, view, missing, each),
+            partial(_pending_cleanups_page, call, request, view, states),
+            lambda each: _pending_cleanup_message(call, view, missing, each),
             lambda each: each.generation,
             after=after,
             size=size,
@@ -99,10 +100,14 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
         )
     kept_by = view.machine.kept_by(resource)
     if resource.cleanup is None or kept_by or resource.state not in LISTED_STATES:
-        why = "has no cleanup" if resource.cleanup is None else f"is {resource.state}"
-        why = f"became permanent: {kept_by!r} kept it" if kept_by else why
+        if kept_by:
+            why = f"became permanent: {kept_by!r} kept it"
+        elif resource.cleanup is None:
+            why = "has no cleanup"
+        else:
+            why = f"is {resource.state}"
         raise errors.of_reason("CLEANUP_NOT_FOUND", f"resource {resource.name!r} {why}", field="resource")
-    return cleanup_pb2.GetCleanupResponse(cleanup=_pending(call, view, missing, resource))
+    return cleanup_pb2.GetCleanupResponse(cleanup=_pending_cleanup_message(call, view, missing, resource))
 
 
 async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.RetryResponse:
@@ -127,13 +132,14 @@ async def discard(call: Call, request: cleanup_pb2.DiscardRequest) -> cleanup_pb
 
 
 async def settle(call: Call, request: cleanup_pb2.SettleRequest) -> cleanup_pb2.SettleResponse:
+    """Apply an operator's verdict to one cleanup: retry it, run it now, or mark it as done or abandoned."""
     operation = SettleCleanup(
         call.entered_ms,
         call.namespace,
         request.request_id,
         call.actor(request.actor),
         request.resource,
-        _verdict(request.verdict),
+        _parse_verdict(request.verdict),
         request.reason,
         request.generation,
         request.revision,
@@ -143,9 +149,10 @@ async def settle(call: Call, request: cleanup_pb2.SettleRequest) -> cleanup_pb2.
 
 
 async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> cleanup_pb2.BatchSettleResponse:
+    """Apply one operator's verdict to many cleanups, and report the items that were refused."""
     call.check_items("items", len(request.items))
     namespace = call.namespace
-    verdict = _verdict(request.verdict)
+    verdict = _parse_verdict(request.verdict)
     entered_ms = call.entered_ms
     operations = [
         SettleCleanup(
@@ -165,7 +172,7 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
         try:
-            operations[position] = _retargeted(operation, request.items[position].new_target)
+            operations[position] = _with_new_target(operation, request.items[position].new_target)
             call.check(operations[position])
         except errors.CallError as error:
             if error.field in ITEM_FIELDS:
@@ -174,9 +181,9 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
                 error.field = f"items[{position}].new_target"
             raise
     await call.require_namespace()
-    refusals = await _wrong_targets(call, operations)
+    refusals = await _refuse_wrong_targets(call, operations)
     if verdict is OperatorVerdict.NOW:
-        refusals.update(_in_doubt(call, operations))
+        refusals.update(_refuse_possibly_kept(call, operations))
     for position, operation in enumerate(operations):
         try:
             call.rights.need(OPERATE, namespace, operation.resource)
@@ -216,14 +223,17 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
         request.end_wait,
     )
     if request.end_wait and request.all_namespaces:
-        await _end_every_wait(call, operation)
+        await _end_all_restore_waits(call, operation)
     else:
         await call.submit(operation, Acknowledged)
     return cleanup_pb2.ResumeResponse()
 
 
-async def _end_every_wait(call: Call, operation: ResumeCleanups) -> None:
-    """End the wait of each namespace by an operation of its own. Without a namespace, it would lift the pause."""
+async def _end_all_restore_waits(call: Call, operation: ResumeCleanups) -> None:
+    """End the wait after a restore in every namespace.
+
+    Each namespace gets its own operation, because an operation without a namespace would lift the cluster-wide pause.
+    """
     call.check(replace(operation, namespace=DEFAULT_NAMESPACE))
     names = [each.name for each in (await call.read()).machine.namespaces()]
     outcomes: list[Outcome] = []
@@ -258,6 +268,7 @@ async def set_fleet_brake(call: Call, request: cleanup_pb2.SetFleetBrakeRequest)
 
 
 async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb2.PreviewResponse:
+    """List one page of the cleanups that are expected to be due within `within_ms`."""
     size = pages.page_size(request.page_size)
     after = pages.page_after(request, request.page_token)
     errors.require_range("within_ms", request.within_ms, YEAR_MS, ", a year")
@@ -267,7 +278,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     machine = view.machine
     until_ms = view.clock_ms + request.within_ms
 
-    def is_coming(resource: Resource) -> bool:
+    def is_due_in_period(resource: Resource) -> bool:
         if not (call.rights.sees(resource.namespace, resource.name) and machine.will_be_cleaned(resource)):
             return False
         if resource.state is not ResourceState.LIVE:
@@ -280,8 +291,8 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     cleanups, after = await pages.read(
         call,
         call.namespace,
-        partial(machine.resources, wanted, matches=is_coming),
-        lambda resource: _coming(view, missing, resource, until_ms),
+        partial(machine.resources, wanted, matches=is_due_in_period),
+        lambda resource: _preview_message(view, missing, resource, until_ms),
         lambda resource: resource.generation,
         after=after,
         size=size,
@@ -291,7 +302,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     )
 
 
-def _pending_page(
+def _pending_cleanups_page(
     call: Call,
     request: cleanup_pb2.ListCleanupsRequest,
     view: ReadView,
@@ -299,13 +310,16 @@ def _pending_page(
     after: int,
     size: int,
 ) -> Page[Resource]:
+    """Return one page of the resources with unfinished cleanups that match the request's filters."""
     machine = view.machine
     since_ms = view.clock_ms - request.orphaned_for_ms
-    chosen = _chooser(call, request, machine)
+    matches_filters = _build_common_filter(call, request, machine)
     error = request.error_contains.casefold()
 
     def is_listed(resource: Resource) -> bool:
-        fits = chosen(resource) and error in resource.last_error.casefold() and resource.orphaned_ms <= since_ms
+        fits = (
+            matches_filters(resource) and error in resource.last_error.casefold() and resource.orphaned_ms <= since_ms
+        )
         return fits and machine.will_be_cleaned(resource)
 
     return machine.cleanups(
@@ -313,44 +327,60 @@ def _pending_page(
     )
 
 
-def _pending(call: Call, view: ReadView, missing: MissingHandlers, resource: Resource) -> cleanup_pb2.Cleanup:
-    message = translate.cleanup_message(resource, view, _obstacle(view, missing, resource), missing.obstacle(resource))
+def _pending_cleanup_message(
+    call: Call, view: ReadView, missing: MissingHandlers, resource: Resource
+) -> cleanup_pb2.Cleanup:
+    """Build the message for an unfinished cleanup.
+
+    If it has failed and its target has moved, include the new target.
+    """
+    message = translate.cleanup_message(
+        resource, view, _obstacle_if_due(view, missing, resource), missing.obstacle(resource)
+    )
     if resource.cleanup is not None and resource.last_error:
-        target = _present_target(call, resource.cleanup)
+        target = _current_target(call, resource.cleanup)
         message.new_target = "" if target == resource.cleanup.target else target
     return message
 
 
-def _in_doubt(call: Call, erasures: Sequence[SettleCleanup]) -> Iterator[tuple[int, Refused]]:
-    """Whoever erases many things relies on kept ones being left out."""
+def _refuse_possibly_kept(call: Call, erasures: Sequence[SettleCleanup]) -> Iterator[tuple[int, Refused]]:
+    """Yield (position, refusal) for each resource whose keep may have been lost in a restore.
+
+    An operator who cleans many resources immediately relies on kept resources being skipped.
+    """
     machine = call.node.machine
     for position, each in enumerate(erasures):
-        if isinstance(known := machine.resource(each.namespace, each.resource), Resource) and machine.is_in_doubt(
-            known
-        ):
+        known = machine.resource(each.namespace, each.resource)
+        if isinstance(known, Resource) and machine.is_in_doubt(known):
             why = f"a restore may have lost the keep of {each.resource!r}; to erase it anyway, name it to cleanup now"
             yield position, Refused(Reason.NOT_IN_GRACE, why, "resource")
 
 
-async def _wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dict[int, Refused]:
-    """Refusals, by position, of new targets that this node does not derive: a caller never chooses a target."""
+async def _refuse_wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dict[int, Refused]:
+    """Return a refusal, by position, for each new target that differs from the target that this node derives.
+
+    A caller can only confirm a new target. It can never choose one.
+    """
     moves = {position: each for position, each in enumerate(operations) if each.target is not None}
     if not moves:
         return {}
     machine = (await call.read()).machine
     refusals = {}
     for position, each in moves.items():
-        known = machine.resource(each.namespace, each.resource)  # a repeated request may find its tombstone
+        # A retried request may find a tombstone here, if the resource was cleaned after the first attempt.
+        known = machine.resource(each.namespace, each.resource)
         cleanup = known.cleanup if known is not None and known.generation == each.generation else None
-        if cleanup is None or _present_target(call, cleanup) != each.target:
+        if cleanup is None or _current_target(call, cleanup) != each.target:
             why = f"the cleanup of {each.resource!r} does not lead to {each.target!r} now; look again"
             refusals[position] = Refused(Reason.RESOURCE_CHANGED, why, "resource")
     return refusals
 
 
-def _coming(view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
-    """A row of a preview. Temporary obstacles, such as a quarantine, postpone its due time."""
-    obstacle = _held_back(view, missing, resource, until_ms)
+def _preview_message(
+    view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int
+) -> cleanup_pb2.Cleanup:
+    """Build one row of a preview. Temporary obstacles, such as the wait after a restore, postpone its due time."""
+    obstacle = _find_obstacle(view, missing, resource, until_ms)
     message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource))
     if resource.state is ResourceState.LIVE:
         message.due_ms = view.machine.end_by_leases(resource).until_ms
@@ -361,15 +391,16 @@ def _coming(view: ReadView, missing: MissingHandlers, resource: Resource, until_
     return message
 
 
-def _obstacle(view: ReadView, missing: MissingHandlers, resource: Resource) -> Obstacle | None:
-    """What keeps a cleanup from being claimed when its time has come."""
+def _obstacle_if_due(view: ReadView, missing: MissingHandlers, resource: Resource) -> Obstacle | None:
+    """Return what blocks a cleanup whose due time has passed. Return None if it is not blocked, or not due yet."""
     is_blocked = resource.state is ResourceState.ORPHANED and 0 < resource.due_ms <= view.machine.clock_ms
     if resource.state is not ResourceState.DUE and not is_blocked:
         return None
-    return _held_back(view, missing, resource, max(view.clock_ms, resource.due_ms))
+    return _find_obstacle(view, missing, resource, max(view.clock_ms, resource.due_ms))
 
 
-def _held_back(view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int) -> Obstacle | None:
+def _find_obstacle(view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int) -> Obstacle | None:
+    """Return what would block the cleanup at `until_ms`, including a missing handler or worker, or else None."""
     return view.machine.first_lasting_obstacle(resource, until_ms) or missing.obstacle(resource)
 
 
@@ -380,7 +411,7 @@ def namespace_or_all(
     | event_pb2.WatchRequest
     | event_pb2.ListEventsRequest,
 ) -> str:
-    """The namespace that is meant, as operations name it: empty for the whole cluster."""
+    """Return the namespace that the request selects, or "" if it selects all namespaces."""
     if not request.all_namespaces:
         return request.namespace or DEFAULT_NAMESPACE
     if request.namespace:
@@ -389,14 +420,18 @@ def namespace_or_all(
 
 
 def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[ResourceState]) -> None:
-    """A filter that cannot apply is refused: an empty list would read as "it was not deleted"."""
+    """Raise `CallError` if a filter is invalid, or does not apply to the requested states.
+
+    Returning an empty list instead would wrongly suggest that nothing was deleted.
+    """
     done = ResourceState.CLEANED in states
     if done and len(states) > 1:
         raise errors.invalid("states", "has CLEANED beside others; ask for the record of deletions by itself")
     for field, most in (("orphaned_for_ms", YEAR_MS), ("since_wall_ms", WALL_MS_MAX), ("until_wall_ms", WALL_MS_MAX)):
         errors.require_range(field, getattr(request, field), most)
     which = "cleanups that are done" if done else "cleanups that are not done"
-    for field in ("error_contains", "orphaned_for_ms") if done else ("since_wall_ms", "until_wall_ms"):
+    inapplicable_fields = ("error_contains", "orphaned_for_ms") if done else ("since_wall_ms", "until_wall_ms")
+    for field in inapplicable_fields:
         if getattr(request, field):
             raise errors.invalid(field, f"does not apply to {which}; leave it out, or ask for another state")
     for position, number in enumerate(request.outcomes):
@@ -406,15 +441,16 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
             raise errors.invalid(f"outcomes[{position}]", f"is no outcome of {which}; ask for another state")
 
 
-async def _done_page(
+async def _finished_cleanups_page(
     call: Call, request: cleanup_pb2.ListCleanupsRequest, machine: Queries, after: int, size: int
 ) -> tuple[list[cleanup_pb2.Cleanup], int]:
-    chosen = _chooser(call, request, machine)
+    """Return one page of finished cleanups, and the position after which the next page begins."""
+    matches_filters = _build_common_filter(call, request, machine)
     since_ms = request.since_wall_ms
     until_ms = request.until_wall_ms or WALL_MS_MAX
 
     def is_listed(cleaned: Tombstone) -> bool:
-        if not chosen(cleaned):
+        if not matches_filters(cleaned):
             return False
         wall_ms = machine.time_of_day(cleaned.cleaned_ms)
         return not wall_ms or since_ms <= wall_ms <= until_ms
@@ -424,18 +460,18 @@ async def _done_page(
     return await pages.read(call, "", find, message_of, lambda each: each.number, after=after, size=size)
 
 
-def _chooser(
+def _build_common_filter(
     call: Call, request: cleanup_pb2.ListCleanupsRequest, machine: Queries
 ) -> Callable[[Resource | Tombstone], bool]:
-    """The filters that apply to cleanups in every state."""
+    """Return a predicate for the request's filters that apply to both pending and finished cleanups."""
     namespace = namespace_or_all(request)
     name = request.resource
     prefix = request.name_prefix
     handler = request.handler
-    target = searchable(call.node.cleanups.normalize_search_target(request.target))
+    target = normalize_for_search(call.node.cleanups.normalize_search_target(request.target))
     outcomes = frozenset(request.outcomes)
 
-    def chosen(each: Resource | Tombstone) -> bool:
+    def matches_filters(each: Resource | Tombstone) -> bool:
         return (
             each.cleanup is not None
             and namespace in ("", each.namespace)
@@ -443,19 +479,26 @@ def _chooser(
             and each.name.startswith(prefix)
             and call.rights.sees(each.namespace, each.name)
             and handler in ("", each.cleanup.handler)
-            and (not target or any(touches(searchable(step.target), target) for step in _searched(each)))
+            and (
+                not target
+                or any(matches_search(normalize_for_search(step.target), target) for step in _cleanups_to_search(each))
+            )
             and (not outcomes or not outcomes.isdisjoint(translate.outcomes_of(each, machine)))
         )
 
-    return chosen
+    return matches_filters
 
 
-def _searched(record: Resource | Tombstone) -> Sequence[CleanupSpec]:
-    """In the record of deletions, each of several cleanups has its own row."""
+def _cleanups_to_search(record: Resource | Tombstone) -> Sequence[CleanupSpec]:
+    """Return the cleanups whose targets a search compares.
+
+    For a tombstone this is a single cleanup, because each finished cleanup of a resource has its own row.
+    """
     return record.cleanups if isinstance(record, Resource) else (record.cleanup,)
 
 
-def _retargeted(operation: SettleCleanup, target: str) -> SettleCleanup:
+def _with_new_target(operation: SettleCleanup, target: str) -> SettleCleanup:
+    """Return the operation with its new target set, if one is given. Raise `CallError` if the verdict allows none."""
     if not target:
         return operation
     if operation.verdict is not OperatorVerdict.RETRY or not operation.generation:
@@ -463,7 +506,7 @@ def _retargeted(operation: SettleCleanup, target: str) -> SettleCleanup:
     return replace(operation, target=target)
 
 
-def _verdict(number: int) -> OperatorVerdict:
+def _parse_verdict(number: int) -> OperatorVerdict:
     verdict = VERDICTS.get(number)
     if verdict is None:
         names = ", ".join(each.name for each in VERDICTS.values())
@@ -471,8 +514,8 @@ def _verdict(number: int) -> OperatorVerdict:
     return verdict
 
 
-def _present_target(call: Call, cleanup: CleanupSpec) -> str:
-    """The target that an acquire with this handler and these parameters would get now; empty: none."""
+def _current_target(call: Call, cleanup: CleanupSpec) -> str:
+    """Return the target that the cleanup's handler and parameters resolve to now, or "" if they cannot be resolved."""
     try:
         return call.node.cleanups.resolve_cleanup(cleanup.handler, dict(cleanup.parameters)).target
     except errors.CallError:

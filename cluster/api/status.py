@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 
-from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, quorum_of
+from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, compute_quorum
 from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.base.units import MIB
 from garbagetruck.cluster import notices
@@ -160,7 +160,7 @@ def _quorum(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], le
         if each.role is (NodeRole.LEADER if name == leader_id else NodeRole.FOLLOWER)
         and not (each.not_ready or each.leader_id == "" or name in apart)
     }
-    quorum = quorum_of({each.id: each.role for each in members}, serving, leader_id)
+    quorum = compute_quorum({each.id: each.role for each in members}, serving, leader_id)
     reasons = [f"the disk of {name} is almost full" for name, each in heard.items() if each.storage_low]
     reasons += (warning for _, warning in sick if not quorum.safe_to_stop)
     return replace(quorum, safe_to_stop=False, unsafe_because=reasons[0]) if reasons else quorum

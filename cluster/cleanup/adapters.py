@@ -24,7 +24,7 @@ import msgspec
 import structlog
 from typing_extensions import override
 
-from garbagetruck.base.printing import printable, shortened
+from garbagetruck.base.printing import printable, truncate_message
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.space import Space
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
@@ -162,7 +162,7 @@ def collect_disk_usage(registry: HandlerRegistry) -> tuple[Space, ...]:
     for registered in registry.handlers:
         with suppress(Exception):  # an error in a plug-in must not make the status fail
             for reported in map(asdict, islice(registered.handler.list_space(), SPACES_MAX)):
-                texts = {key: shortened(printable(reported[key]), SPACE_CHARACTERS_MAX) for key in _SPACE_TEXTS}
+                texts = {key: truncate_message(printable(reported[key]), SPACE_CHARACTERS_MAX) for key in _SPACE_TEXTS}
                 space = msgspec.convert(reported | texts | {"handler": registered.settings.name}, Space)
                 if space.total_bytes and all(0 <= each < 2**63 for each in reported.values() if isinstance(each, int)):
                     found[space.handler, space.store] = space

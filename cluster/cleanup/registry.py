@@ -26,7 +26,7 @@ from typing import Any
 import structlog
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.base.printing import shortened
+from garbagetruck.base.printing import truncate_message
 from garbagetruck.base.reasons import WarningReason, reason_of, with_reason
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.cleanup.store_description import build_store_records, hash_handler_configuration
@@ -663,7 +663,7 @@ async def _run_and_describe_failure(work: Awaitable[None], timeout_message: str)
         text = str(error)
         if not text:
             text = timeout_message if isinstance(error, TimeoutError) else repr(error)
-        reason = with_reason(shortened(text, ERROR_CHARACTERS_MAX), reason_of(error))
+        reason = with_reason(truncate_message(text, ERROR_CHARACTERS_MAX), reason_of(error))
     if (task := asyncio.current_task()) is not None and task.cancelling():
         raise asyncio.CancelledError  # this task was cancelled, but the handler suppressed the exception
     return reason

@@ -23,8 +23,8 @@ import structlog
 from msgspec import structs
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.base.following import FilesVersion, version_of
-from garbagetruck.base.printing import shortened
+from garbagetruck.base.following import FilesVersion, fingerprint_files
+from garbagetruck.base.printing import truncate_message
 from garbagetruck.base.reasons import WarningReason, reason_of
 from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import SettingsError
@@ -185,7 +185,7 @@ class HandlerReloader:
 
     def _report_reload_result(self, error: Exception | None) -> None:
         """Publish the result of a reload in the node's status, and log it if it differs from the previous result."""
-        problem = "" if error is None else shortened(_describe_reload_error(error), ERROR_CHARACTERS_MAX)
+        problem = "" if error is None else truncate_message(_describe_reload_error(error), ERROR_CHARACTERS_MAX)
         if problem and problem != self._registry.problem:
             _log.error("handlers_not_taken", reason=problem, effect="the node keeps the handlers that it has")
         elif self._registry.problem and not problem:
@@ -229,12 +229,12 @@ def _read_file_versions(loaded: LoadedSettings, running: Sequence[Registered]) -
     """
     declared = (*loaded.settings.handlers.values(), *(each.settings for each in running))
     secrets = sorted({Path(file) for each in declared for file in each.secret_files()})
-    return version_of([*loaded.files, *secrets]), _read_watched_file_versions(running)
+    return fingerprint_files([*loaded.files, *secrets]), _read_watched_file_versions(running)
 
 
 def _read_watched_file_versions(handlers: Sequence[Registered]) -> dict[str, FilesVersion]:
     """Return the version of each handler's watched files, by handler name. Does blocking I/O."""
-    return {each.settings.name: version_of(map(Path, each.files)) for each in handlers}
+    return {each.settings.name: fingerprint_files(map(Path, each.files)) for each in handlers}
 
 
 def _describe_reload_error(error: Exception) -> str:

@@ -30,7 +30,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from garbagetruck.base.printing import shortened
+from garbagetruck.base.printing import truncate_message
 from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.roots import TemporaryRoot
 
@@ -312,7 +312,7 @@ class CleanupResult:
                 have removed something.
             removed_bytes: The number of bytes that this attempt deleted before it failed, if known.
         """
-        error = shortened(error, ERROR_CHARACTERS_MAX)
+        error = truncate_message(error, ERROR_CHARACTERS_MAX)
         return cls(
             Verdict.FAILED, error, retryable, again_in_s, of_target, untouched=untouched, removed_bytes=removed_bytes
         )

@@ -15,7 +15,7 @@ for seconds.
 
 from msgspec.structs import replace
 
-from garbagetruck.base.kinds import HEARTBEAT, TICKET, TIMER, LeaseKind, after_renewal, of_older_lease
+from garbagetruck.base.kinds import HEARTBEAT, TICKET, TIMER, LeaseKind, infer_older_lease_kind, kind_after_renewal
 from garbagetruck.cluster.machine.model import UNRENEWED, EndedLease, Lease, Marked, Renewal
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.state import State
@@ -30,7 +30,7 @@ def kind_for_new_lease(state: State, operation: AcquireLease) -> tuple[LeaseKind
     # A node that has not applied the upgrade yet marks a ticket only by its reserved holder name.
     kind = TICKET if operation.is_ticket else _infer_legacy_kind(state, operation, is_promised=False)
     holder_renews_timers = (operation.namespace, operation.holder) in state.timer_renewers.rows
-    if holder_renews_timers and after_renewal(operation.ttl_ms) is HEARTBEAT:
+    if holder_renews_timers and kind_after_renewal(operation.ttl_ms) is HEARTBEAT:
         return kind, Renewal.SEEN
     return kind, UNRENEWED
 
@@ -48,7 +48,7 @@ def kind_of_ended_lease(state: State, ended: EndedLease) -> LeaseKind | None:
 
 def infer_kind_if_renewed(holder: str, ttl_ms: int, *, is_promised: bool) -> LeaseKind:
     """Infer the kind of a lease that has no stored kind, assuming that the lease was renewed."""
-    return of_older_lease(holder, ttl_ms, is_promised=is_promised, was_renewed=True)
+    return infer_older_lease_kind(holder, ttl_ms, is_promised=is_promised, was_renewed=True)
 
 
 def is_unrenewed(state: State, lease: Lease) -> bool:
@@ -71,7 +71,7 @@ def update_kind_on_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
     """
     kind, renewal = (lease.kind, lease.renewal) if lease.kind else _infer_kind_and_renewal(state, lease)
     if kind is not TICKET and renewal is not _PROMISED:
-        kind = after_renewal(ttl_ms)
+        kind = kind_after_renewal(ttl_ms)
         renewal = Renewal.SEEN
         key = (lease.namespace, lease.holder)
         if kind is HEARTBEAT and key not in state.timer_renewers.rows:
@@ -111,4 +111,4 @@ def _infer_legacy_kind(
 ) -> LeaseKind:
     # Before tickets existed, any client could use the holder name that is reserved for them, so ignore the name.
     holder = lease.holder if state.features.tickets else ""
-    return of_older_lease(holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)
+    return infer_older_lease_kind(holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)

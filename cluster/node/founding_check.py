@@ -11,7 +11,7 @@ from pathlib import Path
 
 import structlog
 
-from garbagetruck.base.privileged import open_plain
+from garbagetruck.base.privileged import open_regular_file
 from garbagetruck.cluster.cleanup.root_watch import LOOK_EVERY_S
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.handlers.file.handler import configured_roots
@@ -53,6 +53,6 @@ def _contents(files: list[Path]) -> dict[Path, bytes]:
     """The content of each file that can be read."""
     contents = {}
     for file in files:
-        with suppress(OSError), closing(open_plain(file, os.O_RDONLY)) as descriptor:
+        with suppress(OSError), closing(open_regular_file(file, os.O_RDONLY)) as descriptor:
             contents[file] = os.read(descriptor, FILE_BYTES)
     return contents

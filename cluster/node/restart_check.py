@@ -16,7 +16,7 @@ from pathlib import Path
 
 import structlog
 
-from garbagetruck.base.following import version_of
+from garbagetruck.base.following import fingerprint_files
 from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.certificates import check_authority_stays, load_certificates, without_keys
 from garbagetruck.cluster.access.grants import Mode
@@ -116,7 +116,7 @@ class RestartCheck:
         files = [each for each in values if isinstance(each, Path) and each not in folders]
         files += (Path(file) for each in settings.handlers.values() for file in each.secret_files())
         files += (Path(file) for each in registry.handlers for file in each.files)
-        return version_of([*self._latest.files, *files]), registry.problem
+        return fingerprint_files([*self._latest.files, *files]), registry.problem
 
     def _configuration_problems(self) -> Iterator[Problem]:
         try:

@@ -21,7 +21,7 @@ from aiohttp.typedefs import Handler
 from typing_extensions import override
 
 from garbagetruck.base.addresses import listening_host
-from garbagetruck.base.following import FilesVersion, version_of
+from garbagetruck.base.following import FilesVersion, fingerprint_files
 from garbagetruck.base.reading import pem_path, read_pem
 from garbagetruck.cluster.access.certificates import is_for_servers_now
 
@@ -46,7 +46,7 @@ class Certificate:
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
-        version = version_of(self._files)
+        version = fingerprint_files(self._files)
         try:
             if self._context is None or version != self._version:
                 if self._context is not None and not is_for_servers_now(read_pem(self._files[0])):

@@ -25,7 +25,7 @@ from urllib.parse import unquote, urlsplit
 
 import structlog
 
-from garbagetruck.base.following import version_of
+from garbagetruck.base.following import fingerprint_files
 from garbagetruck.base.reading import pem_path
 
 _SPIFFE_PARTS = 3
@@ -60,10 +60,10 @@ class PeerNames:
 
     def speak_for(self, *, cluster_id: str, node_id: str) -> bool:
         """Return True if one of the certificate's names identifies the node `node_id` of the cluster `cluster_id`."""
-        return node_id in self.dns or any(_node_of(uri) == (cluster_id, node_id) for uri in self.uris)
+        return node_id in self.dns or any(_parse_spiffe_id(uri) == (cluster_id, node_id) for uri in self.uris)
 
 
-def names_of(secured: ssl.SSLObject | None) -> PeerNames | None:
+def get_peer_names(secured: ssl.SSLObject | None) -> PeerNames | None:
     """Return the subject alternative names in the peer's verified certificate, or None on a connection without TLS."""
     if secured is None:
         return None
@@ -85,7 +85,7 @@ class TlsContexts:
 
 def load(files: TlsFiles) -> TlsContexts:
     """Build the SSL contexts from the PEM files. Raises OSError, whose message names the file that is unusable."""
-    return TlsContexts(_context(files, ssl.PROTOCOL_TLS_CLIENT), _context(files, ssl.PROTOCOL_TLS_SERVER))
+    return TlsContexts(_build_context(files, ssl.PROTOCOL_TLS_CLIENT), _build_context(files, ssl.PROTOCOL_TLS_SERVER))
 
 
 def names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | None]:
@@ -101,10 +101,10 @@ def names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | No
         for side in (client, server):
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
-    return names_of(client), names_of(server)
+    return get_peer_names(client), get_peer_names(server)
 
 
-def _proven(contexts: TlsContexts) -> TlsContexts:
+def _validate_contexts(contexts: TlsContexts) -> TlsContexts:
     """Return `contexts` after a test handshake. Raise `OSError` if peers would reject the certificate.
 
     A certificate that is not valid yet is accepted, because it soon will be.
@@ -127,7 +127,7 @@ class Credentials:
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
         self._paths = (files.certificate, files.key, files.authority, *(files.client or ()))
-        self._version = version_of(self._paths)
+        self._version = fingerprint_files(self._paths)
         self._contexts = load(files)
 
     def contexts(self) -> TlsContexts:
@@ -135,10 +135,10 @@ class Credentials:
 
         Unusable files, for example in the middle of a renewal, are ignored until they change again.
         """
-        if (version := version_of(self._paths)) != self._version:
+        if (version := fingerprint_files(self._paths)) != self._version:
             self._version = version
             try:
-                self._contexts = _proven(load(self._files))
+                self._contexts = _validate_contexts(load(self._files))
             except OSError as error:
                 _log.warning("tls_files_not_taken", reason=str(error), going_on_with="those that were read before")
             else:
@@ -146,7 +146,7 @@ class Credentials:
         return self._contexts
 
 
-def _context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
+def _build_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -202,7 +202,7 @@ def vouches_for(authorities: Path, others: Path) -> bool:
     return bool(shared) or any(each in subjects for each in issuers)
 
 
-def _node_of(uri: str) -> tuple[str, str] | None:
+def _parse_spiffe_id(uri: str) -> tuple[str, str] | None:
     """Parse a GarbageTruck SPIFFE URI into (cluster id, node id). Return None for any other URI."""
     parts = urlsplit(uri)
     path = parts.path.removeprefix("/").split("/")

@@ -27,7 +27,7 @@ This many UTF-8 characters, a random part and the suffix always fit the 255-byte
 """
 
 
-def is_there(path: Path) -> bool:
+def path_exists(path: Path) -> bool:
     """Return True if the path exists, and False only if the file system reports that it does not.
 
     Unlike `Path.exists`, this raises all other errors instead of returning False.
@@ -39,7 +39,7 @@ def is_there(path: Path) -> bool:
     return True
 
 
-def listed(folder: Path, pattern: str = "*") -> list[Path]:
+def list_folder(folder: Path, pattern: str = "*") -> list[Path]:
     """Return the entries of a folder whose names match `pattern`, or an empty list if the folder does not exist.
 
     Unlike `Path.glob`, this raises all other errors instead of returning nothing.
@@ -51,13 +51,16 @@ def listed(folder: Path, pattern: str = "*") -> list[Path]:
 
 
 def replace_file(path: Path, content: bytes | str, *, mode: int = _ORDINARY, shared_folder: bool = False) -> None:
-    """Create or replace a file atomically and durably. Text is written as UTF-8. See `replacing` for the options."""
-    with replacing(path, mode=mode, shared_folder=shared_folder) as file:
+    """Create or replace a file atomically and durably. Text is written as UTF-8.
+
+    See `open_replacement_file` for `shared_folder`.
+    """
+    with open_replacement_file(path, mode=mode, shared_folder=shared_folder) as file:
         file.write(_to_bytes(content))
 
 
 @contextmanager
-def replacing(path: Path, *, mode: int = _ORDINARY, shared_folder: bool = False) -> Iterator[BinaryIO]:
+def open_replacement_file(path: Path, *, mode: int = _ORDINARY, shared_folder: bool = False) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces `path` atomically and durably when the `with` block ends.
 
     If the block raises, `path` is unchanged. The temporary file is named `NAME.tmp`, so the next write removes one that

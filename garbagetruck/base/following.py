@@ -18,7 +18,7 @@ COMPARED_BYTES_MAX = 1 << 20
 FilesVersion = tuple[object, ...]
 
 
-def version_of(files: Iterable[Path]) -> FilesVersion:
+def fingerprint_files(files: Iterable[Path]) -> FilesVersion:
     """Return a fingerprint of the files, which differs after any of them has changed. This blocks.
 
     Call it before reading the files, so that a change during the read is not missed.

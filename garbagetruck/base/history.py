@@ -31,7 +31,7 @@ class Sums:
         else:
             self.deleted_bytes += removed_bytes
 
-    def lines(self) -> Iterator[str]:
+    def format_summary(self) -> Iterator[str]:
         """Yield a line that summarizes the totals, or nothing if all of them are zero."""
         parts = {
             f"{format_bytes(self.deleted_bytes)} freed": self.deleted_bytes,
@@ -43,18 +43,18 @@ class Sums:
             yield f"In these rows: {summary}."
 
 
-def size_words(outcome: str, removed_bytes: int | None, *, is_trashed: bool = False) -> str:
+def format_removed_size(outcome: str, removed_bytes: int | None, *, is_trashed: bool = False) -> str:
     """Format the amount of data that one cleanup removed, for a row of the history."""
     if removed_bytes is None:
         return "unknown" if outcome in MAY_HAVE_REMOVED else ""
     return format_bytes(removed_bytes) + (" to the trash" if is_trashed else "")
 
 
-def cause_words(cause: str, actor: str | None) -> str:
+def format_cause(cause: str, actor: str | None) -> str:
     return f"{cause} by {actor}" if actor else cause
 
 
-def reach_words(since_ms: int, until_ms: int, format_time: Callable[[int], str]) -> str:
+def describe_coverage(since_ms: int, until_ms: int, format_time: Callable[[int], str]) -> str:
     """Return a sentence that states the time range which the history covers.
 
     `format_time` formats a Unix time in milliseconds, and must truncate it to whole seconds.
@@ -64,7 +64,7 @@ def reach_words(since_ms: int, until_ms: int, format_time: Callable[[int], str])
     return f"The history reaches from {since} to {until}. It says nothing of other times."
 
 
-def gap_words(since_ms: int, until_ms: int, reason: str, format_time: Callable[[int], str]) -> str:
+def describe_gap(since_ms: int, until_ms: int, reason: str, format_time: Callable[[int], str]) -> str:
     """Describe a time range in which the history may be incomplete.
 
     The text starts with "may lack", so the caller must put a subject in front of it.
@@ -72,7 +72,7 @@ def gap_words(since_ms: int, until_ms: int, reason: str, format_time: Callable[[
     return f"may lack cleanups from {format_time(since_ms)} to {format_time(until_ms + 999)}: {reason}"
 
 
-def target_hints(target: str) -> Iterator[str]:
+def suggest_search_tips(target: str) -> Iterator[str]:
     """Yield a search tip if the user searched for a partial path, which cannot match the cleanup of a parent folder."""
     if target and not target.startswith("/") and ":" not in target:
         yield "To learn whether a folder above it was deleted, search for the whole path."

@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from garbagetruck.base.files import sync_folder
-from garbagetruck.base.privileged import open_mark, open_plain, pinned, real_path
-from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, blaming, decode
+from garbagetruck.base.privileged import open_marker_file, open_regular_file, pin_folder, real_path
+from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, convert_to_file_error, decode
 
 HOST_FILE = ".garbagetruck-host"
 HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")
@@ -36,7 +36,7 @@ def host_id(root: str | os.PathLike[str]) -> str:
     """Return the host id that a worker has stored in its root folder. Raise `HostError` if there is no valid id."""
     path = Path(root, HOST_FILE)
     try:
-        with blaming(path), open(path, "rb", opener=open_mark) as file:
+        with convert_to_file_error(path), open(path, "rb", opener=open_marker_file) as file:
             found = decode(file.read(SECRET_BYTES_MAX), "replace").strip()
     except FileError as error:
         if error.is_missing:
@@ -56,22 +56,22 @@ def ensure_host_id(root: str | os.PathLike[str], label: str = "") -> str:
     A new id starts with `label`, or by default with this machine's name.
     """
     if not os.path.lexists(Path(root, HOST_FILE)):
-        label = label or label_of_hostname(socket.gethostname())
+        label = label or make_label_from_hostname(socket.gethostname())
         try:
-            with pinned(real_path(root)) as folder:
-                store_mark(folder / HOST_FILE, f"{label}-{secrets.token_hex(8)}")
+            with pin_folder(real_path(root)) as folder:
+                write_marker_file(folder / HOST_FILE, f"{label}-{secrets.token_hex(8)}")
         except OSError as error:
             remedy = "create the folder, and let this user write to it"
             raise HostError(f"no host id can be stored in {os.fspath(root)}: {error.strerror}; {remedy}") from error
     return host_id(root)
 
 
-def label_of(host: str) -> str:
+def get_host_id_label(host: str) -> str:
     """Return the human-readable label of a host id, which is the id without its random suffix."""
     return host.rpartition("-")[0]
 
 
-def label_of_hostname(name: str) -> str:
+def make_label_from_hostname(name: str) -> str:
     """Derive the default label of a worker's host id from a host name.
 
     The label ends at the name's first dot and may be truncated, so it is not unique.
@@ -79,7 +79,7 @@ def label_of_hostname(name: str) -> str:
     return _sanitize_label(name.partition(".")[0])[:LABEL_CHARACTERS_MAX]
 
 
-def label_of_node(name: str) -> str:
+def make_label_from_node_name(name: str) -> str:
     """Derive a host id label that uniquely identifies a Kubernetes node's name.
 
     A checksum of the name is appended if the name contains characters such as dots, or is long enough to be mistaken
@@ -98,14 +98,14 @@ def _sanitize_label(name: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-") or "host"
 
 
-def store_mark(path: Path, text: str, *, replace: bool = False) -> None:
+def write_marker_file(path: Path, text: str, *, replace: bool = False) -> None:
     """Atomically create a world-readable marker file that contains one line of text. May raise `OSError`.
 
     An existing file is kept, unless `replace` is set.
     """
     temporary = path.with_name(f"{path.name}-{secrets.token_hex(8)}")
     try:
-        with open(temporary, "xb", opener=open_plain) as file:
+        with open(temporary, "xb", opener=open_regular_file) as file:
             if hasattr(os, "fchmod"):
                 os.fchmod(file.fileno(), 0o644)
             file.write(f"{text}\n".encode())
@@ -121,7 +121,7 @@ def store_mark(path: Path, text: str, *, replace: bool = False) -> None:
     sync_folder(path.parent)
 
 
-def holder_host() -> str:
+def get_holder_hostname() -> str:
     """Return the name of this host for use in holder names.
 
     A generic name such as `localhost` is extended with the boot id and the UTS namespace. The cluster needs to
@@ -135,7 +135,7 @@ def holder_host() -> str:
     return name
 
 
-def machine_of(root: str | os.PathLike[str]) -> str:
+def fingerprint_root_folder(root: str | os.PathLike[str]) -> str:
     """Return a fingerprint of a root folder, made of the machine's boot id and the folder's device and inode.
 
     It distinguishes the folder from a copy that has the same host id, on this machine or another. May raise `OSError`.

@@ -21,7 +21,7 @@ from functools import cache, lru_cache
 from pathlib import Path
 
 from garbagetruck.base.forking import ForkStep, at_fork
-from garbagetruck.base.mounts import of_device, views
+from garbagetruck.base.mounts import find_equivalent_paths, find_mounts_of_device
 from garbagetruck.base.platforms import F_OFD_GETLK, F_OFD_SETLK, IS_LINUX, fcntl
 
 SLOTS = 1 << 22
@@ -49,11 +49,11 @@ def is_local(folder: str, device: int) -> bool:
     """
     if not IS_LINUX:
         return False
-    if found := views(Path(folder).resolve()):
+    if found := find_equivalent_paths(Path(folder).resolve()):
         _, mount = found[0]
         return mount.is_local
     # This kernel does not report which mount a path belongs to, so the device's mounts are checked instead.
-    return any(each.is_local for each in of_device(device))
+    return any(each.is_local for each in find_mounts_of_device(device))
 
 
 def lacks_locks(folder: str) -> bool:

@@ -41,12 +41,12 @@ TIMER = LeaseKind.TIMER
 TICKET = LeaseKind.TICKET
 
 
-def after_renewal(ttl_ms: int) -> LeaseKind:
+def kind_after_renewal(ttl_ms: int) -> LeaseKind:
     """Return the kind that a timer lease has after it is renewed with this TTL."""
     return HEARTBEAT if ttl_ms <= HEARTBEAT_TTL_MS_MAX else TIMER
 
 
-def of_older_lease(holder: str, ttl_ms: int, *, is_promised: bool, was_renewed: bool = False) -> LeaseKind:
+def infer_older_lease_kind(holder: str, ttl_ms: int, *, is_promised: bool, was_renewed: bool = False) -> LeaseKind:
     """Infer the kind of a lease that has none recorded, because it comes from an older feature level or node.
 
     No other code may infer a kind. `is_promised` is True if the lease has a session, or its holder declared that it
@@ -56,4 +56,4 @@ def of_older_lease(holder: str, ttl_ms: int, *, is_promised: bool, was_renewed: 
         return TICKET
     if is_promised:
         return HEARTBEAT
-    return after_renewal(ttl_ms) if was_renewed else TIMER
+    return kind_after_renewal(ttl_ms) if was_renewed else TIMER

@@ -42,20 +42,20 @@ class Mount(NamedTuple):
         return self.folder == "/" and self.is_local
 
 
-def table() -> list[Mount]:
+def read_mounts() -> list[Mount]:
     """Return all mounts that this process can see."""
-    return [_parse_mount(point, fields) for point, fields in rows(MOUNTS, 4) if "-" in fields]
+    return [_parse_mount(point, fields) for point, fields in read_table_rows(MOUNTS, 4) if "-" in fields]
 
 
-def of_device(device: int) -> list[Mount]:
+def find_mounts_of_device(device: int) -> list[Mount]:
     """Return the mounts of the file system that has this `st_dev`."""
     if not IS_LINUX:
         return []
     number = f"{os.major(device)}:{os.minor(device)}"
-    return [each for each in table() if each.device == number]
+    return [each for each in read_mounts() if each.device == number]
 
 
-def rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
+def read_table_rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
     """Parse a file in the style of a mount table, and yield (folder, fields) for each line.
 
     `column` is the index of the field that holds the folder. Nothing is yielded if the file cannot be read.
@@ -94,13 +94,13 @@ def mount_id(path: Path) -> str:
     return ""
 
 
-def views(path: Path) -> list[tuple[Path, Mount]]:
+def find_equivalent_paths(path: Path) -> list[tuple[Path, Mount]]:
     """Return the paths, each with its mount, at which this process can reach the same file as at the resolved `path`.
 
     The first entry is `path` itself. The others are in mounts that expose a parent folder of the same file system, with
     the widest mount last. The list is empty if the path's mount is unknown.
     """
-    mounts = table()
+    mounts = read_mounts()
     own_id = mount_id(path)
     own = next((each for each in mounts if each.id == own_id and path.is_relative_to(each.point)), None)
     if own is None:
@@ -118,7 +118,7 @@ def views(path: Path) -> list[tuple[Path, Mount]]:
 
 def mounts_at(path: str) -> dict[str, Mount]:
     """Return the mounts whose mount point is this resolved path, by mount id."""
-    return {each.id: each for each in table() if each.point == path}
+    return {each.id: each for each in read_mounts() if each.point == path}
 
 
 def _parse_mount(point: str, fields: list[str]) -> Mount:

@@ -18,13 +18,13 @@ LINKS_MAX = 40
 
 
 @cache
-def share_kind(device: int) -> str:
+def get_remote_fs_type(device: int) -> str:
     """Return the type of a network or FUSE file system, such as `nfs4` or `cifs`, or "" for a local one."""
-    return next((each.kind for each in mounts.of_device(device) if not each.is_local), "")
+    return next((each.kind for each in mounts.find_mounts_of_device(device) if not each.is_local), "")
 
 
 def is_nfs(device: int) -> bool:
-    return share_kind(device) in ("nfs", "nfs4")
+    return get_remote_fs_type(device) in ("nfs", "nfs4")
 
 
 def refresh_name(name: str | bytes | Path, folder: int | None = None) -> None:
@@ -39,10 +39,10 @@ def refresh_name(name: str | bytes | Path, folder: int | None = None) -> None:
 
 def is_exported(real: str) -> bool:
     """Return True if the folder is in this machine's table of NFS exports, or lies under an entry of it."""
-    return any(Path(real).is_relative_to(point) for point, _ in mounts.rows(EXPORTS, 0))
+    return any(Path(real).is_relative_to(point) for point, _ in mounts.read_table_rows(EXPORTS, 0))
 
 
-def steps_of(path: Path, at: Path) -> Iterator[Path]:
+def iter_path_lookups(path: Path, at: Path) -> Iterator[Path]:
     """Yield each path component that the kernel looks up to resolve `path` from the folder `at`, following symlinks.
 
     Each component, which may be `..`, is joined to the resolved folder that contains it.
@@ -70,7 +70,7 @@ def refresh_path(path: str | Path, *, is_polling: bool = False) -> None:
     if not IS_LINUX:
         return
     with suppress(OSError):
-        for step in steps_of(Path(path), Path("/")):
+        for step in iter_path_lookups(Path(path), Path("/")):
             if is_nfs(step.parent.stat().st_dev):
                 with suppress(PermissionError):  # even a denied open makes the kernel contact the server
                     os.close(os.open(step.parent, os.O_RDONLY | os.O_DIRECTORY))

@@ -32,7 +32,7 @@ def without_tickets(text: str) -> str:
     return _TICKET.sub(rf"\1{HIDDEN}", text)
 
 
-def shortened(text: str, characters_max: int) -> str:
+def truncate_message(text: str, characters_max: int) -> str:
     """Truncate a message to `characters_max` characters.
 
     If that would cut a command in backticks, the whole command is dropped, because a partial command could do something

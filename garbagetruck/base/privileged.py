@@ -56,7 +56,7 @@ def real_path(path: str | os.PathLike[str], *, strictly: bool = False) -> str:
 
 
 @contextmanager
-def pinned(real: str | Path) -> Iterator[Path]:
+def pin_folder(real: str | Path) -> Iterator[Path]:
     """Yield a path to the folder `real`, which must be a resolved path without symlinks.
 
     When running as root, the folder is held open and the yielded path refers to that descriptor, so that a symlink
@@ -75,7 +75,7 @@ def pinned(real: str | Path) -> Iterator[Path]:
         os.close(descriptor)
 
 
-def open_plain(path: str | Path, flags: int, owners: Collection[int] = (), *, dir_fd: int | None = None) -> int:
+def open_regular_file(path: str | Path, flags: int, owners: Collection[int] = (), *, dir_fd: int | None = None) -> int:
     """Open a regular file and return its descriptor. Raise `OSError` for a symlink, a pipe or another special file.
 
     If `owners` is given, the file must belong to one of those user ids, and must have no other hard link.
@@ -94,12 +94,12 @@ def open_plain(path: str | Path, flags: int, owners: Collection[int] = (), *, di
     return descriptor
 
 
-def open_mark(path: str | Path, flags: int, owners: Collection[int] = ()) -> int:
-    """Open a marker file like `open_plain`, but follow symlinks unless running as root.
+def open_marker_file(path: str | Path, flags: int, owners: Collection[int] = ()) -> int:
+    """Open a marker file like `open_regular_file`, but follow symlinks unless running as root.
 
     Symlinks must work for other users, because Kubernetes mounts files into a pod through them.
     """
-    return open_plain(path if is_root() else os.path.realpath(path), flags, owners)
+    return open_regular_file(path if is_root() else os.path.realpath(path), flags, owners)
 
 
 def _check_regular_file(descriptor: int, owners: Collection[int]) -> None:

@@ -29,7 +29,7 @@ class Quorum:
     unsafe_because: str
 
 
-def quorum_of(roles: Mapping[str, str], serving: Mapping[str, Any], leader_id: str) -> Quorum:
+def compute_quorum(roles: Mapping[str, str], serving: Mapping[str, Any], leader_id: str) -> Quorum:
     """Compute how many voters can fail, and whether it is safe to stop a node now.
 
     `roles` maps every member's id to its role. `serving` has the status of each node that responds and has a known

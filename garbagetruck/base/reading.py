@@ -73,7 +73,7 @@ class FileError(ProblemError, OSError):
         return isinstance(self.__cause__, FileNotFoundError)
 
     @property
-    def is_of_content(self) -> bool:
+    def is_content_error(self) -> bool:
         """True if the file could be read, and the problem is in its content."""
         return self.__cause__ is None
 
@@ -83,7 +83,7 @@ def read_bytes(path: FilePath, bytes_max: int) -> bytes:
 
     Raise `FileError` if it is unreadable or exceeds `bytes_max`.
     """
-    with blaming(path):
+    with convert_to_file_error(path):
         found = Path(path).stat()
         if stat.S_ISFIFO(found.st_mode):
             content = _read_pipe((os.fspath(path), found.st_ino), bytes_max + 1)
@@ -95,7 +95,7 @@ def read_bytes(path: FilePath, bytes_max: int) -> bytes:
 
 
 def read_text(path: FilePath, bytes_max: int) -> str:
-    with blaming(path):
+    with convert_to_file_error(path):
         return decode(read_bytes(path, bytes_max))
 
 
@@ -114,7 +114,7 @@ def read_first_line(path: FilePath) -> str:
 
 
 def read_toml(path: FilePath) -> dict[str, Any]:
-    with blaming(path):
+    with convert_to_file_error(path):
         return parse_toml(read_text(path, TOML_BYTES_MAX))
 
 
@@ -149,7 +149,7 @@ def pem_path(path: FilePath) -> Iterator[str]:
 
 
 @contextmanager
-def blaming(path: FilePath) -> Iterator[None]:
+def convert_to_file_error(path: FilePath) -> Iterator[None]:
     """Convert an `OSError` or `TextError` raised in the `with` block into a `FileError` that names `path`."""
     try:
         yield
@@ -168,7 +168,7 @@ def check_size(content: bytes, bytes_max: int) -> None:
         raise TextError(f"is larger than {size}", _RIGHT_FILE)
 
 
-def encoding_of(start: bytes) -> str:
+def detect_text_encoding(start: bytes) -> str:
     """Detect whether text that starts with these bytes is UTF-8, UTF-16 or UTF-32, and return the codec's name.
 
     The codec removes any byte order mark. UTF-16 is supported because PowerShell writes it.
@@ -178,7 +178,7 @@ def encoding_of(start: bytes) -> str:
 
 def decode(content: bytes, errors: str = "strict") -> str:
     """Decode a file's content in its detected Unicode encoding. Raise `TextError` if it is invalid."""
-    encoding = encoding_of(content)
+    encoding = detect_text_encoding(content)
     try:
         return content.decode(encoding, errors)
     except UnicodeDecodeError as error:
@@ -257,7 +257,7 @@ def _normalize_pem(content: bytes) -> bytes:
 
     The content is not validated, because comments between the PEM blocks may be in any encoding.
     """
-    if not encoding_of(content).startswith("utf-8"):
+    if not detect_text_encoding(content).startswith("utf-8"):
         content = decode(content, "replace").encode()
     return content.replace("\ufeff".encode(), b"")
 

@@ -43,7 +43,7 @@ class Space:
     """A warning about anything that makes this node's cleanups in the store less safe than they should be."""
 
 
-def merged(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:
+def merge_space_reports(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:
     """Merge the disk usage reports that describe the same store with similar figures. Each report is (node id, usage).
 
     For each merged group, yield a title that names the store and its nodes, and the combined figures.

@@ -13,15 +13,15 @@ TARGET_SEGMENTS_MAX = 128
 """The maximum number of path segments in a target. The replicated state machine enforces it, so it must not change."""
 
 
-def searchable(target: str) -> str:
+def normalize_for_search(target: str) -> str:
     """Normalize a target for searching, by decoding percent escapes and converting it to Unicode NFC."""
     return unicodedata.normalize("NFC", unquote(target))
 
 
-def touches(target: str, wanted: str) -> bool:
+def matches_search(target: str, wanted: str) -> bool:
     """Return True if the target contains the search text, or is a parent folder of the path that is searched for.
 
-    Both arguments must already be normalized with `searchable`.
+    Both arguments must already be normalized with `normalize_for_search`.
     """
     if wanted in target:
         return True

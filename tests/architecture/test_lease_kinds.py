@@ -38,7 +38,10 @@ def test_no_rule_reads_the_holder_of_tickets():
 
 def test_only_migration_infers_a_renewal_from_times():
     migrating = {"cluster/machine/kinds.py", "client/records/translate.py"}
-    assert modules_with("of_older_lease", lambda node: getattr(node, "id", "") == "of_older_lease") == migrating
+    assert (
+        modules_with("infer_older_lease_kind", lambda node: getattr(node, "id", "") == "infer_older_lease_kind")
+        == migrating
+    )
     assert comparing("created_ms", TIMES) == migrating
 
 

@@ -5,7 +5,7 @@ import re
 import shutil
 
 import garbagetruck
-from garbagetruck.base.hosts import holder_host
+from garbagetruck.base.hosts import get_holder_hostname
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client import CleanupSettings
 from tests.end_to_end.apps import refuses
@@ -20,7 +20,7 @@ def test_things_are_private_and_go(app, node):
     with app.temp_dir(prefix="a-", suffix=".d") as work, app.temp_file(prefix=None, suffix=None) as file:
         assert re.fullmatch(rf"{node.files}/a-gt0[a-z2-7]{{13}}\.d", str(work))
         assert (mode_of(work), mode_of(file), len(file.path.name)) == (0o700, 0o600, 16)
-        assert (work.lease.resource, work.lease.holder) == (str(work), f"app-temp@{holder_host()}")
+        assert (work.lease.resource, work.lease.holder) == (str(work), f"app-temp@{get_holder_hostname()}")
         assert work.lease.session_id == file.lease.session_id
         (work / "x").touch()
     refuses("^(RuntimeError|INVALID_ARGUMENT) .*only within the (`with` )?block", file.keep)

@@ -21,7 +21,7 @@ import tomlkit
 import garbagetruck
 from garbagetruck.base.addresses import split_address
 from garbagetruck.base.files import replace_file
-from garbagetruck.base.hosts import HOST_FILE, machine_of
+from garbagetruck.base.hosts import HOST_FILE, fingerprint_root_folder
 from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.client.errors import ResourceNotFound
@@ -1044,7 +1044,7 @@ async def test_worker_exits_if_host_id_stays_in_use(driver, node, tmp_path):
         await driver("ended")
     assert time.monotonic() - began_s >= 20
     offers = {(each.host, each.machine) for each in node.requests("Poll")}
-    assert offers == {(garbagetruck.host_id(tmp_path), machine_of(tmp_path))}
+    assert offers == {(garbagetruck.host_id(tmp_path), fingerprint_root_folder(tmp_path))}
 
 
 async def test_i1_function_starts_only_after_timely_begin(driver, node):

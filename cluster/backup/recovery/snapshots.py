@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from garbagetruck.base.files import PRIVATE, replacing
+from garbagetruck.base.files import PRIVATE, open_replacement_file
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, RecoveryError, SourceDamaged
 from garbagetruck.cluster.backup.recovery.restore import opened, section_of
 from garbagetruck.cluster.backup.recovery.sources import without_collector
@@ -112,7 +112,7 @@ def saving(path: Path) -> Iterator[BinaryIO]:
     if path.exists() and not path.is_file():
         raise RecoveryError(f"{path} is not a regular file; name the file to write")
     try:
-        with replacing(path, mode=PRIVATE, shared_folder=True) as file:
+        with open_replacement_file(path, mode=PRIVATE, shared_folder=True) as file:
             yield file
             file.flush()
             with closing(READ_ONLY_DISK.open(Path(file.name))) as written:

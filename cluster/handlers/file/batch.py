@@ -20,7 +20,7 @@ import time
 from typing import Self
 
 from garbagetruck.base.nfs import is_exported, is_nfs
-from garbagetruck.base.privileged import open_plain
+from garbagetruck.base.privileged import open_regular_file
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable
 from garbagetruck.cluster.handlers.file.trash import TRASH, Trash, open_trash
 from garbagetruck.cluster.handlers.file.walk import Folders, lstat_at
@@ -62,7 +62,7 @@ class Batch:
         """Return a cached read-only descriptor of the root's id file, or None if the file cannot be opened."""
         if self._id_file is None:
             with contextlib.suppress(OSError):
-                self._id_file = open_plain(name, os.O_RDONLY, dir_fd=self.folders.root())
+                self._id_file = open_regular_file(name, os.O_RDONLY, dir_fd=self.folders.root())
         return self._id_file
 
     def has_nfs_clients(self, real: str, device: int) -> bool:

@@ -39,9 +39,9 @@ from collections.abc import Collection
 from typing import Any
 
 from garbagetruck.base.in_use import UNSUPPORTED
-from garbagetruck.base.nfs import refresh_name, share_kind
+from garbagetruck.base.nfs import get_remote_fs_type, refresh_name
 from garbagetruck.base.platforms import F_OFD_SETLK, fcntl
-from garbagetruck.base.privileged import open_plain, pinned
+from garbagetruck.base.privileged import open_regular_file, pin_folder
 from garbagetruck.base.reasons import WarningReason, with_reason
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
 from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, RootChangedError, closing
@@ -115,7 +115,7 @@ def _lock_bytes(descriptor: int, device: int, kind: int) -> None:
 
     If the kernel lacks such locks, only the `flock` applies, and the node reports a warning about the root.
     """
-    if not share_kind(device):
+    if not get_remote_fs_type(device):
         try:
             fcntl.fcntl(descriptor, F_OFD_SETLK, _ALL_BYTES.pack(kind))
         except OSError as error:
@@ -125,7 +125,7 @@ def _lock_bytes(descriptor: int, device: int, kind: int) -> None:
 
 def require_unlocked(path: str) -> None:
     """Raise `RootChangedError` if any process holds the lock file at `path`, in a root or in its trash. Blocks."""
-    with contextlib.suppress(OSError), closing(open_plain(path, os.O_RDWR)) as file:
+    with contextlib.suppress(OSError), closing(open_regular_file(path, os.O_RDWR)) as file:
         if not try_lock(file, os.fstat(file).st_dev):
             problem = (
                 "a node that is stopped or dead holds a lock; continue it, or end it. NFS 3 keeps the lock until a dead"
@@ -300,7 +300,7 @@ class Fence:
             self._open()
         if not try_lock(self._descriptor, self._file[0]):
             raise LockHeldError(self._path)
-        if share_kind(self._file[0]):
+        if get_remote_fs_type(self._file[0]):
             refresh_name(self._path)
         try:
             at_path = os.lstat(self._path)
@@ -310,8 +310,8 @@ class Fence:
 
     def _open(self) -> None:
         try:
-            with pinned(self._root) as folder:
-                self._descriptor = open_plain(folder / self._name, os.O_RDWR | os.O_CREAT, self._owners)
+            with pin_folder(self._root) as folder:
+                self._descriptor = open_regular_file(folder / self._name, os.O_RDWR | os.O_CREAT, self._owners)
         except OSError as error:
             remedy = f"; {NOT_OURS}" if self._owners and os.path.lexists(self._path) else ""
             message = f"the lock {self._path} cannot be opened: {error.strerror}{remedy}"

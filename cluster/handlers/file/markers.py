@@ -21,8 +21,8 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 
-from garbagetruck.base.hosts import HOST_FILE, store_mark
-from garbagetruck.base.privileged import open_plain, pinned
+from garbagetruck.base.hosts import HOST_FILE, write_marker_file
+from garbagetruck.base.privileged import open_regular_file, pin_folder
 from garbagetruck.base.roots import CLUSTER_FILE, DRAWN_NAME
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import TRASH
@@ -73,7 +73,7 @@ def find_marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]
     left = ENTRIES_MAX
     while folders:
         folder = folders.popleft()
-        with contextlib.suppress(OSError), pinned(folder) as held:
+        with contextlib.suppress(OSError), pin_folder(folder) as held:
             if folder != real and os.path.lexists(held / HOST_FILE):
                 yield Path(folder, HOST_FILE)
         if not left:
@@ -93,7 +93,7 @@ def read_cluster_file(folder: Path, owners: Collection[int] = ()) -> tuple[str, 
 
     The id is "" if unknown.
     """
-    with contextlib.suppress(OSError), closing(open_plain(folder / CLUSTER_FILE, os.O_RDONLY, owners)) as file:
+    with contextlib.suppress(OSError), closing(open_regular_file(folder / CLUSTER_FILE, os.O_RDONLY, owners)) as file:
         is_running = abs(time.time() - os.fstat(file).st_mtime) < TOUCHED_S_MAX
         return os.read(file, _CLUSTER_BYTES_MAX).decode(errors="replace").strip(), is_running
     return "", False
@@ -131,9 +131,9 @@ def touch_cluster_file(folder: Path, own: str, owners: Collection[int] = ()) -> 
                 os.utime(path, follow_symlinks=False)
                 return
         try:
-            store_mark(path, own, replace=True)
+            write_marker_file(path, own, replace=True)
         except OSError:  # On a full disk, overwriting the existing file may still work.
-            with closing(open_plain(path, os.O_WRONLY, owners)) as file:
+            with closing(open_regular_file(path, os.O_WRONLY, owners)) as file:
                 written = os.write(file, f"{own}\n".encode())
                 os.ftruncate(file, written)
 
@@ -169,5 +169,5 @@ def path_and_ancestors(real: str) -> list[Path]:
 
 
 def _scan_ignoring_errors(folder: str | Path) -> Iterator[os.DirEntry[str]]:
-    with contextlib.suppress(OSError), pinned(folder) as held, os.scandir(held) as entries:
+    with contextlib.suppress(OSError), pin_folder(folder) as held, os.scandir(held) as entries:
         yield from entries

@@ -16,9 +16,9 @@ from typing import Annotated
 
 import msgspec
 
-from garbagetruck.base.hosts import store_mark
+from garbagetruck.base.hosts import write_marker_file
 from garbagetruck.base.platforms import O_PATH
-from garbagetruck.base.privileged import is_root, open_plain
+from garbagetruck.base.privileged import is_root, open_regular_file
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.roots import read_id
 from garbagetruck.cluster.handlers.file.walk import RootChangedError, closing
@@ -89,7 +89,7 @@ class ProgressFile:
         with (
             self._path_in_verified_root() as path,
             contextlib.suppress(FileNotFoundError),
-            closing(open_plain(path, os.O_RDONLY)) as file,
+            closing(open_regular_file(path, os.O_RDONLY)) as file,
         ):
             return msgspec.json.decode(os.read(file, FILE_BYTES), type=Progress)
         return None
@@ -104,13 +104,13 @@ class ProgressFile:
         with self._path_in_verified_root() as path:
             owners = (0,) if is_root() else ()
             try:
-                with closing(open_plain(path, os.O_WRONLY, owners)) as file:
+                with closing(open_regular_file(path, os.O_WRONLY, owners)) as file:
                     os.write(file, line)
             except (FileNotFoundError, PermissionError) as error:
                 # If the file came from an earlier cluster, an operator removes it on purpose. Do not re-create it.
                 was_removed = progress.is_reused and isinstance(error, FileNotFoundError)
                 if self.root_id and not was_removed:
-                    store_mark(path, line.decode(), replace=True)
+                    write_marker_file(path, line.decode(), replace=True)
 
     @contextlib.contextmanager
     def _path_in_verified_root(self) -> Iterator[Path]:

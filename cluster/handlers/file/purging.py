@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
 from garbagetruck.base.printing import printable
-from garbagetruck.base.privileged import is_root, open_plain
+from garbagetruck.base.privileged import is_root, open_regular_file
 from garbagetruck.cluster.handlers.file.entries import Entry
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.floor import Floor, Room
@@ -52,7 +52,7 @@ PURGED_EARLY = "trash_purged_early"
 BYPASSED = "trash_bypassed"
 _CLOCK_BYTES = 20
 _UNTRUSTED_FILE_ERRNOS = frozenset({errno.ELOOP, errno.EINVAL, errno.EPERM})
-"""The error numbers with which `open_plain` rejects a link, a special file or another user's file."""
+"""The error numbers with which `open_regular_file` rejects a link, a special file or another user's file."""
 
 
 def wall_ms() -> int:
@@ -81,7 +81,7 @@ class RunningClock:
         """Advance this clock to the stored value if that is later, save the result, and return it. Raises `OSError`."""
         owners = [os.fstat(trash.descriptor).st_uid] if is_root() else []
         try:
-            file = open_plain("clock", os.O_RDWR | os.O_CREAT, owners, dir_fd=trash.descriptor)
+            file = open_regular_file("clock", os.O_RDWR | os.O_CREAT, owners, dir_fd=trash.descriptor)
         except OSError as error:
             if error.errno not in NO_ROOM | _UNTRUSTED_FILE_ERRNOS:
                 raise

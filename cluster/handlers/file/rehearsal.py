@@ -13,7 +13,7 @@ import secrets
 import shutil
 
 from garbagetruck.base.hosts import HOST_FILE
-from garbagetruck.base.privileged import pinned
+from garbagetruck.base.privileged import pin_folder
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import Note, find_trash_problem, open_trash, trash_entry_name
@@ -64,7 +64,7 @@ def spelling_problem(root: str) -> str | None:
     for written, other in _SPELLINGS:
         name = new_probe_name()
         # Skip this pair if the disk is full, or if the file system encoding cannot represent the name.
-        with contextlib.suppress(OSError, UnicodeEncodeError), pinned(root) as folder:
+        with contextlib.suppress(OSError, UnicodeEncodeError), pin_folder(root) as folder:
             (folder / (name + written)).touch(exist_ok=False)
             is_found = os.path.lexists(folder / (name + other))
             (folder / (name + written)).unlink()

@@ -23,11 +23,11 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
-from garbagetruck.base.files import is_there, replace_file
+from garbagetruck.base.files import path_exists, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.in_use import lacks_locks
-from garbagetruck.base.mounts import MOUNTS, rows
-from garbagetruck.base.nfs import refresh_path, share_kind
+from garbagetruck.base.mounts import MOUNTS, read_table_rows
+from garbagetruck.base.nfs import get_remote_fs_type, refresh_path
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.reasons import WarningReason, with_reason
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
@@ -210,7 +210,7 @@ class Markers:
 
         Returns "" if only the root's marker was recorded, and None if the root was never recorded.
         """
-        if self._folder is None or not is_there(self._folder / digest):
+        if self._folder is None or not path_exists(self._folder / digest):
             return None
         found = _ID_FORM.fullmatch((self._folder / digest).read_text(encoding="ascii", errors="replace"))
         return found[0] if found else ""
@@ -309,7 +309,7 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
             problem = None
             owner = before.owner
             if found != before:
-                share_kind.cache_clear()  # The kernel may reuse an earlier mount's device number for a new one.
+                get_remote_fs_type.cache_clear()  # The kernel may reuse an earlier mount's device number for a new one.
                 problem, owner = _check_root_fully(real, folder, markers, with_trash=with_trash)
             elif closely:
                 os.fstatvfs(folder)
@@ -409,7 +409,7 @@ def find_mount(real: str, device: int) -> tuple[str, str, list[str]]:
     All three are empty if the mount is unknown.
     """
     device_number = f"{os.major(device)}:{os.minor(device)}"
-    above = [(point, fields) for point, fields in rows(MOUNTS, 4) if _is_ancestor_or_same(point, real)]
+    above = [(point, fields) for point, fields in read_table_rows(MOUNTS, 4) if _is_ancestor_or_same(point, real)]
     if not above:
         return "", "", []
 
@@ -463,4 +463,4 @@ def _is_ancestor_or_same(point: str, root: str) -> bool:
 
 
 def _read_mount_points(table: str, column: int) -> Iterator[str]:
-    return (point for point, _ in rows(table, column))
+    return (point for point, _ in read_table_rows(table, column))

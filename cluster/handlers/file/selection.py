@@ -5,7 +5,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from garbagetruck.base.privileged import pinned
+from garbagetruck.base.privileged import pin_folder
 from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError
 
 _NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -181,7 +181,7 @@ def _may_contain_path(trash: RootTrash, folder: Entry, path: str) -> bool:
     """Return True if a trashed folder contains the original path `path`, or cannot be read to find out."""
     above, _, name = trash.location_within(folder, path).rpartition("/")
     try:
-        with pinned(above) as held:
+        with pin_folder(above) as held:
             (held / name).lstat()
     except OSError as error:
         return error.errno not in _NOT_FOUND_ERRNOS
@@ -192,7 +192,7 @@ def _may_contain_prefix(trash: RootTrash, folder: Entry, prefix: str) -> bool:
     """Return True if a trashed folder contains a path that starts with `prefix`, or cannot be read to find out."""
     above, _, start = trash.location_within(folder, prefix).rpartition("/")
     try:
-        with pinned(above) as held, os.scandir(held) as entries:
+        with pin_folder(above) as held, os.scandir(held) as entries:
             return any(each.name.startswith(start) for each in entries)
     except OSError as error:
         return error.errno not in _NOT_FOUND_ERRNOS

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from garbagetruck.base.nfs import refresh_name
-from garbagetruck.base.privileged import pinned
+from garbagetruck.base.privileged import pin_folder
 
 BLOCK_BYTES = 512
 """The size of the blocks that `st_blocks` counts."""
@@ -80,7 +80,7 @@ def walk_statuses(folder: str, *, refresh: bool = False) -> Iterator[os.stat_res
     folders = [folder]
     while folders:
         folder = folders.pop()
-        with pinned(folder) as held, os.scandir(held) as entries:
+        with pin_folder(folder) as held, os.scandir(held) as entries:
             for entry in entries:
                 if refresh:
                     refresh_name(entry.path)

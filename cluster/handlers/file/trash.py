@@ -34,7 +34,7 @@ from pathlib import Path
 import msgspec
 
 from garbagetruck.base.platforms import IS_LINUX
-from garbagetruck.base.privileged import open_plain
+from garbagetruck.base.privileged import open_regular_file
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError, LockHeldError, try_lock
 from garbagetruck.cluster.handlers.file.permissions import add_trash_permission_advice
@@ -240,7 +240,7 @@ class Shard:
 
         Raises `FenceBusyError` if the lock stays busy, or if the shard has just been removed.
         """
-        with closing(open_plain("lock", os.O_RDWR | os.O_CREAT, dir_fd=self.descriptor)) as lock:
+        with closing(open_regular_file("lock", os.O_RDWR | os.O_CREAT, dir_fd=self.descriptor)) as lock:
             if os.geteuid() == 0 and self._owner != 0:
                 _chown_lock_file(lock, self._owner)
             until_s = time.monotonic() + self._lock_wait_s

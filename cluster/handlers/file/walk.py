@@ -26,10 +26,10 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Self
 
-from garbagetruck.base.files import is_there
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.nfs import is_nfs, refresh_name, refresh_path
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
-from garbagetruck.base.privileged import is_root, pinned
+from garbagetruck.base.privileged import is_root, pin_folder
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
@@ -354,7 +354,7 @@ def has_moved(folder: int, real: Path) -> bool:
     The path that the local kernel reports for the descriptor does not show such a move.
     """
     refresh_path(real)
-    if real.resolve() != real or not is_there(real):
+    if real.resolve() != real or not path_exists(real):
         return True
     return not os.path.samestat(real.stat(), os.fstat(folder))
 
@@ -443,7 +443,7 @@ def find_subvolume(directory: str, device: int, should_continue: Callable[[], bo
     folders = [directory]
     while folders and should_continue():
         folder = folders.pop()
-        with contextlib.suppress(OSError), pinned(folder) as held, os.scandir(held) as entries:
+        with contextlib.suppress(OSError), pin_folder(folder) as held, os.scandir(held) as entries:
             for entry in entries:
                 if not entry.is_dir(follow_symlinks=False):
                     continue

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from typing_extensions import override
 
-from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id, store_mark
+from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id, write_marker_file
 from garbagetruck.base.mounts import Mount, mount_id, mounts_at
 from garbagetruck.base.platforms import O_PATH
-from garbagetruck.base.privileged import is_root, open_mark, pinned
+from garbagetruck.base.privileged import is_root, open_marker_file, pin_folder
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.fence import NOT_OURS
 from garbagetruck.cluster.handlers.file.markers import (
@@ -85,7 +85,7 @@ class HostRoot(Markers):
         if problem := find_root_problem(self.real):
             raise HostError(problem)
         try:
-            with pinned(self.real) as folder, closing(os.open(folder, O_PATH)) as descriptor:
+            with pin_folder(self.real) as folder, closing(os.open(folder, O_PATH)) as descriptor:
                 owner = owner_of_new_files(descriptor)
                 self._owner = os.geteuid() if owner is None else owner
                 self.owners = (0, self._owner, folder.stat().st_uid) if is_root() else ()
@@ -111,17 +111,17 @@ class HostRoot(Markers):
         read the file, and treat its owner as the user who cleans in this root.
         """
         try:
-            with pinned(self.real) as folder:
+            with pin_folder(self.real) as folder:
                 file = folder / HANDLER_FILE
                 if not os.path.lexists(file):
-                    store_mark(file, self._handler)
+                    write_marker_file(file, self._handler)
                 is_bound = self._is_bound(folder)
                 status = file.lstat()
                 is_readable_by_all = status.st_mode & 0o444 == 0o444  # noqa: PLR2004 - permission bits
                 has_safe_mode = is_readable_by_all and not status.st_mode & stat.S_IWOTH
                 try:
                     if not is_bound or status.st_uid != self._owner or not has_safe_mode:
-                        store_mark(file, self._handler, replace=True)
+                        write_marker_file(file, self._handler, replace=True)
                 except OSError:  # Use the existing file if possible, so that the worker can start on a full disk.
                     if not (is_bound and os.access(file, os.W_OK)):
                         raise
@@ -144,7 +144,7 @@ class HostRoot(Markers):
 
     def _read_trusted_file(self, folder: Path, name: str) -> str:
         try:
-            with closing(open_mark(folder / name, os.O_RDONLY, self.owners)) as file:
+            with closing(open_marker_file(folder / name, os.O_RDONLY, self.owners)) as file:
                 return os.read(file, _FILE_BYTES_MAX).decode(errors="replace").strip()
         except FileNotFoundError:
             return ""
@@ -156,7 +156,7 @@ class HostRoot(Markers):
 
         Errors are ignored here, because the first cleanup reports them.
         """
-        with suppress(OSError), pinned(self.real) as folder:
+        with suppress(OSError), pin_folder(self.real) as folder:
             (folder / TRASH).mkdir(0o700)
 
     def reserve_for_cluster(self, cluster_id: str) -> None:
@@ -183,12 +183,12 @@ class HostRoot(Markers):
         if not problem:
             self.cluster_id = cluster_id
             self._served.add(cluster_id)
-            with suppress(OSError), pinned(self.real) as folder:
+            with suppress(OSError), pin_folder(self.real) as folder:
                 touch_cluster_file(folder, cluster_id, self.owners)
 
     def release_reservation(self) -> None:
         """Let this cluster's reservation of the root expire after `LEAVE_S`."""
-        with suppress(OSError), pinned(self.real) as folder:
+        with suppress(OSError), pin_folder(self.real) as folder:
             leave_root(folder, self.cluster_id, self.owners, after_s=LEAVE_S)
 
     def _check_for_other_cluster(self, cluster_id: str) -> str | None:
@@ -196,7 +196,7 @@ class HostRoot(Markers):
 
         Clusters that this worker served earlier are ignored, since its endpoints may lead to a new cluster by now.
         """
-        with suppress(OSError), pinned(self.real) as folder:
+        with suppress(OSError), pin_folder(self.real) as folder:
             recorded_cluster, _ = read_cluster_file(folder, self.owners)
             if recorded_cluster not in self._served:
                 return find_cluster_conflict(self.real, cluster_id, [Path(self.real)], self.owners)

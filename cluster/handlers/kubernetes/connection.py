@@ -38,8 +38,8 @@ from typing_extensions import override
 from garbagetruck.base.reading import (
     PEM_BYTES_MAX,
     FileError,
-    blaming,
     check_bounds,
+    convert_to_file_error,
     pem_path,
     read_first_line,
     read_pem,
@@ -198,7 +198,7 @@ def _read_yaml(path: str) -> Any:
     """Read a YAML file, after checking that it is not too large or too deeply nested."""
     text = read_text(path, PEM_BYTES_MAX)
     depth = 0
-    with blaming(path):
+    with convert_to_file_error(path):
         loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
         for values, event in enumerate(yaml.parse(text, loader)):
             if isinstance(event, yaml.CollectionStartEvent):

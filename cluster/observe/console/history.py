@@ -61,12 +61,12 @@ class Ended:
 
     def gaps(self) -> list[str]:
         gaps = self.part.answer.gaps if self.is_lasting else ()
-        return [words.gap_words(each.since_wall_ms, each.until_wall_ms, each.reason, moment) for each in gaps]
+        return [words.describe_gap(each.since_wall_ms, each.until_wall_ms, each.reason, moment) for each in gaps]
 
     def coverage(self) -> Iterator[str]:
         answer = self.part.answer
         if self.is_lasting:
-            yield words.reach_words(answer.history_since_wall_ms, answer.history_until_wall_ms, moment)
+            yield words.describe_coverage(answer.history_since_wall_ms, answer.history_until_wall_ms, moment)
             if answer.limited_by_grant:
                 yield words.LIMITED_BY_GRANT
         elif self.is_latest_first:
@@ -81,7 +81,7 @@ class Ended:
         for each in self.rows if self.is_lasting else ():
             size = each.removed_bytes if each.HasField("removed_bytes") else None
             sums.add(named(each, "outcome"), size, is_trashed=bool(each.trash_until_wall_ms))
-        return sums.lines()
+        return sums.format_summary()
 
 
 async def history(visit: Visit) -> Context:
@@ -99,7 +99,7 @@ async def history(visit: Visit) -> Context:
     return {
         "found": found,
         "period": period,
-        "hints": words.target_hints(texts["target"]),
+        "hints": words.suggest_search_tips(texts["target"]),
         "this_search": link("/history", **texts, **period),
         "next_page": link("/history", **texts, **period, **found.next_page),
     }

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.space import Space, merged
+from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import EndedBy, Wait, ended_by
 from garbagetruck.cluster.access.expiry import Urgency, Validity
@@ -227,7 +227,7 @@ async def now(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
     since_ms = 0 if visit.may("read") else time.time_ns() // 1_000_000 - LATELY_MS
-    roots = sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes)
+    roots = sorted(merge_space_reports(_spaces(status)), key=lambda each: each[1].free_bytes)
     found = [*problems(status), *_early_purges(roots)]
     late = overdue(status.cleanup)
     ranked: list[Problem | Overdue] = [*found, *late]

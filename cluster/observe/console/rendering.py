@@ -18,7 +18,7 @@ from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.base.targets import searchable
+from garbagetruck.base.targets import normalize_for_search
 from garbagetruck.base.waits import REPEATED, Wait
 from garbagetruck.cluster.machine.queries import normalise_for_search
 from garbagetruck.v1 import event_pb2
@@ -132,7 +132,7 @@ def _outcome(number: event_pb2.CleanupOutcome.ValueType) -> str:
 
 def _beside(target: str, name: str) -> str:
     """What a target adds to its resource's name. A temporary thing is named by its path, or by the last part of it."""
-    plain = searchable(target).removesuffix("/")
+    plain = normalize_for_search(target).removesuffix("/")
     name = name.removesuffix("/")
     if name in (plain, plain.partition(":")[2]):
         return ""
@@ -141,12 +141,12 @@ def _beside(target: str, name: str) -> str:
 
 
 def _cause(row: Any) -> str:
-    return history.cause_words(named(row, "cause") or "unknown", row.actor)
+    return history.format_cause(named(row, "cause") or "unknown", row.actor)
 
 
 def _removed(row: Any) -> str:
     size = row.removed_bytes if row.HasField("removed_bytes") else None
-    return history.size_words(named(row, "outcome"), size)
+    return history.format_removed_size(named(row, "outcome"), size)
 
 
 def _item(seen: Any, name: str) -> str:

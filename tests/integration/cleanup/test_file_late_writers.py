@@ -62,7 +62,7 @@ def enlarge(root):
 async def test_i18_only_a_recent_change_after_the_release_delays(
     answer_to, monkeypatch, kind, written_s, released_s, again_in_s
 ):
-    monkeypatch.setattr(nfs, "share_kind", lambda _device: kind)
+    monkeypatch.setattr(nfs, "get_remote_fs_type", lambda _device: kind)
     answer = await answer_to(written_s=written_s, released_s=released_s)
     assert (answer and round(answer.again_in_s)) == again_in_s
 

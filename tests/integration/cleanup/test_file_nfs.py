@@ -37,7 +37,7 @@ def root(tmp_path):
 
 @pytest.fixture
 def like_nfs(monkeypatch):
-    monkeypatch.setattr(nfs, "share_kind", lambda _device: "nfs4")
+    monkeypatch.setattr(nfs, "get_remote_fs_type", lambda _device: "nfs4")
 
 
 @pytest.mark.parametrize("period", ["", "7d"])
@@ -116,7 +116,7 @@ def test_a_file_that_a_client_has_borrowed_is_opened_once_it_is_back(root, monke
         fcntl.fcntl(borrower, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         fcntl.fcntl(borrower, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
         monkeypatch.setattr(privileged, "time", SimpleNamespace(sleep=lambda _: borrower.close()))
-        os.close(privileged.open_plain(root / "staging/cover", os.O_RDWR))
+        os.close(privileged.open_regular_file(root / "staging/cover", os.O_RDWR))
         assert borrower.closed
 
 

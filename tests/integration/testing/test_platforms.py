@@ -60,8 +60,8 @@ def test_outage_and_snapshot(garbagetruck_cluster):
         assert all(b"".join(truck.snapshots.save()) for _ in range(4))
 
 def test_host_id(tmp_path):
-    from garbagetruck.base.hosts import ensure_host_id, machine_of
-    assert ensure_host_id(tmp_path) == garbagetruck.host_id(tmp_path) and machine_of(tmp_path)
+    from garbagetruck.base.hosts import ensure_host_id, fingerprint_root_folder
+    assert ensure_host_id(tmp_path) == garbagetruck.host_id(tmp_path) and fingerprint_root_folder(tmp_path)
 
 def test_pem_with_a_byte_order_mark(tmp_path):
     from garbagetruck.base.reading import pem_path

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.base.files import PRIVATE, create_file, replace_file, replacing
+from garbagetruck.base.files import PRIVATE, create_file, open_replacement_file, replace_file
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_failed_replace_leaves_only_the_old_file(path, monkeypatch, owner, call,
 
 
 def test_interrupted_block_leaves_no_file(path):
-    with pytest.raises(KeyboardInterrupt), replacing(path):
+    with pytest.raises(KeyboardInterrupt), open_replacement_file(path):
         raise KeyboardInterrupt
     assert contents(path.parent) == {}
 
@@ -68,7 +68,7 @@ def test_leftover_of_a_crash_is_removed_and_not_followed(path):
 
 def test_shared_folder_writers_do_not_collide(path):
     path.with_name("node.json.tmp").write_text("foreign")
-    with replacing(path, shared_folder=True) as slow:
+    with open_replacement_file(path, shared_folder=True) as slow:
         slow.write(b"slow")
         replace_file(path, b"quick", shared_folder=True)
     assert contents(path.parent) == {"node.json": b"slow", "node.json.tmp": b"foreign"}
@@ -81,7 +81,7 @@ def test_longest_name_can_be_written_in_a_shared_folder(tmp_path):
 
 def test_private_file_is_private_from_its_creation(path):
     path.touch(0o644)
-    with replacing(path, mode=PRIVATE) as file:
+    with open_replacement_file(path, mode=PRIVATE) as file:
         assert stat.S_IMODE(os.fstat(file.fileno()).st_mode) == PRIVATE
     create_file(path.with_name("key"), "secret", mode=PRIVATE)
     assert {stat.S_IMODE(each.stat().st_mode) for each in path.parent.iterdir()} == {PRIVATE}

@@ -13,10 +13,10 @@ from garbagetruck.base.hosts import (
     HOST_FORM,
     HostError,
     ensure_host_id,
-    holder_host,
+    fingerprint_root_folder,
+    get_holder_hostname,
     host_id,
-    label_of_node,
-    machine_of,
+    make_label_from_node_name,
 )
 
 ID = "web-3-0123456789abcdef"
@@ -54,13 +54,13 @@ def test_any_host_name_gives_an_id(tmp_path, monkeypatch, name, prefix):
 def test_nameless_host_adds_its_boot_and_namespace_to_holders(monkeypatch, name):
     monkeypatch.setattr("socket.gethostname", lambda: name)
     boot, namespace = Path(BOOT_ID).read_text().strip(), Path("/proc/self/ns/uts").readlink().name[5:-1]
-    assert holder_host() == f"{name or 'localhost'}.{boot}.{namespace}"
+    assert get_holder_hostname() == f"{name or 'localhost'}.{boot}.{namespace}"
 
 
 @pytest.mark.parametrize("name", ["web-1", "localhost-2", "web.localhost"])
 def test_named_host_keeps_its_holders(monkeypatch, name):
     monkeypatch.setattr("socket.gethostname", lambda: name)
-    assert holder_host() == name
+    assert get_holder_hostname() == name
 
 
 def test_reading_draws_no_id(tmp_path):
@@ -98,16 +98,20 @@ def test_a_copy_of_a_root_is_another_machine(tmp_path):
     (tmp_path / "root").mkdir()
     shutil.copytree(tmp_path / "root", tmp_path / "copy")
     (tmp_path / "link").symlink_to("root")
-    assert machine_of(tmp_path / "root") == machine_of(tmp_path / "link") != machine_of(tmp_path / "copy")
+    assert (
+        fingerprint_root_folder(tmp_path / "root")
+        == fingerprint_root_folder(tmp_path / "link")
+        != fingerprint_root_folder(tmp_path / "copy")
+    )
 
 
 def test_another_boot_is_another_machine(tmp_path, monkeypatch):
     monkeypatch.setattr("garbagetruck.base.hosts.BOOT_ID", tmp_path / "boot")
-    without = machine_of(tmp_path)
+    without = fingerprint_root_folder(tmp_path)
     (tmp_path / "boot").write_text("1\n")
-    first = machine_of(tmp_path)
+    first = fingerprint_root_folder(tmp_path)
     (tmp_path / "boot").write_text("2\n")
-    assert len({without, first, machine_of(tmp_path)}) == 3
+    assert len({without, first, fingerprint_root_folder(tmp_path)}) == 3
 
 
 @pytest.mark.parametrize(
@@ -121,5 +125,5 @@ def test_another_boot_is_another_machine(tmp_path, monkeypatch):
 )
 def test_label_of_a_node_never_changes(tmp_path, node, label):
     """The command line must find the ids that an earlier version has stored."""
-    assert label_of_node(node) == label
+    assert make_label_from_node_name(node) == label
     assert ensure_host_id(tmp_path, label).startswith(f"{label}-")

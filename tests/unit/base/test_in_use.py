@@ -58,7 +58,7 @@ def test_lock_after_fork(tmp_path, case):
 def test_lock_is_taken_where_the_kernel_does_not_tell_the_mount_of_a_path(tmp_path, monkeypatch):
     device = tmp_path.stat().st_dev
     disk = mounts.Mount("1", f"{os.major(device)}:{os.minor(device)}", "/", "/", "ext4", "/dev/sda")
-    monkeypatch.setattr(mounts, "table", lambda: [disk])
+    monkeypatch.setattr(mounts, "read_mounts", lambda: [disk])
     monkeypatch.setattr(mounts, "mount_id", lambda _: "")
     with (tmp_path / "id").open("w") as id_file:
         lock = Lock(id_file.name, ["upload"])

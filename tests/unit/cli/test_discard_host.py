@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.base.hosts import label_of_hostname, label_of_node
+from garbagetruck.base.hosts import make_label_from_hostname, make_label_from_node_name
 from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource
@@ -171,9 +171,9 @@ def connect_worker(api, host):
 
 @pytest.mark.parametrize(("node", "other"), NAMESAKES)
 async def test_node_name_gives_up_only_its_host(api, node, other):
-    lease(api, "other", id_of(label_of_node(other)))
+    lease(api, "other", id_of(make_label_from_node_name(other)))
     await output_of(api, f"{by_name(node)} --yes", exits=2)
-    lease(api, "own", host := id_of(label_of_node(node)))
+    lease(api, "own", host := id_of(make_label_from_node_name(node)))
     assert f"{node} is host {host}" in await output_of(api, by_name(node), exits=2), "it asks first"
     assert host in await output_of(api, f"{by_name(node)} --yes")
     assert (is_tracked(api, "own"), is_tracked(api, "other")) == (False, True)
@@ -181,7 +181,7 @@ async def test_node_name_gives_up_only_its_host(api, node, other):
 
 @pytest.mark.parametrize("name", ["web-3.example.org", f"{LONG}x7k2", LONG[:40]])
 async def test_id_with_a_part_of_the_name_is_only_listed(api, name):
-    lease(api, "a", host := id_of(label_of_hostname(name)))
+    lease(api, "a", host := id_of(make_label_from_hostname(name)))
     assert host in await output_of(api, f"{by_name(name)} --yes", exits=2)
     assert is_tracked(api, "a")
 

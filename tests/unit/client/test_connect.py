@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from garbagetruck import Cleanup, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
-from garbagetruck.base.hosts import holder_host
+from garbagetruck.base.hosts import get_holder_hostname
 from garbagetruck.client.world import boottime_ns, real_world
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2
 from tests.support.silent_proxy import behind
@@ -33,7 +33,7 @@ async def test_connect_reads_env_but_ignores_proxy(node, monkeypatch, closed_por
     await truck.close()
     (sent,) = node.requests("Acquire")
     assert (sent.namespace, sent.ttl_ms, sent.grace_ms) == ("media", 5_400_000, 86_400_000)
-    assert sent.holder.endswith(f"@{holder_host()}")
+    assert sent.holder.endswith(f"@{get_holder_hostname()}")
     assert str(lease).startswith("<Lease lease-1 on 'uploads/42' of 'resizer-7', fencing token 11, ")
     assert "attach" not in dir(truck)
 
