@@ -92,7 +92,7 @@ MUTANTS = {
         "end_to_end/test_comebacks.py::test_i14_i15_session_repeats_a_release_that_the_backup_lacks[failed-python]",
     ),
     "an-unlisted-key-is-gone": (
-        "cluster.handlers.s3.store.Store._look_up",
+        "cluster.handlers.s3.store.Store._look_up_object",
         _nothing,
         "integration/cleanup/test_s3_unlisted.py::test_i13_minio_key_below_an_object_is_deleted",
     ),

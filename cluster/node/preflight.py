@@ -30,7 +30,7 @@ from garbagetruck.cluster.handlers.file.handler import configured_roots
 from garbagetruck.cluster.handlers.file.roots import mount_warning
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
-from garbagetruck.cluster.handlers.sql.warnings import warnings_of
+from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
 from garbagetruck.cluster.store_comparison import find_duplicate_handlers
@@ -140,7 +140,7 @@ def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
     for each in settings.handlers.values():
         options = each.options_with_secrets()
         if each.kind == "sql":
-            yield from warnings_of(each.name, options)
+            yield from find_statement_warnings(each.name, options)
         elif each.kind == "file":
             with suppress(HandlerSettingsError):  # `check_handlers` reports it
                 yield from filter(None, map(mount_warning, map(os.path.realpath, configured_roots([each]))))

@@ -40,7 +40,7 @@ DOOMED_NODE = textwrap.dedent(
     from garbagetruck.cluster.node.__main__ import main
 
     point = sys.argv.pop(1)
-    rename, change, report = removal.rename_no_replace, Prepared.change, Pipeline._report
+    rename, change, report = removal.rename_no_replace, Prepared.execute_step, Pipeline._report
     delete = Store.delete
 
     def die():
@@ -68,7 +68,7 @@ DOOMED_NODE = textwrap.dedent(
     if point == "after the claim":
         Pipeline._clean = die_before
     elif point == "in the handler":
-        removal.rename_no_replace, Prepared.change = rename_and_die, change_and_die
+        removal.rename_no_replace, Prepared.execute_step = rename_and_die, change_and_die
         Store.delete = delete_and_die
     elif point == "after the handler":
         Pipeline._report = die_before

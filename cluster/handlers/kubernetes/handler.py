@@ -91,7 +91,7 @@ class KubernetesHandler(Handler):
 
         This blocks, and must not be called from an event loop.
         """
-        return asyncio.run(KubernetesHandler(self._options, run_directly).problems())
+        return asyncio.run(KubernetesHandler(self._options, run_directly).find_all_problems())
 
     @override
     async def start(self) -> None:
@@ -158,7 +158,7 @@ class KubernetesHandler(Handler):
         has_other_uid = place.uid and place.uid != found.metadata.uid
         return None if has_other_uid else found
 
-    async def problems(self) -> list[str]:
+    async def find_all_problems(self) -> list[str]:
         """Start the handler, collect all problems with its connection, kinds and permissions, and stop it again."""
         try:
             async with AsyncExitStack() as started, asyncio.timeout(CHECK_TIMEOUT_S):

@@ -89,14 +89,14 @@ class Account:
         """
         if time.monotonic() >= self._next_load_s:
             self._next_load_s = time.monotonic() + self._load_timeouts.next_s()
-            self._reading = run_in_daemon_thread(self._read_keys)
+            self._reading = run_in_daemon_thread(self._load_host_credentials)
         if self._keys is None or self.is_stale:
             await asyncio.shield(self._reading)
         if self._keys is None:
             raise StoreError(to_single_line(f"the machine's credentials cannot be read: {self._problem}"))
         return self._keys
 
-    def _read_keys(self) -> None:
+    def _load_host_credentials(self) -> None:
         """Load the host's credentials through botocore, and record them or the reason for the failure. Blocks."""
         source = self._source
         self._source = None  # if this load hangs or fails, the next load searches for a source again

@@ -47,7 +47,7 @@ MinIO never responds to a batch in which two keys normalize to the same key.
 """
 
 
-def fits_batch(found: ObjectVersion) -> bool:
+def can_delete_in_batch(found: ObjectVersion) -> bool:
     """Return True if a `DeleteObjects` request can identify this object unambiguously.
 
     The key must be printable, because XML forbids most control characters and alters the others.
@@ -98,7 +98,7 @@ class Batches:
         self._free_extra_slots = EXTRA_BATCHES_MAX
 
     @contextmanager
-    def room(self, wanted: int) -> Iterator[int]:
+    def reserve_slots(self, wanted: int) -> Iterator[int]:
         """Reserve slots for up to `wanted` concurrent batches of one attempt, and yield the number reserved.
 
         This never waits. The attempt always gets at least one slot.
@@ -113,7 +113,7 @@ class Batches:
     async def delete(
         self, place: Place, objects: Sequence[ObjectVersion], may_proceed: Callable[[], bool], timeout_s: float
     ) -> dict[ObjectVersion, bool | StoreError]:
-        """Delete up to `OBJECTS_MAX` objects in one batch. Each object must pass `fits_batch`.
+        """Delete up to `OBJECTS_MAX` objects in one batch. Each object must pass `can_delete_in_batch`.
 
         Return the outcome for each object: True if it was deleted, False if it was already gone, or an error. Return an
         empty dict if the objects were not sent, for example because the batch has only one object or batching is

@@ -38,7 +38,14 @@ from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
 from garbagetruck.cluster.handlers.s3.locks import Locks
 from garbagetruck.cluster.handlers.s3.looks import Looks, Prefetched
-from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, describe_stores, locate
+from garbagetruck.cluster.handlers.s3.options import (
+    EVERY_KEY,
+    SCHEME,
+    Place,
+    S3Options,
+    describe_stores,
+    parse_location,
+)
 from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal
 from garbagetruck.cluster.handlers.s3.store import REPLACEMENT_CHARACTER, SHARED_WAIT_S, ObjectVersion, Store, Upload
@@ -95,7 +102,7 @@ class S3Handler(BatchHandler):
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        return locate(parameters, self._options.buckets).target(self._store_name)
+        return parse_location(parameters, self._options.buckets).target(self._store_name)
 
     @override
     def fences(self, parameters: Mapping[str, str]) -> bool:
@@ -198,7 +205,7 @@ class S3Handler(BatchHandler):
         except StoreError as error:
             if error.put_off:
                 raise NotYet(str(error), again_in_s=error.again_in_s) from error
-            bucket = locate(parameters, self._options.buckets).bucket
+            bucket = parse_location(parameters, self._options.buckets).bucket
             first_prefix = self._options.buckets[bucket][0]
             of_target = error.of_target
             if error.denied and not of_target:
@@ -328,7 +335,7 @@ class S3Handler(BatchHandler):
             list_keys = store.list_versions if self._options.fence == "version" else store.list_objects
             await list_keys(bucket, prefix, 1)
             if self._options.uploads:
-                await store.uploads(bucket, prefix, 1)
+                await store.list_uploads(bucket, prefix, 1)
             unfenced = await self._find_fence_problem(Place(bucket, f"{prefix}x"))
         except StoreError as error:
             return error

@@ -28,7 +28,7 @@ from garbagetruck.base.targets import common_prefix
 from garbagetruck.cluster.handlers.interface import ABSENT, InvalidParametersError
 from garbagetruck.cluster.handlers.s3.batches import PAUSE_S
 from garbagetruck.cluster.handlers.s3.errors import StoreError
-from garbagetruck.cluster.handlers.s3.options import Place, S3Options, locate
+from garbagetruck.cluster.handlers.s3.options import Place, S3Options, parse_location
 from garbagetruck.cluster.handlers.s3.removal import Contents
 from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
 
@@ -79,7 +79,7 @@ class Looks:
 
         Raise `StoreError` if a request fails.
         """
-        place = locate(parameters, self._options.buckets)
+        place = parse_location(parameters, self._options.buckets)
         contents = await self._list_contents(place, shared, confirm=True)
         is_single = len(contents.found) == 1 and contents.is_complete and not place.is_prefix
         if is_single and self._store.can_detect_change_with_head(contents.found[0], shared.began_s):
@@ -94,7 +94,7 @@ class Looks:
         `identity` is what `list_before_claim` found. A prefetched result is trusted only if it matches that identity.
         Otherwise the target is listed separately.
         """
-        place = locate(parameters, self._options.buckets)
+        place = parse_location(parameters, self._options.buckets)
         confirm = identity != ABSENT  # if the target was absent, the listing before the claim has confirmed it
         seen = self._remembered.pop(place, None)
         if seen and place not in shared.found:
@@ -129,7 +129,7 @@ class Looks:
         uploads = shared.uploads.get(place, [])
         more_uploads = False
         if self._options.uploads and place not in shared.uploads:
-            unfinished = store.find_uploads_under_prefix if place.is_prefix else store.uploads
+            unfinished = store.find_uploads_under_prefix if place.is_prefix else store.list_uploads
             uploads, more_uploads = await unfinished(bucket, key, limit)
         own_uploads = tuple(each for each in uploads if place.contains_key(each.key))
         may_have_more_uploads = more_uploads and len(own_uploads) == len(uploads)
@@ -146,7 +146,7 @@ class Looks:
         groups = defaultdict[tuple[str, str], list[Place]](list)
         for parameters in batch:
             with suppress(InvalidParametersError):  # the error is reported later, when this cleanup is listed
-                place = locate(parameters, self._options.buckets)
+                place = parse_location(parameters, self._options.buckets)
                 if not place.upload_id:
                     allowed = next(filter(place.key.startswith, self._options.buckets[place.bucket]), "")
                     groups[place.bucket, allowed].append(place)
@@ -177,7 +177,7 @@ class Looks:
         size = FIRST_ENTRIES_PER_PLACE * len(places)
         poor_pages = 0
         while len(places) > 1 and poor_pages < POOR_PAGES_MAX:
-            entries, more = await self._store.page(bucket, prefix, places[0].key, size)
+            entries, more = await self._store.list_page(bucket, prefix, places[0].key, size)
             end = entries[-1].key if entries else ""
             reached = [each for each in places if not more or (each.key < end and not each.contains_key(end))]
             for place in reached:
@@ -196,7 +196,7 @@ class Looks:
         store = self._store
         limit = ENTRIES_PER_PLACE_MAX * len(places)
         if store.is_minio:  # MinIO cannot list uploads by prefix
-            uploads, more = await store.uploads(bucket, "", limit)
+            uploads, more = await store.list_uploads(bucket, "", limit)
         else:
             uploads, more = await store.find_uploads_under_prefix(bucket, prefix, limit)
         uploads.sort()

@@ -242,7 +242,7 @@ class Place:
         return f"{SCHEME}:/{store}/{self.bucket}/{'/'.join(segments)}"
 
 
-def locate(parameters: Mapping[str, str], buckets: Mapping[str, Sequence[str]]) -> Place:
+def parse_location(parameters: Mapping[str, str], buckets: Mapping[str, Sequence[str]]) -> Place:
     """Validate a cleanup's parameters, and return the object, prefix or upload that they identify.
 
     `buckets` must not be empty. Raise `InvalidParametersError` if the parameters are invalid.

@@ -20,7 +20,7 @@ from typing import TypeVar
 from garbagetruck.base.batching import batched
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
-from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, fits_batch
+from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, can_delete_in_batch
 from garbagetruck.cluster.handlers.s3.errors import Lock, StoreError
 from garbagetruck.cluster.handlers.s3.locks import LockedContents, Locks
 from garbagetruck.cluster.handlers.s3.options import Place
@@ -107,7 +107,7 @@ class Removal:
 
         Each object ends up recorded as removed, missing or failed, unless the attempt has had to stop.
         """
-        fitting = [each for each in objects if fits_batch(each)]
+        fitting = [each for each in objects if can_delete_in_batch(each)]
         settled: set[ObjectVersion] = set()
 
         async def delete_batch(batch: Sequence[ObjectVersion]) -> None:
@@ -122,7 +122,7 @@ class Removal:
                     self._in_doubt.add(found)
 
         batches = list(batched(fitting, OBJECTS_MAX))
-        with self._batches.room(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
+        with self._batches.reserve_slots(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
             await self._run_concurrently(batches, delete_batch, concurrency)
         left = [each for each in objects if each not in settled]
         await self._run_concurrently(left, self._delete_single_object, REQUESTS_IN_FLIGHT_MAX)

@@ -168,7 +168,7 @@ class Store:
             "list_object_versions", _parse_all_versions, limit, bucket, prefix=prefix, **start
         )
 
-    async def page(self, bucket: str, prefix: str, first: str, size: int) -> tuple[list[ObjectVersion], bool]:
+    async def list_page(self, bucket: str, prefix: str, first: str, size: int) -> tuple[list[ObjectVersion], bool]:
         """List one page of objects or versions, starting just before the key `first`.
 
         Return the entries in key order, and whether more follow.
@@ -222,7 +222,7 @@ class Store:
             more = len(searched) > limit
         if found or not confirm:
             return found, more
-        unlisted = await self._look_up(bucket, key)
+        unlisted = await self._look_up_object(bucket, key)
         if unlisted is None:
             return [], False
         return [unlisted], by_version  # a direct request finds only the latest version, and older ones may exist
@@ -265,7 +265,7 @@ class Store:
         found = []
         needs_versions = by_version or await self._may_have_delete_markers(bucket)
         operation = "list_object_versions" if needs_versions else "list_objects_v2"
-        listing = self._pages(operation, bucket, {"prefix": key, "delimiter": "/", "max-keys": str(PAGE_MAX)})
+        listing = self._iter_pages(operation, bucket, {"prefix": key, "delimiter": "/", "max-keys": str(PAGE_MAX)})
         async with aclosing(listing) as pages:
             async for page in pages:
                 listed = _parse_all_versions(page) if by_version else _parse_current_objects(page)
@@ -274,19 +274,19 @@ class Store:
                     break
         return found
 
-    async def _look_up(self, bucket: str, key: str) -> ObjectVersion | None:
+    async def _look_up_object(self, bucket: str, key: str) -> ObjectVersion | None:
         """Request the object with exactly this key directly, and return it, or None if it is not found.
 
         With `fence = "version"`, the result is the latest version, which may be a delete marker.
         """
         try:
-            return await self._head(bucket, key)
+            return await self._head_object(bucket, key)
         except StoreError as error:
             if error.put_off:
                 raise
             return await self._look_up_with_listing(bucket, key) if self.is_minio else None
 
-    async def _head(self, bucket: str, key: str) -> ObjectVersion | None:
+    async def _head_object(self, bucket: str, key: str) -> ObjectVersion | None:
         """Send a `HEAD` request for a key, and return the object, or None if it does not exist."""
         await self.yield_to_event_loop()
         answer = await self._connection.request("head_object", bucket, key)
@@ -317,7 +317,7 @@ class Store:
 
     async def is_unchanged(self, bucket: str, listed: ObjectVersion) -> bool:
         """Return True if a `HEAD` request shows that the object has not changed since it was listed."""
-        if (now := await self._head(bucket, listed.key)) is None:
+        if (now := await self._head_object(bucket, listed.key)) is None:
             return False
         return (
             _parse_whole_seconds(now.modified) == _parse_whole_seconds(listed.modified)
@@ -341,9 +341,9 @@ class Store:
         listed, _ = await self.list_versions(bucket, key, 1)
         if any(each.key == key for each in listed):
             return True
-        return await self._look_up(bucket, key) is not None  # another object may hide this key from listings
+        return await self._look_up_object(bucket, key) is not None  # another object may hide this key from listings
 
-    async def uploads(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
+    async def list_uploads(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
         """List up to `limit` unfinished uploads with this prefix. Return them, and whether there may be more."""
 
         def parse_page(page: Answer) -> list[Upload]:
@@ -363,8 +363,8 @@ class Store:
         bucket is listed and filtered.
         """
         if not await self._may_prefix_listing_miss_uploads(bucket):
-            return await self.uploads(bucket, prefix, limit)
-        everywhere, more = await self.uploads(bucket, "", BUCKET_UPLOADS_MAX)
+            return await self.list_uploads(bucket, prefix, limit)
+        everywhere, more = await self.list_uploads(bucket, "", BUCKET_UPLOADS_MAX)
         if more:
             problem = f"{bucket} has over {BUCKET_UPLOADS_MAX} unfinished uploads, and cannot list them by prefix"
             raise StoreError(f"{problem}; abort them, or set uploads = false")
@@ -384,11 +384,11 @@ class Store:
         if self.lists_uploads_by_prefix(bucket):
             return False
         try:
-            sample, _ = await self.uploads(bucket, "", 1)
+            sample, _ = await self.list_uploads(bucket, "", 1)
             prefix = sample[0].key[:-1] if sample else ""
             found: list[Upload] = []
             if prefix:
-                found, _ = await self.uploads(bucket, prefix, 1)
+                found, _ = await self.list_uploads(bucket, prefix, 1)
         except StoreError as error:
             if error.denied:  # the account may be allowed to list only the configured prefixes
                 return False
@@ -422,16 +422,16 @@ class Store:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SHARED_WAIT_S):
                     await shared.ended.wait()
-            return await self._ask_versioning(bucket) if shared.status is None else shared.status
+            return await self._request_versioning_status(bucket) if shared.status is None else shared.status
         shared = self._versioning_requests[bucket] = _VersioningRequest()
         try:
-            shared.status = await self._ask_versioning(bucket)
+            shared.status = await self._request_versioning_status(bucket)
         finally:
             del self._versioning_requests[bucket]
             shared.ended.set()
         return shared.status
 
-    async def _ask_versioning(self, bucket: str) -> str:
+    async def _request_versioning_status(self, bucket: str) -> str:
         answer = await self._connection.request("get_bucket_versioning", bucket)
         return answer.fields.get("Status", "")
 
@@ -442,9 +442,9 @@ class Store:
         found: list[Any] = []
         page_size = "max-uploads" if operation == "list_multipart_uploads" else "max-keys"
         arguments[page_size] = str(min(limit + 1, PAGE_MAX))
-        async with aclosing(self._pages(operation, bucket, arguments)) as pages:
+        async with aclosing(self._iter_pages(operation, bucket, arguments)) as pages:
             async for page in pages:
-                self._recognize(page.headers)
+                self._detect_store_product(page.headers)
                 found += _check_keys_have_prefix(arguments["prefix"], operation, parse_page(page))
                 if len(found) > limit or (len(found) == limit and page.fields.get("IsTruncated") == "true"):
                     return found[:limit], True
@@ -455,7 +455,7 @@ class Store:
                     raise StoreError(f"{problem}; remove its versions with the store's own tools", of_target=True)
         return found, False
 
-    async def _pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer, None]:
+    async def _iter_pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer, None]:
         """Yield each page of a listing.
 
         Raise `StoreError` if the listing cannot be continued, because the remaining objects would otherwise appear to
@@ -475,7 +475,7 @@ class Store:
                 raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
             arguments = {name: each for name, each in arguments.items() if name not in _MARKERS} | markers
 
-    def _recognize(self, headers: Mapping[str, str]) -> None:
+    def _detect_store_product(self, headers: Mapping[str, str]) -> None:
         """Detect the store's product and clock offset from the headers of a listing response."""
         self._clock_ahead_s = _parse_whole_seconds(headers.get("date", "")) - time.monotonic()
         server = headers.get("server", "")

@@ -155,7 +155,7 @@ class Transaction:
         await self._connection.execute("SAVEPOINT trial")
         prepared = await self.prepare(sql, explained=True)
         with suppress(*_VALUE_ERRORS):
-            touched = await prepared.change(values)
+            touched = await prepared.execute_step(values)
         await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
         return touched
 
@@ -211,7 +211,7 @@ class Prepared:
         self._prepared = prepared
         self._bound = bound
 
-    async def change(self, values: Mapping[str, str]) -> Touched:
+    async def execute_step(self, values: Mapping[str, str]) -> Touched:
         """Execute the statement with these parameter values, and return the numbers of rows that it affected."""
         answer = await self._prepared.fetch(*self._convert_arguments(values))
         verb, *counts = self._prepared.get_statusmsg().split()

@@ -40,8 +40,8 @@ from garbagetruck.cluster.handlers.sql.parameters import (
     SqlText,
     SqlTextError,
     canonical_sql,
+    normalize_value,
     read_sql,
-    spelled,
 )
 from garbagetruck.storage.postgres.address import Address
 
@@ -233,7 +233,7 @@ class Step:
     @cached_property
     def limits(self) -> list[int]:
         """The row counts of the step's LIMIT clauses, excluding any `LIMIT 1`."""
-        return [each for each in syntax.limits(self.sql) if each != 1]
+        return [each for each in syntax.find_limits(self.sql) if each != 1]
 
     @cached_property
     def full_batch_rows(self) -> int:
@@ -314,7 +314,7 @@ class Statement:
         for name, kind in self.parameters.items():
             if name not in given:
                 raise InvalidParametersError(name, "is missing", f"{self.name} needs it, as {kind.value}")
-            values[name] = spelled(kind, name, given[name])
+            values[name] = normalize_value(kind, name, given[name])
         return values
 
     def format_target_path(self, values: Mapping[str, str]) -> str:

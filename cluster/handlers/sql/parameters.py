@@ -87,7 +87,7 @@ def built_in_values(call: CleanupCall) -> dict[str, str]:
     }
 
 
-def spelled(kind: ParameterKind, name: str, given: str) -> str:
+def normalize_value(kind: ParameterKind, name: str, given: str) -> str:
     """Validate a client's value against its declared type, and return its canonical form.
 
     Raise `InvalidParametersError` if the value is invalid.

@@ -45,7 +45,7 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
         prepared = await transaction.prepare(step.sql, explained=step.sql.has_changing_parts)
         check_may_proceed(call)
         with transaction.measure_step_time(is_changing=not step.only_locks):
-            touched = await prepared.change(values)
+            touched = await prepared.execute_step(values)
         _check_row_bounds(statement, step, touched)
         if step.batches_max is not None:
             if rows := _count_batch_rows(step, touched):

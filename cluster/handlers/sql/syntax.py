@@ -85,7 +85,7 @@ def _split_select_list(sql: SqlText) -> list[str]:
     return found["list"].split(",") if found else [""]
 
 
-def limits(sql: SqlText) -> list[int]:
+def find_limits(sql: SqlText) -> list[int]:
     """Return the row count of each LIMIT or FETCH FIRST clause, or `UNKNOWN_LIMIT` where it is not a literal."""
     return [int(digits.replace("_", "")) if digits else UNKNOWN_LIMIT for digits in _LIMIT.findall(sql.code)]
 

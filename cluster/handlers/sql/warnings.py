@@ -7,7 +7,7 @@ from garbagetruck.cluster.handlers.sql import advice, syntax
 from garbagetruck.cluster.handlers.sql.options import Catalogue, SqlOptions, Statement, Step
 
 
-def warnings_of(handler: str, options: Mapping[str, object]) -> Iterator[str]:
+def find_statement_warnings(handler: str, options: Mapping[str, object]) -> Iterator[str]:
     """Yield the warnings about an `sql` handler's statements.
 
     Yield nothing if the options are invalid, because that is reported as an error elsewhere.
@@ -45,7 +45,7 @@ def _find_step_warnings(statement: Statement, step: Step) -> Iterator[str]:
         if syntax.calls_function(step.sql) and any(each.batches_max for each in later):
             yield f"it calls a function in every batch, which is wrong if that changes rows; {advice.RUN_IT_ONCE}"
         return
-    limits = syntax.limits(step.sql)
+    limits = syntax.find_limits(step.sql)
     if not limits or min(limits) > step.rows_max:
         yield f"a batch may touch more rows than its rows_max of {step.rows_max}; {advice.LIMIT_THE_BATCH}"
     if syntax.skips_locked_rows(step.sql):

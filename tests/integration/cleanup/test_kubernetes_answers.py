@@ -217,7 +217,7 @@ async def test_plug_in_is_told_of_the_cluster_if_it_asks(tmp_path, wanted):
     extension = {"name": "client.authentication.k8s.io/exec", "extension": {"audience": "a"}}
     cluster = {"server": server, "certificate-authority": "tls/ca.pem", "extensions": [extension]}
     handler = handler_of(tmp_path, cluster, user)
-    assert "gave no token" in (await handler.problems())[0]
+    assert "gave no token" in (await handler.find_all_problems())[0]
     data = base64.b64encode(authority.read_bytes()).decode()
     told = {"server": server, "certificate-authority-data": data, "config": {"audience": "a"}}
     assert json.loads((tmp_path / "told").read_text())["spec"].get("cluster") == (told if wanted else None)
@@ -241,7 +241,7 @@ async def test_authority_need_not_be_strict(tmp_path, monkeypatch):
     await server.start_server(ssl=serving(tmp_path, "api"))
     try:
         cluster = {"server": str(server.make_url("")), "certificate-authority": "ca.pem"}
-        (problem,) = await handler_of(tmp_path, cluster, {"token": TOKEN}).problems()
+        (problem,) = await handler_of(tmp_path, cluster, {"token": TOKEN}).find_all_problems()
     finally:
         await server.close()
     assert "answered 404" in problem

@@ -277,7 +277,7 @@ async def test_last_keys_serve_while_their_renewal_hangs(login, monkeypatch):
 
 def test_hanging_source_takes_one_thread_and_holds_nobody(monkeypatch):
     began, may_end = threading.Semaphore(0), threading.Event()
-    monkeypatch.setattr(Account, "_read_keys", lambda _: (began.release(), may_end.wait()))
+    monkeypatch.setattr(Account, "_load_host_credentials", lambda _: (began.release(), may_end.wait()))
 
     async def give_up_twice():
         async with Amazon().served() as bucket, bucket.handler("none", **AMBIENT) as cleaner:

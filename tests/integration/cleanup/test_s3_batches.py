@@ -52,7 +52,12 @@ async def test_objects_are_deleted_in_bounded_batches(fence):
 def test_attempts_share_batch_concurrency_limit():
     sending = batches.Batches(None, None)
     for _ in range(2):
-        with sending.room(0), sending.room(8) as first, sending.room(8) as second, sending.room(8) as third:
+        with (
+            sending.reserve_slots(0),
+            sending.reserve_slots(8) as first,
+            sending.reserve_slots(8) as second,
+            sending.reserve_slots(8) as third,
+        ):
             assert (first, second, third) == (8, 2, 1)
 
 
@@ -90,12 +95,12 @@ async def test_refused_batching_is_retried_after_pause(fence, monkeypatch):
     ["a\rb", "a\nb", "a\x00", "a\x85b", "a\ufffe", "a\udc80", "a ", "a/", "a//b", "../a", "./a", "a\\b", "%41", "a+b"],
 )
 def test_i1_ambiguous_key_is_not_batched(name):
-    assert not batches.fits_batch(ObjectVersion(f"tmp/{name}", '"e"', 1, ""))
+    assert not batches.can_delete_in_batch(ObjectVersion(f"tmp/{name}", '"e"', 1, ""))
 
 
 def test_i5_object_without_etag_is_not_batched():
-    assert batches.fits_batch(ObjectVersion("tmp/.a/ü <&>..b", '"e"', 1, ""))
-    assert not batches.fits_batch(ObjectVersion("tmp/a", "", 1, ""))
+    assert batches.can_delete_in_batch(ObjectVersion("tmp/.a/ü <&>..b", '"e"', 1, ""))
+    assert not batches.can_delete_in_batch(ObjectVersion("tmp/a", "", 1, ""))
 
 
 async def test_full_page_needs_no_second_listing(monkeypatch):
@@ -230,14 +235,14 @@ async def start_together(handler, monkeypatch, deposed=lambda _key: False):
         )
         for key in JOB
     ]
-    listed, uploads = asyncio.Barrier(len(JOB)), Store.uploads
+    listed, uploads = asyncio.Barrier(len(JOB)), Store.list_uploads
 
     async def in_step(*arguments):
         found = await uploads(*arguments)
         await listed.wait()
         return found
 
-    monkeypatch.setattr(Store, "uploads", in_step)
+    monkeypatch.setattr(Store, "list_uploads", in_step)
     return [asyncio.create_task(handler.clean(call)) for call in calls]
 
 
@@ -268,7 +273,7 @@ async def test_i8_shared_batch_keeps_attempts_independent(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("hanging", ["delete_batch", "_ask_versioning"])
+@pytest.mark.parametrize("hanging", ["delete_batch", "_request_versioning_status"])
 async def test_hanging_shared_request_blocks_one_attempt(hanging, monkeypatch):
     vendor, hangs, request = Batching(*JOB), asyncio.Event(), getattr(Store, hanging)
 

@@ -178,9 +178,9 @@ async def test_i13_batch_observes_what_single_looks_do(request, server, fence, s
         places = keys + [f"{key}/" for key in keys[:9]]
         monkeypatch.setattr("garbagetruck.cluster.handlers.s3.looks.POOR_PAGES_MAX", 100)
         alone = await asyncio.gather(*map(handler.observe, named(places)), return_exceptions=True)
-        page = Store.page
+        page = Store.list_page
         for size in (chance.randrange(2, 8), 1_000):
-            monkeypatch.setattr(Store, "page", lambda *arguments, size=size: page(*arguments[:-1], size))
+            monkeypatch.setattr(Store, "list_page", lambda *arguments, size=size: page(*arguments[:-1], size))
             assert list(map(str, await answers(handler.observe_all, named(places)))) == list(map(str, alone))
 
 
@@ -188,8 +188,10 @@ async def test_i13_batch_observes_what_single_looks_do(request, server, fence, s
 @pytest.mark.parametrize("fence", ["version"])
 async def test_upload_that_only_its_key_lists_is_aborted(minio, fence, monkeypatch):
     """As after a restart of MinIO, or on another of its servers."""
-    uploads = Store.uploads
-    monkeypatch.setattr(Store, "uploads", lambda own, bucket, prefix, limit: uploads(own, bucket, prefix or "-", limit))
+    uploads = Store.list_uploads
+    monkeypatch.setattr(
+        Store, "list_uploads", lambda own, bucket, prefix, limit: uploads(own, bucket, prefix or "-", limit)
+    )
     for key in KEYS[:3]:
         await minio.write(key)
     await minio.begin_upload(KEYS[0])
@@ -305,7 +307,7 @@ async def test_i8_calls_of_a_batch_fail_alone():
 @pytest.mark.long
 @pytest.mark.parametrize("step", ["observe", "clean"])
 async def test_hanging_requests_hold_back_only_their_key(step, monkeypatch):
-    vendor, pages, told = Batching(*KEYS), Store._pages, asyncio.Queue()
+    vendor, pages, told = Batching(*KEYS), Store._iter_pages, asyncio.Queue()
 
     async def hang(own, operation, bucket, arguments):
         if arguments["prefix"] in ("tmp/", KEYS[0]):
@@ -315,7 +317,7 @@ async def test_hanging_requests_hold_back_only_their_key(step, monkeypatch):
 
     async with vendor.served() as bucket, bucket.handler("none") as handler:
         items = named(KEYS) if step == "observe" else await observed(handler, KEYS)
-        monkeypatch.setattr(Store, "_pages", hang)
+        monkeypatch.setattr(Store, "_iter_pages", hang)
         monkeypatch.setattr(handler_module, "SHARED_WAIT_S", 0.05)
         monkeypatch.setattr(handler_module, "DELETION_WAIT_S", 0.05)
         batch = asyncio.create_task(getattr(handler, f"{step}_all")(items, lambda *answer: told.put_nowait(answer)))

@@ -32,7 +32,7 @@ def without_head(monkeypatch):
     async def deny(*_):
         raise StoreError("head_object: 403", denied=True)
 
-    monkeypatch.setattr(Store, "_head", deny)
+    monkeypatch.setattr(Store, "_head_object", deny)
 
 
 async def write(bucket, *keys):
@@ -129,7 +129,7 @@ async def test_i13_seaweedfs_key_behind_markers_is_deleted(versioned):
 @pytest.mark.parametrize("is_recognized", [True, False])
 async def test_seaweedfs_folder_is_no_object(versioned, fence, is_recognized, monkeypatch):
     if not is_recognized:
-        monkeypatch.setattr(Store, "_recognize", lambda *_: None)
+        monkeypatch.setattr(Store, "_detect_store_product", lambda *_: None)
     await versioned.write("t/a/", b"")
     await write(versioned, "t/a/b", "t/c/d")
     async with versioned.handler(fence) as handler:

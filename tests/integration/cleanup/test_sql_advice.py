@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, transactions
-from garbagetruck.cluster.handlers.sql.warnings import warnings_of
+from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
 from tests.integration.cleanup import staging_recipe
 from tests.integration.cleanup.databases import attempt
 from tests.integration.cleanup.staged_jobs import (
@@ -53,7 +53,7 @@ async def error_of(database, written, **options):
 
 
 def warnings(written):
-    return "\n".join(warnings_of("orders", {"dsn": "", "statements": {"job": written}}))
+    return "\n".join(find_statement_warnings("orders", {"dsn": "", "statements": {"job": written}}))
 
 
 async def assert_cleans(database, written):

@@ -8,7 +8,7 @@ import pytest
 from garbagetruck.cluster.handlers.interface import Verdict
 from garbagetruck.cluster.handlers.settings import Rate
 from garbagetruck.cluster.handlers.sql import batching
-from garbagetruck.cluster.handlers.sql.warnings import warnings_of
+from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.model import EventType, ResourceState
 from garbagetruck.cluster.machine.operations import OperatorVerdict
@@ -246,7 +246,7 @@ async def test_batches_wait_for_the_upgrade(database):
 @pytest.mark.parametrize("has_parent", [True, False])
 async def test_recipe_deletes_its_job_and_spares_a_refilled_one(database, has_parent):
     written = staging_recipe.STATEMENT | ({} if has_parent else tomllib.loads(staging_recipe.WITHOUT_PARENT))
-    assert not list(warnings_of("staging", {"dsn": "", "statements": {"job": written}}))
+    assert not list(find_statement_warnings("staging", {"dsn": "", "statements": {"job": written}}))
     rows = "INSERT INTO staged_rows SELECT {}, generate_series(1, {})"
     job = {"job": "7"}
     async with database.application() as application, database.handler(written, dsn=dsn_of(database)) as handler:

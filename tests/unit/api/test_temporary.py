@@ -16,7 +16,7 @@ from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.cluster.api import tickets
 from garbagetruck.cluster.api.errors import invalid_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.s3.options import locate
+from garbagetruck.cluster.handlers.s3.options import parse_location
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.model import CleanupSpec, HandlerStores, ReportResult, StoreRecord, Succession
 from garbagetruck.cluster.machine.operations import RecordStores, ReportCleanup
@@ -46,7 +46,7 @@ class Bucket(OnlyFiles):
 
     def resolve_cleanup(self, handler, parameters):
         try:
-            target = locate(parameters, {"media": self.prefixes}).target(handler)
+            target = parse_location(parameters, {"media": self.prefixes}).target(handler)
         except InvalidParametersError as error:
             raise invalid_parameters(error.parameter, error.problem, error.remedy) from error
         return CleanupSpec(handler, tuple(sorted(parameters.items())), target)

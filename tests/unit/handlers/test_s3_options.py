@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3 import s3_handler
-from garbagetruck.cluster.handlers.s3.options import KEY_BYTES_MAX, locate, read_s3_options
+from garbagetruck.cluster.handlers.s3.options import KEY_BYTES_MAX, parse_location, read_s3_options
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 BUCKETS = {"uploads": ["tmp/", "in/coming/"], "scratch": ["*"]}
@@ -13,7 +13,7 @@ OPTIONS: dict[str, object] = {"buckets": {"uploads": ["tmp/"]}, "fence": "versio
 
 
 def target(**parameters: str) -> str:
-    return locate(parameters, BUCKETS).target("blobs")
+    return parse_location(parameters, BUCKETS).target("blobs")
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_i1_keys_and_prefixes_have_canonical_targets(parameters: dict[str, str],
 
 
 def test_sole_bucket_may_be_omitted() -> None:
-    assert locate({"key": "tmp/42"}, {"uploads": ["tmp/"]}).bucket == "uploads"
+    assert parse_location({"key": "tmp/42"}, {"uploads": ["tmp/"]}).bucket == "uploads"
     with pytest.raises(InvalidParametersError, match="bucket: is missing; name one of uploads, scratch"):
         target(key="tmp/42")
 
@@ -139,4 +139,7 @@ def test_bucket_name_may_have_underscores():
         "fence": "none",
         "credentials": {"access_key_id": "a", "secret_access_key": "b"},
     }
-    assert locate({"key": "a"}, read_s3_options("blobs", options).buckets).target("blobs") == "s3:/blobs/my_media/a"
+    assert (
+        parse_location({"key": "a"}, read_s3_options("blobs", options).buckets).target("blobs")
+        == "s3:/blobs/my_media/a"
+    )

@@ -37,7 +37,7 @@ def test_changes_and_locks(written, changes_rows, only_locks):
     ],
 )
 def test_limits(ending, limits):
-    assert syntax.limits(read_sql(f"SELECT id FROM jobs {ending}")) == limits
+    assert syntax.find_limits(read_sql(f"SELECT id FROM jobs {ending}")) == limits
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from garbagetruck.cluster.handlers.sql.parameters import (
     ParameterKind,
     SqlText,
     SqlTextError,
+    normalize_value,
     read_sql,
-    spelled,
 )
 
 
@@ -96,7 +96,7 @@ def test_the_first_word_is_reported(written: str, verb: str) -> None:
 
 def test_timestamp_is_normalized_to_utc():
     for given in ("2030-12-31T23:00:00Z", "2031-01-01T01:00:00.000+02:00"):
-        assert spelled(ParameterKind("timestamp"), "at", given) == "2030-12-31T23:00:00+00:00"
+        assert normalize_value(ParameterKind("timestamp"), "at", given) == "2030-12-31T23:00:00+00:00"
 
 
 @pytest.mark.parametrize(
@@ -105,5 +105,5 @@ def test_timestamp_is_normalized_to_utc():
 )
 def test_inexact_timestamp_is_refused(given):
     with pytest.raises(InvalidParametersError) as caught:
-        spelled(ParameterKind("timestamp"), "at", given)
+        normalize_value(ParameterKind("timestamp"), "at", given)
     assert caught.value.parameter == "at"
