@@ -18,7 +18,8 @@ from garbagetruck.cluster.handlers.services import retry_after_s
 
 MESSAGE_CHARACTERS_MAX = 300
 NO_VERSION_IDS = (
-    'the store lists no version ids, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
+    "the store lists no version ids, so a late delete could remove a newer object; choose another fence"
+    ' (fence = "gcs" for Google Cloud Storage)'
 )
 
 _GONE = frozenset({"NoSuchKey", "NoSuchVersion", "NoSuchUpload"})

@@ -61,10 +61,12 @@ The wait is short, because an unconditional deletion must follow soon after the 
 """
 
 _IGNORES_CONDITIONS = (
-    'the store does not heed If-Match, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
+    "the store ignores If-Match, so a late delete could remove a newer object; choose another fence"
+    ' (fence = "gcs" for Google Cloud Storage)'
 )
 _MAY_IGNORE_CONDITIONS = (
-    f"as far as a missing key shows, {_IGNORES_CONDITIONS}, or set probe_object = true to try it with an empty object"
+    f"a test with a missing key suggests that {_IGNORES_CONDITIONS}, or set probe_object = true to repeat the test with"
+    " an empty object"
 )
 
 
@@ -302,7 +304,8 @@ class S3Handler(BatchHandler):
         bucket = place.bucket
         match self._options.fence:
             case "version" if not await store.is_versioning_enabled(bucket):
-                return f"{bucket} does not keep versions, so nothing fences: enable versioning, or choose another fence"
+                problem = f"{bucket} does not keep versions, so a late delete could remove a newer object"
+                return f"{problem}; enable versioning, or choose another fence"
             case "etag" if bucket not in self._buckets_enforcing_if_match:
                 if not await self._probes.enforces_if_match(bucket, place.parent):
                     return _IGNORES_CONDITIONS if self._options.probe_object else _MAY_IGNORE_CONDITIONS

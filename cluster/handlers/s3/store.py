@@ -692,7 +692,8 @@ def _parse_object(listed: Fields) -> ObjectVersion:
 
 def _parse_object_with_generation(listed: Fields) -> ObjectVersion:
     if not _GENERATION.fullmatch(listed.get("Generation", "")):
-        raise UnfencedError("the store lists objects without a generation, so nothing fences: choose another fence")
+        problem = "the store lists objects without a generation, so a late delete could remove a newer object"
+        raise UnfencedError(f"{problem}; choose another fence")
     return replace(_parse_object(listed), version_id=listed["Generation"])
 
 

@@ -28,8 +28,8 @@ def find_statement_warnings(handler: str, options: Mapping[str, object]) -> Iter
 def _find_observe_warnings(statement: Statement) -> Iterator[str]:
     if statement.observe is None:
         yield (
-            "it has no `observe`, so a row that its steps leave (a token that is NULL, a trigger that keeps it) is"
-            " taken for gone; let `observe` select the row"
+            "it has no `observe`, so a row that its steps fail to delete (because of a NULL token or a trigger) is"
+            " reported as gone; add an `observe` query that selects the row"
         )
     elif syntax.selects_only_counts(statement.observe):
         yield f"its `observe` {advice.COUNT_IS_NO_IDENTITY}; {advice.OBSERVE_ONE_ROW}"

@@ -200,7 +200,7 @@ async def test_i5_no_delete_when_store_ignores_if_match() -> None:
     async with crooked_store(agree) as (url, asked), bucket.handler("etag", endpoint_url=url) as handler:
         result = await attempt(handler)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert "does not heed If-Match, so nothing fences" in result.error
+    assert "ignores If-Match, so a late delete" in result.error
     assert [each for each in asked if not each.startswith("GET")] == ["DELETE /bucket/tmp/.garbagetruck-probe"]
 
 

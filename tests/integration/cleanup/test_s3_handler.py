@@ -181,7 +181,7 @@ async def test_i5_version_fence_requires_versioning(plain: Bucket) -> None:
     async with plain.handler("version") as handler:
         result = await attempt(handler)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert "does not keep versions, so nothing fences" in result.error
+    assert "does not keep versions, so a late delete" in result.error
     assert await plain.keys() == {"tmp/42"}
 
 

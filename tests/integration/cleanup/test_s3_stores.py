@@ -104,7 +104,7 @@ async def test_i5_probe_detects_required_but_ignored_etag():
     store = AmazonWithPolicy("tmp/42")
     store.matches = lambda _key, _request: True
     async with store.served() as bucket, bucket.handler("etag", probe_object=True) as handler:
-        assert "does not heed If-Match" in (await attempt(handler)).error
+        assert "ignores If-Match" in (await attempt(handler)).error
     assert set(store.objects) == {"tmp/42"}
 
 
@@ -126,7 +126,7 @@ async def test_probe_object_delete_falls_back_to_etag():
 async def test_i5_minio_disables_etag_fence(minio):
     await assert_disabled(minio, "etag", "probe_object = true")
     async with minio.handler("etag", probe_object=True) as handler:
-        with pytest.raises(ValueError, match="does not heed If-Match"):
+        with pytest.raises(ValueError, match="ignores If-Match"):
             await handler.probe()
     assert await minio.versions() == []
 

@@ -145,7 +145,7 @@ async def test_mended_statement_cleans(database, wrong, told, mended):
 @pytest.mark.parametrize(
     ("doubtful", "told", "mended"),
     [
-        (statement(observe="", unfenced=True), "let `observe` select the row", statement()),
+        (statement(observe="", unfenced=True), "add an `observe` query", statement()),
         (statement(observe="SELECT 1 FROM parts LIMIT 1"), advice.OBSERVE_ONE_ROW, statement(observe=LAST_PART)),
         (statement(PARENT, observe="SELECT COUNT(id) AS n FROM uploads"), advice.OBSERVE_ONE_ROW, statement()),
         (statement({"sql": "SELECT nextval('refunds')"}, BATCHED), "move it behind", statement()),
