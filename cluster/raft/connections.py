@@ -28,7 +28,7 @@ import structlog
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwork, stranger_to_evict
+from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwork, choose_connection_to_evict
 from garbagetruck.cluster.raft.probes import PROBE_BYTES_MAX, Probe
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, is_address_allowed
 from garbagetruck.cluster.raft.storage import Origin
@@ -129,7 +129,7 @@ class Admission:
             answers_checks=True,
         )
 
-    def yields_to(self, hello: Hello) -> bool:
+    def should_keep_incoming(self, hello: Hello) -> bool:
         """Return True if the sender's connection is kept when two nodes dial each other concurrently. The greater id
         wins.
         """
@@ -149,12 +149,12 @@ class Admission:
         """Return True if the sender is a peer or a voter, or claims a promotion that this node has not applied yet."""
         if hello.node_id == self._identity.node_id:
             return False
-        return hello.node_id in self._peer_ids or self._is_voter(hello) or self._is_newer(hello)
+        return hello.node_id in self._peer_ids or self._is_voter(hello) or self._claims_unapplied_promotion(hello)
 
     def _is_voter(self, hello: Hello) -> bool:
         return self._voters is not None and hello.node_id in self._voters.others
 
-    def _is_newer(self, hello: Hello) -> bool:
+    def _claims_unapplied_promotion(self, hello: Hello) -> bool:
         return self._voters is not None and hello.voting_since > self._voters.index
 
     def reason_to_refuse(self, hello: Hello, expected: str | None, names: PeerNames | None) -> str | None:
@@ -180,10 +180,10 @@ class Admission:
     def _disk_or_log_mismatch(self, hello: Hello) -> str | None:
         """Return the refusal reason if the sender has an unexpected disk id or a different log, and otherwise None."""
         origin = self._origin
-        is_apart = origin is not None and origin.is_apart(hello.origin)
-        if is_apart and not self._disks.has_another(hello.node_id, hello.disk_id):
+        is_different_log = origin is not None and origin.is_different_log(hello.origin)
+        if is_different_log and not self._disks.has_another(hello.node_id, hello.disk_id):
             return FOUNDED_APART
-        if not is_apart and (self._is_newer(hello) or self.counts(hello)):
+        if not is_different_log and (self._claims_unapplied_promotion(hello) or self.counts(hello)):
             return None
         if hello.founding == "":
             return JOINED_AS_ANOTHER
@@ -301,12 +301,16 @@ class Connections:
         for peer_id in peer_ids - self.vacant.keys():
             self.vacant[peer_id] = asyncio.Event()
             if peer_id not in self._established:  # a new member may already be connected as a guest
-                self._vacate(peer_id)
+                self._mark_unconnected(peer_id)
         for connection in [*self._by_link.values()]:
-            if connection.peer_id is not None and connection.peer_id not in peer_ids and not self._may_stay(connection):
+            if (
+                connection.peer_id is not None
+                and connection.peer_id not in peer_ids
+                and not self._is_still_allowed(connection)
+            ):
                 self._send_refusal(connection, NO_LONGER)
 
-    def _may_stay(self, connection: PeerConnection) -> bool:
+    def _is_still_allowed(self, connection: PeerConnection) -> bool:
         return connection.hello is not None and self._admission.listens_to(connection.hello)
 
     def recheck_admission(self) -> None:
@@ -317,7 +321,7 @@ class Connections:
         for connection in [*self._established.values()]:
             assert connection.hello is not None
             assert connection.peer_id is not None
-            if not self._may_stay(connection):
+            if not self._is_still_allowed(connection):
                 self._send_refusal(connection, NO_LONGER)
                 continue
             counts = self._admission.counts(connection.hello)
@@ -326,22 +330,22 @@ class Connections:
                 self.connected |= {connection.peer_id}
                 self._listener.on_connected(connection)
             elif connection.counts and not counts:
-                self._drop(connection, "another disk than before")
+                self._abort_connection(connection, "another disk than before")
 
     def get(self, peer_id: str) -> PeerConnection | None:
         return self._established.get(peer_id)
 
-    def greeting_of(self, peer_id: str) -> Hello:
+    def get_hello(self, peer_id: str) -> Hello:
         """Return the `Hello` message that a connected peer sent."""
         hello = self._established[peer_id].hello
         assert hello is not None
         return hello
 
-    def vacant_ms(self, peer_id: str) -> int:
+    def unconnected_for_ms(self, peer_id: str) -> int:
         """Return how long a peer has been without a connection. The result is valid only while it has none."""
         return (self._monotonic_ns() - self._vacant_ns[peer_id]) // NS_PER_MS
 
-    def met(self, peer_id: str) -> bool:
+    def pop_was_connected(self, peer_id: str) -> bool:
         """Return True if a connection to this peer was established since the previous call, and reset that flag."""
         met = peer_id in self._recently_connected
         self._recently_connected.discard(peer_id)
@@ -353,7 +357,7 @@ class Connections:
         connection.sent_ns = self._monotonic_ns()
         link.send(message)
         if link.waiting_bytes > self._settings.outgoing_bytes_max:
-            self._drop(connection, "peer does not read")
+            self._abort_connection(connection, "peer does not read")
 
     def check(self) -> None:
         """Close connections whose handshake or peer has timed out, and send keep-alives. Call this at least every
@@ -363,10 +367,10 @@ class Connections:
         settings = self._settings
         for connection in [*self._greeting.values()]:
             if now_ns - connection.opened_ns >= settings.handshake_ms_max * NS_PER_MS:
-                self._drop(connection, "greeting too slow")
+                self._abort_connection(connection, "greeting too slow")
         for connection in [*self._established.values()]:
             if now_ns - connection.link.read_ns >= settings.connection_timeout_ms * NS_PER_MS:
-                self._drop(connection, "peer went silent")
+                self._abort_connection(connection, "peer went silent")
             elif now_ns - connection.sent_ns >= settings.keep_alive_ms * NS_PER_MS:
                 self.send(connection, wire.Alive())
 
@@ -402,7 +406,7 @@ class Connections:
         connection = PeerConnection(link, opened_ns=self._monotonic_ns())
         strangers = {each: each.link.address for each in self._greeting.values() if each.peer_id is None}
         if connection.peer_id is None and len(strangers) >= self._settings.strangers_max:
-            self._drop(stranger_to_evict(strangers), "too many strangers")
+            self._abort_connection(choose_connection_to_evict(strangers), "too many strangers")
         if self._is_closed or (connection.peer_id is not None and connection.peer_id not in self.vacant):
             link.abort()  # the peer was removed, or this node shut down, while the link was opening
             return
@@ -417,7 +421,7 @@ class Connections:
             if link in self._probe_links and isinstance(message, wire.Alive) and link.waiting_bytes < PROBE_BYTES_MAX:
                 link.send(message)
         elif connection.peer_id is None and isinstance(message, wire.Alive) and message.asks:
-            self._forget(connection)
+            self._remove_connection(connection)
             link.allow(PROBE_BYTES_MAX)
             self._probe_links.append(link)
             if len(self._probe_links) > GUESTS_MAX:
@@ -427,7 +431,7 @@ class Connections:
         elif connection.hello is None:
             self._on_greeting(connection, message if isinstance(message, Hello) else None)
         elif isinstance(message, Hello):
-            self._drop(connection, "greeting out of place")
+            self._abort_connection(connection, "greeting out of place")
         elif not isinstance(message, wire.Alive):
             self._listener.on_peer_message(connection, message)
         elif message.asks:
@@ -436,7 +440,7 @@ class Connections:
             connection.answered = message.answers
 
     def _on_refused(self, connection: PeerConnection, reason: str) -> None:
-        self._drop(connection, "refused by peer", why=reason[:200])
+        self._abort_connection(connection, "refused by peer", why=reason[:200])
         if connection.peer_id is not None:
             self._admission.on_refusal(reason, connection.peer_id, connection.link.names)
 
@@ -452,19 +456,19 @@ class Connections:
         if connection is not None:
             if connection.hello is None:
                 self._refusals.refuse("greeting broken off", connection.name)
-            self._forget(connection)
+            self._remove_connection(connection)
 
-    def _drop(self, connection: PeerConnection, cause: str, **details: object) -> None:
+    def _abort_connection(self, connection: PeerConnection, cause: str, **details: object) -> None:
         self._refusals.refuse(cause, connection.name, **details)
-        self._forget(connection)
+        self._remove_connection(connection)
         connection.link.abort()
 
     def _send_refusal(self, connection: PeerConnection, reason: str) -> None:
         self.send(connection, wire.Refused(reason))
-        self._forget(connection)
+        self._remove_connection(connection)
         connection.link.close()
 
-    def _forget(self, connection: PeerConnection) -> None:
+    def _remove_connection(self, connection: PeerConnection) -> None:
         if self._by_link.pop(connection.link, None) is None:
             return
         self._greeting.pop(connection.link, None)
@@ -476,9 +480,9 @@ class Connections:
             self.connected -= {peer_id}
             self._listener.on_disconnected(connection)
         if not self._has_link(peer_id) and peer_id in self.vacant:
-            self._vacate(peer_id)
+            self._mark_unconnected(peer_id)
 
-    def _vacate(self, peer_id: str) -> None:
+    def _mark_unconnected(self, peer_id: str) -> None:
         self._vacant_ns[peer_id] = self._monotonic_ns()
         self.vacant[peer_id].set()
 
@@ -491,7 +495,7 @@ class Connections:
             reason = self._admission.reason_to_refuse(hello, link.expected, link.names)
             reason = reason or self._reason_to_defer(connection, hello)
             if reason is None:
-                self._establish(connection, hello)
+                self._establish_connection(connection, hello)
                 return
         assert reason is not None
         name = hello.node_id if hello is not None and reason == NO_LONGER else connection.name
@@ -501,9 +505,9 @@ class Connections:
     def _reason_to_defer(self, connection: PeerConnection, hello: wire.Hello) -> str | None:
         """Return the reason for temporarily refusing a node that is otherwise allowed to connect, or None."""
         is_incoming = connection.link.expected is None
-        if is_incoming and not self._admission.yields_to(hello) and self._dialled_recently(hello.node_id):
+        if is_incoming and not self._admission.should_keep_incoming(hello) and self._dialled_recently(hello.node_id):
             return "connected already"
-        return "too many guests" if self._is_full(hello.node_id) else None
+        return "too many guests" if self._exceeds_guest_limit(hello.node_id) else None
 
     def _dialled_recently(self, peer_id: str) -> bool:
         """Return True if this node dialled the peer so recently that both may have been dialling concurrently.
@@ -517,11 +521,11 @@ class Connections:
     def _has_link(self, peer_id: str) -> bool:
         return any(each.peer_id == peer_id for each in self._by_link.values())
 
-    def _is_full(self, node_id: str) -> bool:
+    def _exceeds_guest_limit(self, node_id: str) -> bool:
         guests = self._established.keys() - self.vacant.keys()
         return node_id not in self.vacant and node_id not in guests and len(guests) >= GUESTS_MAX
 
-    def _establish(self, connection: PeerConnection, hello: wire.Hello) -> None:
+    def _establish_connection(self, connection: PeerConnection, hello: wire.Hello) -> None:
         peer_id = hello.node_id
         greet = connection.peer_id is None
         connection.peer_id = peer_id
@@ -529,7 +533,7 @@ class Connections:
         former = self._established.get(peer_id)
         if former is not None:
             # The old connection is closed first, so that messages from the two connections cannot be reordered.
-            self._forget(former)
+            self._remove_connection(former)
             former.link.abort()
         del self._greeting[connection.link]
         connection.link.allow(self._wire_format.frame_bytes_max)
@@ -583,7 +587,7 @@ class Peering:
         self._on_bug = on_bug
         self._network: Network | None = None
         self._wire_format = wire_format
-        self._own, self._peers = self._sort(members)
+        self._own, self._peers = self._split_members(members)
         self.connections = Connections(
             admission=make_admission(self._peer_ids),
             settings=settings,
@@ -599,7 +603,7 @@ class Peering:
         self._tasks: set[asyncio.Task[None]] = set()
         """All running dial and probe tasks, including cancelled ones that have not finished yet."""
 
-    def _sort(self, members: Iterable[RaftMember]) -> tuple[RaftMember | None, list[RaftMember]]:
+    def _split_members(self, members: Iterable[RaftMember]) -> tuple[RaftMember | None, list[RaftMember]]:
         """Split `members` into this node and its peers. A peer whose address is unsafe is logged and left out."""
         own = None
         peers = []
@@ -635,7 +639,7 @@ class Peering:
 
     def set_members(self, members: Iterable[RaftMember]) -> None:
         """Replace the members, at any time. A change of this node's own address takes effect at the next start."""
-        _, self._peers = self._sort(members)
+        _, self._peers = self._split_members(members)
         self.connections.set_peers(self._peer_ids)
         self._dial(self._peers)
 
@@ -666,9 +670,9 @@ class Peering:
             if self._network and found.hello and found.hello.answers_checks:
                 probe = self._probes.setdefault(peer.node_id, Probe())
                 if probe.asked < number:
-                    probe.ask(number, self._monotonic_ns(), timeout_ns)
+                    probe.send_check(number, self._monotonic_ns(), timeout_ns)
                     if probe.link is None and (probe.dialling is None or probe.dialling.done()):
-                        probe.dialling = self._start(probe.dial(self._network, peer), f"probe-{peer.node_id}")
+                        probe.dialling = self._start_task(probe.dial(self._network, peer), f"probe-{peer.node_id}")
                 answered[peer.node_id] = min(found.answered, probe.answered)
         return answered
 
@@ -682,11 +686,11 @@ class Peering:
                 if probe := self._probes.pop(peer.node_id, None):
                     probe.close()
         for peer in sorted(peers - self._dialling.keys(), key=lambda each: each.node_id):
-            self._dialling[peer] = self._start(self._keep_dialling(self._network, peer), f"dial-{peer.node_id}")
+            self._dialling[peer] = self._start_task(self._keep_dialling(self._network, peer), f"dial-{peer.node_id}")
 
-    def _start(self, work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+    def _start_task(self, work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
         task = asyncio.create_task(work, name=f"{self._wire_format.name}-{name}")
-        task.add_done_callback(self._on_ended)
+        task.add_done_callback(self._on_task_done)
         self._tasks.add(task)
         return task
 
@@ -699,7 +703,7 @@ class Peering:
         while True:
             await vacancy.wait()
             if peer.node_id > self._identity.node_id:
-                await asyncio.sleep(max(0, settings.unheard_ms_max - self._unheard_ms(peer)) / 1_000)
+                await asyncio.sleep(max(0, settings.unheard_ms_max - self._time_without_connection_ms(peer)) / 1_000)
                 if not vacancy.is_set():
                     continue
             try:
@@ -715,18 +719,18 @@ class Peering:
                 )
             else:
                 await vacancy.wait()
-                if self.connections.met(peer.node_id):
+                if self.connections.pop_was_connected(peer.node_id):
                     backoff.reset()
             await asyncio.sleep(backoff.next_s())
 
-    def _unheard_ms(self, peer: RaftMember) -> float:
+    def _time_without_connection_ms(self, peer: RaftMember) -> float:
         """Return how long this node has been listening without a connection to `peer`. An address change does not reset
         it.
         """
         up_ms = (asyncio.get_running_loop().time() - self._began_s) * 1_000
-        return min(up_ms, self.connections.vacant_ms(peer.node_id))
+        return min(up_ms, self.connections.unconnected_for_ms(peer.node_id))
 
-    def _on_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._on_bug(error)

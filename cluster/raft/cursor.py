@@ -71,17 +71,17 @@ def read_run(journal: Journal, from_index: int, applied_index: int) -> Run:
     applied_index = min(applied_index, journal.last_index)
     available_from = max(from_index, journal.last_index - len(journal) + 1)
 
-    def is_gone(index: int) -> bool:
+    def is_compacted(index: int) -> bool:
         return is_placeholder(journal.entry_at(index), journal.term_at(index - 1))
 
-    while available_from <= applied_index and is_gone(available_from):
+    while available_from <= applied_index and is_compacted(available_from):
         available_from += 1
     if available_from > from_index:
         return Run((), available_from, applied_index)
     entries: list[CommittedEntry] = []
     size_bytes = 0
     for index in range(from_index, min(applied_index + 1, from_index + RUN_ENTRIES_MAX)):
-        if size_bytes > RUN_BYTES_MAX or is_gone(index):
+        if size_bytes > RUN_BYTES_MAX or is_compacted(index):
             break
         command, _, term = journal.entry_at(index)
         entries.append(CommittedEntry(index, term, command[1:] if command[0] == REGULAR else b""))

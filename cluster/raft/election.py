@@ -82,7 +82,7 @@ class Election:
         self._leader: str | None = None
         self._heard_ns = monotonic_ns()
         """The time of the last message from a leader. It starts as the start-up time, because a leader may exist."""
-        self._deadline_ns = self._heard_ns + self._drawn_ns()
+        self._deadline_ns = self._heard_ns + self._random_timeout_ns()
         self._round: _Round | None = None
         self._rounds = 0
         self._has_deferred = False
@@ -112,7 +112,7 @@ class Election:
         """Reset the election timer, because this node has voted for another candidate."""
         self._wait(self._monotonic_ns())
 
-    def led(self) -> None:
+    def on_leading(self) -> None:
         """Reset the election timer and forget the previous leader, because this node is the leader."""
         self._leader = None
         self._wait(self._monotonic_ns())
@@ -185,7 +185,7 @@ class Election:
         self._round = None
         return True
 
-    def hurry(self) -> None:
+    def expire_timer(self) -> None:
         """Abandon the current PreVote round and expire the timer, so that a new round starts immediately."""
         self._round = None
         self._deadline_ns = self._monotonic_ns()
@@ -206,20 +206,20 @@ class Election:
             and request.term >= now.term
             and (request.last_term, request.last_index) >= (now.last_term, now.last_index)
             and not self.sticks(candidate)
-            and not self._goes_first(candidate, request, now)
+            and not self._is_better_candidate(candidate, request, now)
         )
         if granted:
-            self._give_way()
+            self._defer_to_other_candidate()
         return PreVoteAnswer(now.term, request.round_, granted)
 
-    def _goes_first(self, candidate: str, request: PreVote, now: ElectionState) -> bool:
+    def _is_better_candidate(self, candidate: str, request: PreVote, now: ElectionState) -> bool:
         """Return True if this node is running its own PreVote round, and outranks `candidate` by log and then by id."""
         if self._round is None or self._monotonic_ns() - self._round.sent_ns > self._minimum_ns:
             return False
         own = (now.last_term, now.last_index, self._node_id)
         return own > (request.last_term, request.last_index, candidate)
 
-    def _give_way(self) -> None:
+    def _defer_to_other_candidate(self) -> None:
         """Abandon this node's PreVote round and delay its timer, so that another candidate can go first.
 
         The timer is delayed only once, because that candidate may never win.
@@ -231,11 +231,11 @@ class Election:
             self._deadline_ns = max(self._deadline_ns, self._monotonic_ns() + pause_ns)
 
     def _wait(self, since_ns: int) -> None:
-        self._deadline_ns = since_ns + self._drawn_ns()
+        self._deadline_ns = since_ns + self._random_timeout_ns()
         self._round = None
         self._has_deferred = False
 
-    def _drawn_ns(self) -> int:
+    def _random_timeout_ns(self) -> int:
         settings = self._settings
         spread_ms = settings.election_timeout_ms_max - settings.election_timeout_ms_min
         return int((settings.election_timeout_ms_min + self._random.random() * spread_ms) * NS_PER_MS)

@@ -155,7 +155,7 @@ class DiskFailed(RaftError):
         remedy = (
             "Free some space, or move the data folder to a larger disk"
             if error.errno in (errno.ENOSPC, errno.EDQUOT)
-            else "Check the disk for errors (see the kernel log)"
+            else "Check the disk (the kernel's log names it)"
         )
         super().__init__(
             f"{doing} {path} failed: {error.strerror or error}. The node exits; "

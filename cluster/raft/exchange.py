@@ -102,7 +102,7 @@ class Watchdog:
         self._ping = LivenessPing(answered=True)
         self._since_ping_ns = self._since_progress_ns = self._durable_index = 0
 
-    def turn(self, durable_index: int, last_index: int) -> None:
+    def update_timers(self, durable_index: int, last_index: int) -> None:
         """Advance the timers for the main loop and the disk by the elapsed time. Call this first in every tick."""
         now_ns = self._monotonic_ns()
         passed_ns = min(now_ns - self._turned_ns, self._turn_ns_max)
@@ -113,7 +113,7 @@ class Watchdog:
             self._durable_index = durable_index
             self._since_progress_ns = 0
 
-    def ping(self) -> LivenessPing | None:
+    def next_ping(self) -> LivenessPing | None:
         """Return a new ping to send to the main loop, or None while the previous ping is unanswered."""
         if not self._ping.answered:
             return None
@@ -131,7 +131,7 @@ class Watchdog:
         return not self._ping.answered and self._since_ping_ns > self._silence_ns_max
 
     @property
-    def disk_hangs(self) -> bool:
+    def is_disk_hung(self) -> bool:
         return self._since_progress_ns > DISK_MS_MAX * NS_PER_MS
 
 
@@ -252,7 +252,7 @@ class Exchange:
         """Queue a snapshot's state for the main loop, which receives it before any entries that are applied later."""
         self._restored = restored
 
-    def ask_for_snapshot(self) -> None:
+    def request_snapshot(self) -> None:
         """Ask the main loop to take a snapshot, along with the next batch of results."""
         self._replies.append(SnapshotDue())
 
@@ -261,37 +261,37 @@ class Exchange:
 
         This runs once in every tick, after pysyncobj has applied entries and before it sends messages.
         """
-        self.watchdog.turn(consensus.journal.durable_index, consensus.journal.last_index)
+        self.watchdog.update_timers(consensus.journal.durable_index, consensus.journal.last_index)
         if consensus.role is Role.LEADER:
             if self.watchdog.is_ping_due:
-                self._hand_over(HandOff((), consensus.applied_index, None, (), ping=self.watchdog.ping()))
+                self._hand_over(HandOff((), consensus.applied_index, None, (), ping=self.watchdog.next_ping()))
             hangs = None
             if self.watchdog.loop_hangs:
                 hangs = "main loop"
-            elif self.watchdog.disk_hangs:
+            elif self.watchdog.is_disk_hung:
                 hangs = "disk"
             if hangs is not None and self._voters.others and self._voters.is_majority(transport.connected):
                 _log.warning("leadership_given_up", reason=f"the {hangs} hangs", term=consensus.term)
                 consensus.learn_term(consensus.term + 1)
-        self._hand_over_changes(consensus, transport)
+        self._send_results_to_main_loop(consensus, transport)
         while self._requests:
             self._take(self._requests.popleft(), consensus, transport)
         if self._round is not None:
-            self._advance_round(self._round, consensus, transport)
+            self._poll_confirmation_round(self._round, consensus, transport)
         if self._transfer is not None:
-            self._advance_transfer(self._transfer, consensus)
+            self._poll_leadership_transfer(self._transfer, consensus)
         if (changed := self._changer.advance(consensus)) is not None:
             self._replies.append(changed)
         if self._replies:
-            self._hand_over_changes(consensus, transport)
+            self._send_results_to_main_loop(consensus, transport)
 
-    def _hand_over_changes(self, consensus: Consensus, transport: GuardedTransport) -> None:
+    def _send_results_to_main_loop(self, consensus: Consensus, transport: GuardedTransport) -> None:
         """Send any restored state, applied entries, changed status and replies to the main loop."""
         entries = consensus.applied
         consensus.applied = []
         restored = self._restored
         self._restored = None
-        status = self._changed_status(consensus, transport)
+        status = self._get_status_if_changed(consensus, transport)
         if restored is not None:
             self._hand_over(HandOff((), restored.header.index, None, (), restored))
         if not entries and status is None and not self._replies:
@@ -302,9 +302,9 @@ class Exchange:
             self._hand_over(HandOff(head, head[-1].index, None, ()))
         replies = self._replies
         self._replies = []
-        self._hand_over(HandOff(entries, consensus.applied_index, status, replies, ping=self.watchdog.ping()))
+        self._hand_over(HandOff(entries, consensus.applied_index, status, replies, ping=self.watchdog.next_ping()))
 
-    def _changed_status(self, consensus: Consensus, transport: GuardedTransport) -> LogStatus | None:
+    def _get_status_if_changed(self, consensus: Consensus, transport: GuardedTransport) -> LogStatus | None:
         """Return the log's status if it has changed since the last call, or None. `last_index` is not compared."""
         leads = consensus.role is Role.LEADER
         leader = consensus.leader
@@ -338,7 +338,7 @@ class Exchange:
                 )
                 if consensus.role is Role.LEADER:
                     transport.hurry_notices()  # a follower's read waits for this commit index
-                    self._probe(self._round, transport)
+                    self._send_probes(self._round, transport)
             case Transfer(to):
                 candidates = transport.connected & self._voters.others
                 has_target = bool(candidates) if to is None else to in candidates
@@ -355,7 +355,7 @@ class Exchange:
 
     # -- Rounds of confirmation ----------------------------------------------------------------------------------------
 
-    def _probe(self, echo_round: EchoRound, transport: GuardedTransport) -> None:
+    def _send_probes(self, echo_round: EchoRound, transport: GuardedTransport) -> None:
         self._probed_ns = self._monotonic_ns()
         for node_id in sorted(echo_round.silent):
             transport.say(node_id, wire.Probe(echo_round.term, echo_round.sequence))
@@ -369,21 +369,21 @@ class Exchange:
         if self._round is not None:
             self._round.echo(node_id, term=echo.term, sequence=echo.sequence)
 
-    def _advance_round(self, current: EchoRound, consensus: Consensus, transport: GuardedTransport) -> None:
+    def _poll_confirmation_round(self, current: EchoRound, consensus: Consensus, transport: GuardedTransport) -> None:
         if not consensus.leads(current.term):
-            self._end_round(None)
+            self._end_confirmation_round(None)
         elif current.confirmed:
-            self._end_round(Confirmation(current.term, current.commit_index))
+            self._end_confirmation_round(Confirmation(current.term, current.commit_index))
         elif self._monotonic_ns() - self._probed_ns >= self._settings.heartbeat_ms * NS_PER_MS:
-            self._probe(current, transport)  # a broken connection may have lost the probe
+            self._send_probes(current, transport)  # a broken connection may have lost the probe
 
-    def _end_round(self, confirmation: Confirmation | None) -> None:
+    def _end_confirmation_round(self, confirmation: Confirmation | None) -> None:
         self._round = None
         self._replies.append(Confirmed(confirmation))
 
     # -- Transfer of leadership ----------------------------------------------------------------------------------------
 
-    def _advance_transfer(self, transfer: _PendingTransfer, consensus: Consensus) -> None:
+    def _poll_leadership_transfer(self, transfer: _PendingTransfer, consensus: Consensus) -> None:
         now_ns = self._monotonic_ns()
         if consensus.term > transfer.term and consensus.leader is not None:
             self._end_transfer(done=consensus.leader != self._node_id)

@@ -71,7 +71,7 @@ class Membership:
         """Return True if `node_id` was a voter with this disk, and has been removed from the cluster."""
         return self.met.was_removed(node_id, disk_id)
 
-    def follow(self, peering: Peering, members: Sequence[RaftMember]) -> None:
+    def set_members(self, peering: Peering, members: Sequence[RaftMember]) -> None:
         """Replace the members to connect to.
 
         Forget the disk ids of former members, so that their names can be reused.
@@ -180,7 +180,7 @@ class VoterChanger:
         try:
             if is_transferring:
                 raise ChangeRefused("leadership is being handed over")  # noqa: TRY301
-            change = self._entry_for(request.change, consensus, transport)
+            change = self._build_change_entry(request.change, consensus, transport)
         except ChangeRefused as refusal:
             return Changed(request.sequence, refusal)
         consensus.propose_change(change)
@@ -205,13 +205,13 @@ class VoterChanger:
         self._pending = None
         return Changed(pending.sequence, failure)
 
-    def _entry_for(self, change: Change, consensus: Consensus, transport: GuardedTransport) -> VoterChange:
+    def _build_change_entry(self, change: Change, consensus: Consensus, transport: GuardedTransport) -> VoterChange:
         """Validate a requested voter change, and build its log entry. Raises ChangeRefused."""
         if not _has_applied_its_own(consensus):
             raise ChangeRefused("this leader has not applied an entry of its own term yet")
         if _is_under_way(consensus):
             raise ChangeRefused("another change is under way")
-        if any(transport.connections.greeting_of(each).format < MEMBERSHIP_FORMAT for each in transport.connected):
+        if any(transport.connections.get_hello(each).format < MEMBERSHIP_FORMAT for each in transport.connected):
             raise ChangeRefused("a connected node is of a version that does not know changes of the voters")
         disks = {each: disk or self._known.disk_of(each) for each, disk in consensus.voters.disks.items()}
         if isinstance(change, AddVoter):
@@ -270,7 +270,7 @@ def _check_promotion(
         raise ChangeRefused(f"it is not known which disk {node_id} has")
     if node_id not in transport.connected:
         raise ChangeRefused(f"{node_id} is not connected")
-    connected_disk = transport.connections.greeting_of(node_id).disk_id
+    connected_disk = transport.connections.get_hello(node_id).disk_id
     if connected_disk != change.disk_id:
         raise ChangeRefused(f"{node_id} is connected with the disk {connected_disk}, and not with {change.disk_id}")
     behind = consensus.journal.last_index - consensus.matched_index(node_id)

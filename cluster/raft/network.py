@@ -9,7 +9,7 @@ Invariants:
   asyncio would only log it.
 - A malformed frame ends its link. The owner bounds the write buffer by checking `waiting_bytes` after every message.
 - A failed connection never stops the listener. A slow TLS handshake is aborted. Beyond `strangers_max` handshakes,
-  one of them is ended (`stranger_to_evict`).
+  one of them is ended (`choose_connection_to_evict`).
 
 Each object is used on the thread of its event loop. Each DNS lookup runs on a thread of its own.
 """
@@ -31,7 +31,7 @@ from typing_extensions import override
 from garbagetruck.base.addresses import listening_host
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
 from garbagetruck.cluster.raft.settings import RaftMember
-from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain, names_of
+from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain, get_peer_names
 from garbagetruck.cluster.raft.wire import (
     GREETING_BYTES_MAX,
     RAFT,
@@ -133,14 +133,14 @@ class Link(asyncio.Protocol):
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self.names = names_of(transport.get_extra_info("ssl_object"))
+        self.names = get_peer_names(transport.get_extra_info("ssl_object"))
         self.read_ns = self._monotonic_ns()
-        self._call(self._owner.on_open, self)
+        self._call_reporting_errors(self._owner.on_open, self)
 
     @override
     def data_received(self, data: bytes) -> None:
         self.read_ns = self._monotonic_ns()
-        self._call(self._read, data)
+        self._call_reporting_errors(self._read, data)
 
     def _read(self, data: bytes) -> None:
         assert self._transport is not None
@@ -170,9 +170,9 @@ class Link(asyncio.Protocol):
         self.resume_writing()
         if self._transport is not None:
             self._transport = None
-            self._call(self._owner.on_lost, self)
+            self._call_reporting_errors(self._owner.on_lost, self)
 
-    def _call(self, callback: Callable[[Any], None], argument: object) -> None:
+    def _call_reporting_errors(self, callback: Callable[[Any], None], argument: object) -> None:
         try:
             callback(argument)
         except BaseException as error:  # noqa: BLE001  # `on_bug` stops the node, whereas asyncio would only log it
@@ -209,7 +209,7 @@ class ResolvingLoop(Loop):
     async def getaddrinfo(
         self, host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
     ) -> Any:
-        if not _is_name(host):
+        if not _is_host_name(host):
             return await super().getaddrinfo(host, port, family=family, type=type, proto=proto, flags=flags)
         query = (host, port, family, type, proto, flags)
         if query not in self._lookups:
@@ -228,7 +228,7 @@ class ResolvingLoop(Loop):
     @override
     async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
         """Resolve `host` here and try each address, because uvloop would bypass the `getaddrinfo` above."""
-        if not _is_name(host):
+        if not _is_host_name(host):
             return await super().create_connection(protocol_factory, host, port, **options)
         if options.get("ssl") and options.get("server_hostname") is None:
             options["server_hostname"] = host
@@ -256,7 +256,7 @@ class ResolvingLoop(Loop):
             self.call_soon_threadsafe(lambda: self._lookups.pop(query).set_result(answer))
 
 
-def _is_name(host: Any) -> bool:
+def _is_host_name(host: Any) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -264,7 +264,7 @@ def _is_name(host: Any) -> bool:
     return False
 
 
-def stranger_to_evict(addresses: Mapping[StrangerT, str]) -> StrangerT:
+def choose_connection_to_evict(addresses: Mapping[StrangerT, str]) -> StrangerT:
     """Choose an unauthenticated connection to close: the oldest one from the address that has the most.
 
     Refusing the newest connection instead would let idle connections lock out a real peer.
@@ -327,15 +327,15 @@ class TcpNetwork:
         self._accepting = loop.create_task(
             self._accept(self._listening, owner), name=f"{self._wire_format.name}-accept"
         )
-        self._accepting.add_done_callback(self._report)
+        self._accepting.add_done_callback(self._report_task_error)
 
     async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         async with asyncio.timeout(self._handshake_s):
             await asyncio.get_running_loop().create_connection(
-                lambda: self._link(owner, peer.node_id, peer.host),
+                lambda: self._create_link(owner, peer.node_id, peer.host),
                 peer.host,
                 peer.port,
-                **self._securely(None if self._tls is None else self._tls.contexts().client),
+                **self._tls_options(None if self._tls is None else self._tls.contexts().client),
             )
 
     async def close(self) -> None:
@@ -359,34 +359,34 @@ class TcpNetwork:
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
             if len(self._strangers) >= self._strangers_max:
-                evicted = stranger_to_evict(self._strangers)
+                evicted = choose_connection_to_evict(self._strangers)
                 self._refuse("too many strangers", self._strangers.pop(evicted), "")
                 with suppress(OSError):
                     evicted.shutdown(socket.SHUT_RDWR)  # this makes its handshake fail, which closes the socket
             self._strangers[accepted] = str(address[0])
             task = loop.create_task(
-                self._secure(accepted, str(address[0]), owner), name=f"{self._wire_format.name}-secure"
+                self._open_accepted_link(accepted, str(address[0]), owner), name=f"{self._wire_format.name}-secure"
             )
             self._securing.add(task)
-            task.add_done_callback(partial(self._on_secured, accepted))
+            task.add_done_callback(partial(self._on_handshake_done, accepted))
 
     @staticmethod
     async def _accept_one(listening: socket.socket) -> tuple[socket.socket, Any]:
         """Wait for a connection and accept it. Unlike the loop's `sock_accept`, this leaks no socket when cancelled."""
         while True:
-            await _until_readable(listening)
+            await _wait_until_readable(listening)
             with suppress(BlockingIOError):  # the client has already disconnected
                 return listening.accept()
 
-    async def _secure(self, accepted: socket.socket, address: str, owner: LinkOwner) -> None:
+    async def _open_accepted_link(self, accepted: socket.socket, address: str, owner: LinkOwner) -> None:
         try:
             accepted.setblocking(False)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(self._handshake_s):
                 await asyncio.get_running_loop().connect_accepted_socket(
-                    lambda: self._link(owner, None, address),
+                    lambda: self._create_link(owner, None, address),
                     accepted,
-                    **self._securely(None if self._tls is None else self._tls.contexts().server, server=True),
+                    **self._tls_options(None if self._tls is None else self._tls.contexts().server, server=True),
                 )
         except ssl.SSLError as error:
             self._refuse("TLS handshake failed", address, explain(error))
@@ -395,13 +395,13 @@ class TcpNetwork:
         except OSError as error:
             self._refuse("TLS handshake broken off", address, str(error))
 
-    def _securely(self, context: ssl.SSLContext | None, *, server: bool = False) -> dict[str, Any]:
+    def _tls_options(self, context: ssl.SSLContext | None, *, server: bool = False) -> dict[str, Any]:
         if context is None:
             return {}
         options: dict[str, Any] = {"ssl": context, "ssl_handshake_timeout": self._handshake_s}
         return options if server else options | {"server_hostname": ""}
 
-    def _link(self, owner: LinkOwner, expected: str | None, address: str) -> Link:
+    def _create_link(self, owner: LinkOwner, expected: str | None, address: str) -> Link:
         return Link(
             wire_format=self._wire_format,
             owner=owner,
@@ -411,19 +411,19 @@ class TcpNetwork:
             on_bug=self._on_bug,
         )
 
-    def _on_secured(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
+    def _on_handshake_done(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled():
             accepted.close()  # a task that is cancelled before its first step cannot close the socket
         self._securing.discard(task)
         self._strangers.pop(accepted, None)
-        self._report(task)
+        self._report_task_error(task)
 
-    def _report(self, task: asyncio.Task[None]) -> None:
+    def _report_task_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._on_bug(error)
 
 
-async def _until_readable(listening: socket.socket) -> None:
+async def _wait_until_readable(listening: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(listening, readable.set)

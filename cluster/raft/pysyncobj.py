@@ -120,7 +120,7 @@ class Compaction:
         self._voters: Sequence[Node] = ()
         self._forget_before: int | None = None
 
-    def continue_from(self, previous: LogTuple, last: LogTuple, voters: Sequence[Node] = ()) -> None:
+    def set_snapshot_to_load(self, previous: LogTuple, last: LogTuple, voters: Sequence[Node] = ()) -> None:
         """Set the last two entries and the voters of the snapshot that pysyncobj will load next."""
         self._snapshot = (previous, last)
         self._voters = voters
@@ -149,7 +149,7 @@ class Compaction:
         """
         assert self._snapshot is not None
         previous, last = self._snapshot
-        self._journal.expect_reload(previous, last)
+        self._journal.expect_snapshot_reload(previous, last)
         return None, list(last), list(previous), self._voters
 
     def getTransmissionData(self, _node: Node) -> None:  # noqa: N802  # pysyncobj's name
@@ -298,7 +298,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
         if "serialized" in message:
-            self.snapshot_due(node.id)
+            self.on_snapshot_needed(node.id)
             return False
         translated = from_stock(message, self._consensus.term)
         return translated is not None and self.send_to(node.id, translated)
@@ -307,7 +307,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         """Send one of pysyncobj's messages to a peer. Return False if the peer is not connected."""
         raise NotImplementedError
 
-    def snapshot_due(self, node_id: str) -> None:
+    def on_snapshot_needed(self, node_id: str) -> None:
         """Handle a peer that needs a snapshot, because the entries that it lacks have been compacted.
 
         The implementation must call `mark_disconnected` for the peer, or pysyncobj calls this again and again.
@@ -328,18 +328,20 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         else:
             self._onReadonlyNodeDisconnected(node)
 
-    def follow(self, node_id: str, term: int) -> None:
+    def follow_leader(self, node_id: str, term: int) -> None:
         """Make pysyncobj follow `node_id` as the leader of `term`, which is the current term or a later one."""
         message = {"type": "append_entries", "term": term, "commit_index": 0, "serialized": False}
         self.inject(Node(node_id), message)
 
-    def install(self, leader_id: str, previous: LogTuple, last: LogTuple) -> None:
+    def load_snapshot(self, leader_id: str, previous: LogTuple, last: LogTuple) -> None:
         """Make pysyncobj load a durable snapshot and acknowledge it. The journal must already be aligned to it.
 
         This also replaces pysyncobj's voters with the current `Consensus.voters`.
         """
         consensus = self._consensus
-        consensus.compaction.continue_from(previous, last, [Node(each) for each in sorted(consensus.voters.others)])
+        consensus.compaction.set_snapshot_to_load(
+            previous, last, [Node(each) for each in sorted(consensus.voters.others)]
+        )
         message = {"type": "append_entries", "term": consensus.term, "commit_index": last[1], "serialized": True}
         consensus.conf.dynamicMembershipChange = True
         try:

@@ -45,7 +45,7 @@ from garbagetruck.cluster.raft.membership import Changed, ChangeVoters, Membersh
 from garbagetruck.cluster.raft.network import Network, Refusals, ResolvingLoop
 from garbagetruck.cluster.raft.pysyncobj import Consensus
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, check_members
-from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, last_entries
+from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, placeholder_entries
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.snapshots.taking import SnapshotSchedule, write_capture
 from garbagetruck.cluster.raft.snapshots.transfer import SnapshotTransfer
@@ -165,14 +165,14 @@ class Replica:
         try:
             await self._opened
         except BaseException:
-            await self._end()
+            await self._stop_raft_thread()
             raise
 
     async def stop(self) -> None:
         """Stop the replica and its threads. Any error from closing the network or the journal is propagated."""
         if self._thread is None:
             return
-        error = await self._end()
+        error = await self._stop_raft_thread()
         if error is not None:
             raise error
 
@@ -189,7 +189,7 @@ class Replica:
         future: asyncio.Future[Confirmation] = loop.create_future()
         self._waiting.append(future)
         if not self._asking:
-            self._begin_round()
+            self._start_confirmation_round()
         return await future
 
     async def transfer_leadership(self, to: str | None = None) -> bool:
@@ -201,7 +201,7 @@ class Replica:
 
     def set_members(self, members: Sequence[RaftMember]) -> None:
         self._members = [*members]
-        self._call_in(lambda engine: engine.membership.follow(engine.peering, self._members))
+        self._call_on_raft_thread(lambda engine: engine.membership.set_members(engine.peering, self._members))
 
     async def change_voters(self, change: Change, *, term: int) -> None:
         loop = self._require_running()
@@ -245,7 +245,7 @@ class Replica:
         A check syncs a new record to disk, and sends each peer a large message. Call this repeatedly to poll for the
         results.
         """
-        self._call_in(lambda engine: engine.check(number))
+        self._call_on_raft_thread(lambda engine: engine.check(number))
         return self._open_engine.vitals
 
     @property
@@ -253,15 +253,17 @@ class Replica:
         return self
 
     async def read(self, from_index: int) -> Run:
-        return await self._ask(lambda engine: read_run(engine.journal, from_index, engine.consensus.applied_index))
+        return await self._query_raft_thread(
+            lambda engine: read_run(engine.journal, from_index, engine.consensus.applied_index)
+        )
 
     async def take_snapshot(self) -> SnapshotHeader | None:
         answer: Future[SnapshotHeader | None] = Future()
-        self._call_in(lambda engine: engine.schedule.want(answer))
+        self._call_on_raft_thread(lambda engine: engine.schedule.want(answer))
         return await asyncio.wrap_future(answer)
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
-        self._call_in(lambda engine: engine.schedule.keep_from(index, journal_bytes_max))
+        self._call_on_raft_thread(lambda engine: engine.schedule.keep_from(index, journal_bytes_max))
 
     @property
     def newest_snapshot(self) -> SnapshotHeader | None:
@@ -284,7 +286,7 @@ class Replica:
         try:
             if not self._stop_requested:
                 self._engine = self._make_engine(members=self._members, loop=loop)
-                await self._engine.run(self._thread_factory, self._network, partial(self._post, self._on_opened))
+                await self._engine.run(self._thread_factory, self._network, partial(self._post, self._on_log_opened))
         finally:
             loop.end()
             await asyncio.sleep(0)  # closed connections release their sockets in the loop's next iteration
@@ -297,7 +299,7 @@ class Replica:
         except RuntimeError:
             if not self._loop.is_closed():
                 raise
-            self._call_in(Engine.stop)  # the main loop has been closed, so the Raft thread must stop too
+            self._call_on_raft_thread(Engine.stop)  # the main loop has been closed, so the Raft thread must stop too
 
     # -- The main loop -------------------------------------------------------------------------------------------------
 
@@ -306,14 +308,14 @@ class Replica:
         assert self._engine is not None
         return self._engine
 
-    def _call_in(self, callback: "Callable[[Engine], None]") -> None:
+    def _call_on_raft_thread(self, callback: "Callable[[Engine], None]") -> None:
         """Schedule `callback` on the Raft thread, to run once the log is open. Do nothing if that thread is not
         running.
         """
         if self._raft_loop is not None:
             self._raft_loop.call_in(lambda: callback(self._open_engine))
 
-    async def _ask(self, query: "Callable[[Engine], ResultT]") -> ResultT:
+    async def _query_raft_thread(self, query: "Callable[[Engine], ResultT]") -> ResultT:
         """Run `query` on the Raft thread, and return its result."""
         answer: Future[ResultT] = Future()
 
@@ -321,7 +323,7 @@ class Replica:
             if answer.set_running_or_notify_cancel():
                 answer.set_result(query(engine))
 
-        self._call_in(run_query)
+        self._call_on_raft_thread(run_query)
         return await asyncio.wrap_future(answer)
 
     def _require_running(self) -> asyncio.AbstractEventLoop:
@@ -329,7 +331,7 @@ class Replica:
             raise LogStopped
         return self._loop
 
-    def _on_opened(self) -> None:
+    def _on_log_opened(self) -> None:
         assert self._opened is not None
         if not self._opened.done():
             self._running = True
@@ -379,7 +381,7 @@ class Replica:
                     else:
                         future.set_result(confirmation)
                 if self._waiting:
-                    self._begin_round()
+                    self._start_confirmation_round()
             case Transferred(done):
                 assert self._transfer is not None
                 self._transfer.set_result(done)
@@ -394,20 +396,22 @@ class Replica:
                     changed.set_exception(failure)
             case SnapshotDue():
                 assert self._capturing is None or self._capturing.done(), "one snapshot at a time"
-                self._capturing = asyncio.get_running_loop().create_task(self._capture(), name="snapshot")
+                self._capturing = asyncio.get_running_loop().create_task(self._write_snapshot(), name="snapshot")
 
-    async def _capture(self) -> None:
+    async def _write_snapshot(self) -> None:
         store = self._open_engine.store
         schedule = self._open_engine.schedule
         assert self._snapshots is not None
         try:
-            header = await write_capture(self._snapshots, store, lambda at: self._ask(lambda _: schedule.describe(at)))
-            self._call_in(lambda _: schedule.dropped() if header is None else schedule.taken(header))
+            header = await write_capture(
+                self._snapshots, store, lambda at: self._query_raft_thread(lambda _: schedule.describe(at))
+            )
+            self._call_on_raft_thread(lambda _: schedule.dropped() if header is None else schedule.taken(header))
         except Exception as error:  # noqa: BLE001  # the disk failed, or the machine has a bug
             if self._running:
                 self._die(error)
 
-    def _begin_round(self) -> None:
+    def _start_confirmation_round(self) -> None:
         self._asking = self._waiting
         self._waiting = []
         self._sequence += 1
@@ -421,7 +425,7 @@ class Replica:
     def _request_stop(self) -> None:
         self._running = False
         self._stop_requested = True
-        self._call_in(Engine.stop)
+        self._call_on_raft_thread(Engine.stop)
         waiting: list[asyncio.Future[Any]] = [*self._asking, *self._waiting, *self._changes.values()]
         for future in waiting:
             if not future.done():
@@ -432,7 +436,7 @@ class Replica:
         if self._transfer is not None and not self._transfer.done():
             self._transfer.set_result(False)
 
-    async def _end(self) -> BaseException | None:
+    async def _stop_raft_thread(self) -> BaseException | None:
         """Stop the Raft thread and wait for it. Return its exception, unless that has already been reported."""
         assert self._thread is not None
         assert self._ended is not None
@@ -545,7 +549,7 @@ class Engine:
             serves=lambda: not self.exchange.watchdog.loop_hangs,
         )
         self.store = SnapshotStore(storage.disk, storage.snapshots_folder, cluster_id=identity.cluster_id)
-        self.journal = storage.journal(identity, settings, random, self._on_progress)
+        self.journal = storage.create_journal(identity, settings, random, self._on_journal_progress)
         restored = open_log(self.store, self.journal, self._decode)
         if restored is not None:
             voters.restore(restored.header.index, restored.header.voters)
@@ -563,7 +567,7 @@ class Engine:
             election=self._election,
             durability=self.journal,
             refusals=refusals,
-            on_work=self._turn_soon,
+            on_work=self._schedule_turn,
         )
         self.consensus = Consensus(
             node_id=self._identity.node_id,
@@ -571,7 +575,7 @@ class Engine:
             settings=settings,
             journal=self.journal,
             make_transport=make_transport,
-            between=self._between,
+            between=self._run_between_apply_and_send,
         )
         self.consensus.on_change = membership.on_change
         self.consensus.on_snapshot = self._on_snapshot
@@ -594,7 +598,7 @@ class Engine:
     def _build_snapshots(self, restored: Restored | None, random: Random) -> None:
         if restored is not None:
             self.exchange.restore(restored)
-            self.consensus.compaction.continue_from(*last_entries(restored.header))
+            self.consensus.compaction.set_snapshot_to_load(*placeholder_entries(restored.header))
         self.schedule = SnapshotSchedule(
             identity=self._identity,
             settings=self._settings,
@@ -604,13 +608,13 @@ class Engine:
             voters=self.consensus.voters,
             random=random,
             monotonic_ns=self._monotonic_ns,
-            begin=self.exchange.ask_for_snapshot,
+            begin=self.exchange.request_snapshot,
         )
         self.transport.snapshots = SnapshotTransfer(
             consensus=self.consensus,
             transport=self.transport,
             store=self.store,
-            background=self._in_background,
+            background=self._run_in_background,
             decode=self._decode,
             offer_interval_ns=self._settings.heartbeat_ms * NS_PER_MS,
             monotonic_ns=self._monotonic_ns,
@@ -653,14 +657,14 @@ class Engine:
         followers: set[str] = set()
         if self.consensus.role is Role.LEADER:
             followers = self.vitals.answered.keys() & self.consensus.voters.others
-        outdated = (each for each in followers if not self.peering.connections.greeting_of(each).answers_checks)
+        outdated = (each for each in followers if not self.peering.connections.get_hello(each).answers_checks)
         self.vitals.matched = {each: self.consensus.matched_index(each) for each in outdated}
         self.vitals.is_space_low = self.journal.is_space_low
         self.vitals.is_full = self.journal.writer.free_bytes == 0
         recent_pauses = [each for each in self._pauses_ns if self._turned_ns - each < STARVED_S * NS_PER_S]
         self.vitals.is_starved = len(recent_pauses) > 1
 
-    def _turn_soon(self) -> None:
+    def _schedule_turn(self) -> None:
         """Schedule `run_turn` after the events that are already queued, unless it is scheduled already."""
         if not self._turn_due:
             self._turn_due = True
@@ -692,24 +696,24 @@ class Engine:
             self.schedule.turn(self.consensus.applied_index)
         self.transport.tick()
 
-    def _between(self) -> None:
+    def _run_between_apply_and_send(self) -> None:
         self.membership.origin.on_applied(self.consensus.applied)
         self.exchange.between(self.consensus, self.transport)
 
-    def _on_progress(self) -> None:
+    def _on_journal_progress(self) -> None:
         """Notify the Raft thread that journal records became durable, or that a write failed. Runs on the writing
         thread.
         """
         if not self._advance_due:
             self._advance_due = True
-            self._loop.call_in(self._advance)
+            self._loop.call_in(self._process_completed_writes)
 
-    def _advance(self) -> None:
+    def _process_completed_writes(self) -> None:
         # The flag is cleared before the writer's progress is read, so that later progress schedules another call.
         self._advance_due = False
         self.journal.advance()
         if self.consensus.role is Role.LEADER and self.consensus.voters.is_alone:
-            self._turn_soon()  # without followers, no acknowledgement would trigger the tick that commits
+            self._schedule_turn()  # without followers, no acknowledgement would trigger the tick that commits
 
     def _on_snapshot(self, index: int, disks: Mapping[str, str] | None) -> None:
         leader = self.transport.connections.get(self.consensus.leader or "")
@@ -718,7 +722,7 @@ class Engine:
             leaders_origin = leader.hello.origin
         self.membership.on_snapshot(index, disks, leaders_origin)
 
-    def _in_background(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
+    def _run_in_background(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         assert self._snapshots is not None, "a log without a machine has no snapshots"
         future = self._snapshots.executor.submit(job)
         future.add_done_callback(lambda _: self._loop.call_in(lambda: done(future.result())))

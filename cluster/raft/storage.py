@@ -28,12 +28,12 @@ from garbagetruck.cluster.raft.disk import READ_ONLY_DISK, REAL_DISK, Disk
 from garbagetruck.cluster.raft.errors import FoundedTwice, JournalDamaged
 from garbagetruck.cluster.raft.journal.format import LogTuple, Replay, Tip
 from garbagetruck.cluster.raft.journal.log import Journal
-from garbagetruck.cluster.raft.journal.recovery import missing_entries, read
-from garbagetruck.cluster.raft.journal.writer import NONCE_BYTES, Owner, Site, disk_errors
+from garbagetruck.cluster.raft.journal.recovery import missing_entries_error, read
+from garbagetruck.cluster.raft.journal.writer import NONCE_BYTES, Owner, Site, convert_disk_errors
 from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.raft.settings import Identity, RaftSettings
-from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, last_entries
-from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, index_of
+from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, placeholder_entries
+from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, parse_snapshot_index
 from garbagetruck.cluster.raft.voters import Voters
 from garbagetruck.cluster.raft.wire import REGULAR
 
@@ -46,7 +46,7 @@ ContentT = TypeVar("ContentT")
 
 def _read_json(disk: Disk, path: Path, type_: type[ContentT]) -> ContentT | None:
     """Read a JSON file as `type_`, or return None if it does not exist. Raises JournalDamaged and DiskFailed."""
-    with disk_errors("reading", path):
+    with convert_disk_errors("reading", path):
         try:
             file = disk.open(path)
         except FileNotFoundError:
@@ -62,7 +62,7 @@ def _read_json(disk: Disk, path: Path, type_: type[ContentT]) -> ContentT | None
 def _write_json(disk: Disk, path: Path, content: object) -> None:
     """Replace the file's content atomically and durably. Raises DiskFailed."""
     temporary = path.with_name(path.name + ".tmp")
-    with disk_errors("writing", path):
+    with convert_disk_errors("writing", path):
         if temporary.name in disk.names(path.parent):
             disk.unlink(temporary)
         file = disk.create(temporary)
@@ -74,14 +74,14 @@ def _write_json(disk: Disk, path: Path, content: object) -> None:
         disk.sync_folder(path.parent)
 
 
-def checksum_of(content: object) -> str:
+def compute_checksum(content: object) -> str:
     """Return the CRC32 of `content` as canonical JSON, so that whitespace and key order in the file do not matter."""
     return f"{crc32(msgspec.json.encode(content, order='sorted')):08x}"
 
 
 def verify_checksum(path: Path, content: object, checksum: str) -> None:
     """Raise JournalDamaged if `checksum` is given and does not match `content`."""
-    if checksum and checksum != checksum_of(content):
+    if checksum and checksum != compute_checksum(content):
         raise JournalDamaged(path, "its checksum does not match")
 
 
@@ -147,7 +147,7 @@ def open_founding(
 
 def store_founding(disk: Disk, folder: Path, founding: Founding) -> None:
     """Write `founding.json` atomically, with its checksum. Raises DiskFailed."""
-    stored = replace(founding, checksum=checksum_of(founding))
+    stored = replace(founding, checksum=compute_checksum(founding))
     _write_json(disk, folder / "founding.json", stored)
 
 
@@ -215,7 +215,9 @@ class PeerDisks:
         removed = (node_id, disk_id)
         if disk_id and removed not in self._removed:
             self._removed = [*self._removed, removed][-REMOVED_MAX:]
-            _write_json(self._disk, self._removed_path, [*self._removed, (CHECKSUM_KEY, checksum_of(self._removed))])
+            _write_json(
+                self._disk, self._removed_path, [*self._removed, (CHECKSUM_KEY, compute_checksum(self._removed))]
+            )
         if disk_id in ("", known):
             self.forget(node_id)
 
@@ -242,7 +244,7 @@ class PeerDisks:
         return self._disk_ids
 
     def _store(self, disk_ids: dict[str, str]) -> None:
-        _write_json(self._disk, self._path, {**disk_ids, CHECKSUM_KEY: checksum_of(disk_ids)})
+        _write_json(self._disk, self._path, {**disk_ids, CHECKSUM_KEY: compute_checksum(disk_ids)})
         self._disk_ids = disk_ids
 
 
@@ -310,7 +312,7 @@ class Storage:
     def snapshots_folder(self) -> Path:
         return self.folder / "snapshots"
 
-    def journal(
+    def create_journal(
         self, identity: Identity, settings: RaftSettings, random: Random, on_progress: Callable[[], None]
     ) -> Journal:
         """Create the `Journal` object for this folder, without opening it."""
@@ -336,15 +338,15 @@ def open_log(store: SnapshotStore, journal: Journal, decode: Callable[[Iterator[
         if damaged:
             raise damaged[0] from error
         raise
-    if damaged and journal.last_index < index_of(damaged[0].path):
+    if damaged and journal.last_index < parse_snapshot_index(damaged[0].path):
         journal.close()
         raise damaged[0]
     for each in damaged:
         _log.error("snapshot_done_without", file=str(each.path), offset=each.offset, begun_with_index=index)
-    store.continue_with(header)
+    store.set_newest_and_clean_up(header)
     if header is None:
         return None
-    journal.align(*last_entries(header), keep_from=store.keep_from)
+    journal.align(*placeholder_entries(header), keep_from=store.keep_from)
     return Restored(header, state)
 
 
@@ -371,7 +373,7 @@ class Origin:
         self._founding = founding
         self._awaits_first = False
         if founding.refuted_by:
-            raise self._founded_twice(founding.refuted_by)
+            raise self._founded_twice_error(founding.refuted_by)
 
     def begin(self, *, at_first: bool) -> None:
         """Prepare to compute the origin from the first applied entry.
@@ -395,18 +397,18 @@ class Origin:
         if self._awaits_first and entries:
             self._awaits_first = False
             salt = entries[0].index.to_bytes(8, "big")
-            self.adopt(hashlib.blake2b(entries[0].payload, digest_size=16, salt=salt).hexdigest())
+            self.store_if_unknown(hashlib.blake2b(entries[0].payload, digest_size=16, salt=salt).hexdigest())
 
     def on_snapshot(self, name: str) -> None:
         """Store the origin `name` of the leader that sent a snapshot, unless this node has one. Raises DiskFailed."""
         self._awaits_first = False
-        self.adopt(name)
+        self.store_if_unknown(name)
 
-    def adopt(self, name: str) -> None:
+    def store_if_unknown(self, name: str) -> None:
         if name and not self.name:
             self._store(replace(self._founding, origin=name))
 
-    def is_apart(self, name: str) -> bool:
+    def is_different_log(self, name: str) -> bool:
         """Return True if a peer's origin `name` shows that it has a different log.
 
         False if either origin is unknown.
@@ -424,9 +426,9 @@ class Origin:
             return
         if not founding.origin:
             self._store(replace(founding, refuted_by=by))
-        raise self._founded_twice(by)
+        raise self._founded_twice_error(by)
 
-    def _founded_twice(self, by: str) -> FoundedTwice:
+    def _founded_twice_error(self, by: str) -> FoundedTwice:
         return FoundedTwice(self._identity.cluster_id, self._identity.node_id, by)
 
     def _store(self, founding: Founding) -> None:
@@ -472,7 +474,7 @@ def read_log(
     """Read a stopped replica's snapshot and log, without modifying `folder`. Raises StorageRefused and DiskFailed."""
     storage = Storage(folder, disk)
     store = SnapshotStore(disk, storage.snapshots_folder, cluster_id=owner.cluster_id)
-    has_snapshots = _has(disk, folder, storage.snapshots_folder)
+    has_snapshots = _folder_exists(disk, folder, storage.snapshots_folder)
     header, state, damaged = store.load_newest_intact(decode) if has_snapshots else (None, None, [])
     try:
         replay = _read_journal(storage, owner, header)
@@ -482,10 +484,10 @@ def read_log(
         raise
     last_index = replay.tip.next_index - 1
     last_term = replay.tip.previous_term
-    if damaged and last_index < index_of(damaged[0].path):
+    if damaged and last_index < parse_snapshot_index(damaged[0].path):
         raise damaged[0]
     entries: Sequence[LogTuple] = replay.entries
-    if header is not None and not _continues_from(replay, header):
+    if header is not None and not _log_continues_snapshot(replay, header):
         entries = ()
         last_index = header.index
         last_term = header.term
@@ -504,23 +506,23 @@ def _read_journal(storage: Storage, owner: Owner, header: SnapshotHeader | None)
     """Read the log entries after the snapshot. Raises JournalDamaged if log and snapshot have a gap or conflict."""
     keep_from = 1 if header is None else header.index + 1
     folder = storage.folder / "journal"
-    if not _has(storage.disk, storage.folder, folder):
+    if not _folder_exists(storage.disk, storage.folder, folder):
         return Replay(Tip(), keep_from)
     site = Site(storage.disk, folder, owner, segment_bytes=0, make_nonce=bytes)
     replay = read(site, keep_from=keep_from)
     if replay.first_index > keep_from:
-        raise missing_entries(folder, replay.first_index, keep_from - 1)
-    if header is not None and not _continues_from(replay, header):
+        raise missing_entries_error(folder, replay.first_index, keep_from - 1)
+    if header is not None and not _log_continues_snapshot(replay, header):
         known_index = min(replay.tip.next_index - 1, replay.tip.metadata.commit_index)
         if header.index <= known_index:
             raise JournalDamaged(folder, f"a committed entry, {header.index}, contradicts the snapshot of it")
     return replay
 
 
-def _continues_from(replay: Replay, header: SnapshotHeader) -> bool:
+def _log_continues_snapshot(replay: Replay, header: SnapshotHeader) -> bool:
     """Return True if the log continues from the snapshot's last entry. If not, the snapshot replaces the whole log."""
     return replay.first_index == header.index + 1 and replay.base_term == header.term
 
 
-def _has(disk: Disk, parent: Path, folder: Path) -> bool:
+def _folder_exists(disk: Disk, parent: Path, folder: Path) -> bool:
     return folder.name in disk.names(parent)

@@ -50,7 +50,7 @@ from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.network import Refusals
 from garbagetruck.cluster.raft.pysyncobj import Consensus, StockTransport
 from garbagetruck.cluster.raft.settings import RaftSettings
-from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, is_placeholder, last_entries
+from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, is_placeholder, placeholder_entries
 from garbagetruck.cluster.raft.wire import AppendEntries, Frame, NextIndex
 
 ENTRIES_MAX = 4_096
@@ -112,8 +112,8 @@ def fit(message: AppendEntries, log: Journal) -> Fitted:
         if own_term is None:
             break
         if own_term != term:
-            return Fitted(_begin_at(message, log, index - 1))
-    fitted = _begin_at(message, log, log.last_index)
+            return Fitted(_drop_entries_up_to(message, log, index - 1))
+    fitted = _drop_entries_up_to(message, log, log.last_index)
     if message.end_index >= log.last_index or log.term_at(log.last_index) == message.term:
         # A log that ends with an entry of the leader's term is a prefix of the leader's log.
         return Fitted(fitted)
@@ -135,7 +135,7 @@ def rewind_to_match(refusal: NextIndex, log: Journal, commit_index: int) -> Next
     return replace(refusal, next_index=matching_index + 1)
 
 
-def _begin_at(message: AppendEntries, log: Journal, index: int) -> AppendEntries:
+def _drop_entries_up_to(message: AppendEntries, log: Journal, index: int) -> AppendEntries:
     """Return `message` without its entries up to `index`. Those entries must already be in `log`."""
     term = log.term_at(index)
     assert term is not None
@@ -279,12 +279,12 @@ class GuardedTransport(StockTransport):
         if consensus.voters_differ and consensus.leader is not None and consensus.role is Role.FOLLOWER:
             index = consensus.applied_index
             entry_at = consensus.journal.entry_at
-            self._install_up_to(consensus.leader, entry_at(index - 1), entry_at(index))
+            self._load_snapshot_and_acknowledge(consensus.leader, entry_at(index - 1), entry_at(index))
         if self._is_election_due():
             consensus.stand()
         else:
             consensus.doTick(0.0)
-        self._send_notices()  # these are sent last, so that clients get their responses first
+        self._send_queued_heartbeats()  # these are sent last, so that clients get their responses first
 
     # -- Notices: heartbeats and commit index updates, which carry no entries ------------------------------------------
 
@@ -305,7 +305,7 @@ class GuardedTransport(StockTransport):
             self.hurry_notices()
         self._index_at_timer = last_index
 
-    def _send_notices(self) -> None:
+    def _send_queued_heartbeats(self) -> None:
         """Send the queued heartbeats and commit index updates.
 
         A busy leader delays them until they are marked as due, because the next entries usually carry the commit index
@@ -335,7 +335,7 @@ class GuardedTransport(StockTransport):
         match message:
             case AppendEntries():
                 if starts_at_snapshot_placeholder(message):
-                    self.snapshot_due(node_id)
+                    self.on_snapshot_needed(node_id)
                     return False
                 self._notices.pop(node_id, None)
                 if message.entries:
@@ -360,7 +360,7 @@ class GuardedTransport(StockTransport):
         return self.connections.get(node_id) is connection
 
     @override
-    def snapshot_due(self, node_id: str) -> None:
+    def on_snapshot_needed(self, node_id: str) -> None:
         self.snapshots.begin(node_id)
 
     def say(self, node_id: str, message: wire.Message) -> None:
@@ -368,7 +368,7 @@ class GuardedTransport(StockTransport):
         if (connection := self.connections.get(node_id)) is not None:
             self.connections.send(connection, message)
 
-    def _withheld(self, message: AppendEntries) -> AppendEntries:
+    def _limit_commit_index(self, message: AppendEntries) -> AppendEntries:
         """Keep the message's commit index below a voter change until this leader has stored that commit index.
 
         A node exits permanently when its removal is committed. A leader that restarted and forgot the commit would wait
@@ -386,7 +386,7 @@ class GuardedTransport(StockTransport):
     def _send_entries(self, peer_id: str, message: AppendEntries) -> None:
         if self.connections.get(peer_id) is None:
             return
-        for part in in_parts(self._sent[peer_id].strip(self._withheld(message)), ENTRIES_MAX):
+        for part in in_parts(self._sent[peer_id].strip(self._limit_commit_index(message)), ENTRIES_MAX):
             self.say(peer_id, part)
         connection = self.connections.get(peer_id)  # sending may have closed the connection
         if connection is not None and connection.link.waiting_bytes > self._settings.outgoing_bytes_max // 2:
@@ -417,53 +417,53 @@ class GuardedTransport(StockTransport):
                 self.say(node_id, message)
                 return
             if node_id in self._awaiting_disk:
-                self.say(node_id, self._durable_part(message))
+                self.say(node_id, self._limit_to_durable_index(message))
         self._awaiting_disk.add(node_id)
-        self._durability.when_durable(partial(self._acknowledge_rest, node_id, message))
+        self._durability.when_durable(partial(self._send_deferred_acknowledgement, node_id, message))
 
-    def _acknowledge_rest(self, node_id: str, message: NextIndex) -> None:
+    def _send_deferred_acknowledgement(self, node_id: str, message: NextIndex) -> None:
         self._awaiting_disk.discard(node_id)
         if message.term == self._consensus.term and self._consensus.leader == node_id:
-            self.say(node_id, self._durable_part(message))
+            self.say(node_id, self._limit_to_durable_index(message))
 
-    def _count(self, peer_id: str, message: NextIndex) -> None:
+    def _count_acknowledgement(self, peer_id: str, message: NextIndex) -> None:
         """Pass a follower's acknowledgement to pysyncobj, but only up to the leader's own durable index.
 
         The remainder is passed on once the leader has synced those entries too.
         """
-        durable = self._durable_part(message)
+        durable = self._limit_to_durable_index(message)
         self.deliver(peer_id, durable)
         if durable.next_index > self._consensus.commit_index + 1:
             self._on_work()
         if durable is not message:
-            self._durability.when_durable(partial(self._count_rest, peer_id, message))
+            self._durability.when_durable(partial(self._count_deferred_acknowledgement, peer_id, message))
 
-    def _count_rest(self, peer_id: str, message: NextIndex) -> None:
+    def _count_deferred_acknowledgement(self, peer_id: str, message: NextIndex) -> None:
         if self._consensus.leads(message.term):
-            self.deliver(peer_id, self._durable_part(message))
+            self.deliver(peer_id, self._limit_to_durable_index(message))
             self._on_work()
 
-    def _durable_part(self, message: NextIndex) -> NextIndex:
+    def _limit_to_durable_index(self, message: NextIndex) -> NextIndex:
         """Return the acknowledgement, capped at the last entry that this node has synced to disk."""
         next_index = self._durability.durable_index + 1
         return message if message.next_index <= next_index else replace(message, next_index=next_index)
 
     # -- For snapshot transfers ----------------------------------------------------------------------------------------
 
-    def announce_again(self, node_id: str) -> None:
+    def resume_sending_to(self, node_id: str) -> None:
         """Let pysyncobj send to a peer again after a snapshot transfer, unless the peer is disconnected or too slow."""
         if node_id in self.connected and node_id not in self._paused:
             self.announce(node_id)
 
-    def install_verified(self, leader_id: str, header: SnapshotHeader) -> None:
+    def install_verified_snapshot(self, leader_id: str, header: SnapshotHeader) -> None:
         """Load a verified, durable snapshot into pysyncobj, and acknowledge the log only up to the snapshot's index."""
         self._consensus.on_snapshot(header.index, header.voters)
-        self._install_up_to(leader_id, *last_entries(header))
+        self._load_snapshot_and_acknowledge(leader_id, *placeholder_entries(header))
 
-    def _install_up_to(self, leader_id: str, previous: LogTuple, last: LogTuple) -> None:
+    def _load_snapshot_and_acknowledge(self, leader_id: str, previous: LogTuple, last: LogTuple) -> None:
         self._fitted = Fitted(AppendEntries(self._consensus.term, last[1], 0, 0, []), last[1])
         try:
-            self.install(leader_id, previous, last)
+            self.load_snapshot(leader_id, previous, last)
         finally:
             self._fitted = None
 
@@ -542,7 +542,7 @@ class GuardedTransport(StockTransport):
         if not message.success:
             self.deliver(peer_id, message)
             return
-        self._count(peer_id, message)
+        self._count_acknowledgement(peer_id, message)
         if self.snapshots.acknowledged(peer_id, message):
             self._sent.pop(peer_id, None)
 
@@ -562,7 +562,7 @@ class GuardedTransport(StockTransport):
         Also start such a round if the election timer has expired.
         """
         if self._consensus.role is Role.LEADER:
-            self.election.led()
+            self.election.on_leading()
             return False
         state = self._election_state()
         if (request := self.election.ask(state, self.connected)) is not None:
@@ -587,7 +587,7 @@ class GuardedTransport(StockTransport):
                 election.answered(peer_id, message)
                 if message.term > consensus.term:
                     consensus.learn_term(message.term)
-                    election.hurry()
+                    election.expire_timer()
             case wire.RequestVote():
                 if message.transfer or (consensus.role is not Role.LEADER and not election.sticks(peer_id)):
                     self.deliver(peer_id, message)

@@ -121,7 +121,7 @@ class Voters:
         self._is_founder = is_founder
         self.is_certain = is_founder
         self._history = []
-        self._count(0, disks)
+        self._add_configuration(0, disks)
         self._founding = self._history[0][1]
 
     def restore(self, index: int, disks: Mapping[str, str] | None) -> None:
@@ -135,7 +135,7 @@ class Voters:
         if disks is None:
             disks = self._history[0][1]
         self._history = []
-        self._count(index, disks)
+        self._add_configuration(index, disks)
         self._founding = self._history[0][1] if from_founding else None
         if (was_voter or self._is_founder) and not self.votes:
             self.removed = True
@@ -144,11 +144,11 @@ class Voters:
         """Switch to the voters of the change that was applied at `index`, and note whether this node was removed."""
         was_voter = self.votes
         self.is_certain = True
-        self._count(index, change.voters)
+        self._add_configuration(index, change.voters)
         if was_voter and not self.votes:
             self.removed = True
 
-    def _count(self, index: int, disks: Mapping[str, str]) -> None:
+    def _add_configuration(self, index: int, disks: Mapping[str, str]) -> None:
         assert not self._history or index > self._history[-1][0], "a configuration is older than its predecessor"
         self._history.append((index, dict(disks)))
         own_disk = disks.get(self._node_id)

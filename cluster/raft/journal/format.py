@@ -230,7 +230,7 @@ class Tip:
                 self.next_index = index + 1
                 self.previous_term = term
             case RecordKind.METADATA:
-                self.metadata = self._check_metadata(index, term, payload)
+                self.metadata = self._decode_metadata(index, term, payload)
             case RecordKind.TRUNCATE:
                 if index > self.next_index or term > self.previous_term:
                     raise InvalidRecord(f"a cut at entry {index} of a log that ends with entry {self.next_index - 1}")
@@ -244,7 +244,7 @@ class Tip:
             case _:
                 raise InvalidRecord(f"a record of unknown kind {kind}")
 
-    def _check_metadata(self, commit_index: int, term: int, payload: bytes) -> Metadata:
+    def _decode_metadata(self, commit_index: int, term: int, payload: bytes) -> Metadata:
         """Decode a `METADATA` record. Raise InvalidRecord if it lowers the term, or changes the vote within a term."""
         try:
             metadata = Metadata(term, payload.decode() or None, commit_index)
@@ -291,7 +291,7 @@ class Replay:
             else:
                 self.base_term = term
             return
-        self.note_highest()
+        self.update_highest_index()
         tip.apply(kind, index, term, payload)
         if kind == RecordKind.TRUNCATE and self.entries:
             first_kept_index = self.entries[0][1]
@@ -307,5 +307,5 @@ class Replay:
         self.highest_index = first_index - 1
         self.is_sealed = False
 
-    def note_highest(self) -> None:
+    def update_highest_index(self) -> None:
         self.highest_index = max(self.highest_index, self.tip.next_index - 1)

@@ -18,7 +18,7 @@ from typing import Any, overload
 
 from garbagetruck.cluster.raft.errors import LogDiverged
 from garbagetruck.cluster.raft.journal.format import ENTRY, LogTuple, Metadata, Record, RecordKind
-from garbagetruck.cluster.raft.journal.recovery import missing_entries, recover
+from garbagetruck.cluster.raft.journal.recovery import missing_entries_error, recover
 from garbagetruck.cluster.raft.journal.writer import JournalWriter, Site
 from garbagetruck.cluster.raft.wire import MEMBERSHIP
 
@@ -80,7 +80,7 @@ class Journal:
         # that ends before the snapshot, and discard it.
         if replay.first_index > max(1, snapshot_index):
             segments.close()
-            raise missing_entries(self._site.folder, replay.first_index, snapshot_index)
+            raise missing_entries_error(self._site.folder, replay.first_index, snapshot_index)
         self._entries = replay.entries
         self._next_index = tip.next_index
         self.payload_bytes = sum(len(command) for command, index, _ in replay.entries if index > snapshot_index)
@@ -128,7 +128,7 @@ class Journal:
         self._durable_index = index  # the snapshot already holds these entries durably
         self.writer.delete_below(index - 1)
 
-    def expect_reload(self, previous: LogTuple, last: LogTuple) -> None:
+    def expect_snapshot_reload(self, previous: LogTuple, last: LogTuple) -> None:
         """Ignore the `clear` and the two calls of `add` with which pysyncobj is about to load a snapshot.
 
         The log is already aligned to that snapshot, and the entries around these two must stay.

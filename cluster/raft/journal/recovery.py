@@ -50,7 +50,7 @@ from garbagetruck.cluster.raft.journal.writer import (
     Segments,
     Site,
     begin_segment,
-    disk_errors,
+    convert_disk_errors,
     name_of,
 )
 
@@ -105,7 +105,7 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
     head_bytes = RECORD_HEAD.size
     unpack = RECORD_HEAD.unpack_from
     while offset < end:
-        at = window.at(offset, MARK_BYTES)
+        at = window.locate(offset, MARK_BYTES)
         data = window.data
         # All complete records in the buffer are parsed inline, which saves a function call for each record.
         limit = min(len(data), at + end - offset)
@@ -122,7 +122,7 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
         offset += at - first_at
         if offset >= end:
             break
-        if window.may_end_too_soon(offset, MARK_BYTES):
+        if window.needs_refill(offset, MARK_BYTES):
             continue  # the record may continue in the next window
         mark = decode_mark(data, at, offset=offset, seed=seed)
         if mark is not None and mark.chain_before == chain and mark.number == groups:
@@ -130,7 +130,7 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
             offset = offset + MARK_BYTES
             chain = mark.chain
             groups = groups + 1
-        elif not window.widen(offset):
+        elif not window.load_whole_record(offset):
             break
     return SegmentEnd(offset, chain, groups, last_group)
 
@@ -163,7 +163,7 @@ class _Window:
         self._requested_bytes = 0
         self.data = b""
 
-    def at(self, offset: int, length: int) -> int:
+    def locate(self, offset: int, length: int) -> int:
         """Return the position of the file `offset` within `data`, reading from the file if necessary.
 
         Afterwards `data` holds at least `length` bytes from that position, unless the file ends earlier.
@@ -172,11 +172,11 @@ class _Window:
             self._read(offset, WINDOW_BYTES)
         return offset - self._begin
 
-    def may_end_too_soon(self, offset: int, length: int) -> bool:
+    def needs_refill(self, offset: int, length: int) -> bool:
         """Return True if the buffer has fewer than `length` bytes at `offset`, and a read from there may get more."""
         return offset != self._begin and offset + length > self._begin + len(self.data)
 
-    def widen(self, offset: int) -> bool:
+    def load_whole_record(self, offset: int) -> bool:
         """Reload the buffer so that it holds the whole record at `offset`.
 
         Returns False if this was already tried, or if the record's length is invalid.
@@ -200,7 +200,7 @@ class _Window:
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _OpenSegment:
     """An open segment file whose header has been read and verified."""
 
     path: Path
@@ -214,7 +214,7 @@ def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
 
     Raises StorageRefused if the journal is unsafe to use, and DiskFailed.
     """
-    with ExitStack() as opened, disk_errors("reading", site.folder):
+    with ExitStack() as opened, convert_disk_errors("reading", site.folder):
         try:
             if site.disk.make_folder(site.folder):
                 site.disk.sync_folder(site.folder.parent)
@@ -222,7 +222,7 @@ def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
             raise JournalDamaged(site.folder, "it is a file, and should be a folder of segments") from error
         names = site.disk.names(site.folder)
         found = _open_segments(site, names, opened)
-        replay, sealed, end = _read_all(found, keep_from)
+        replay, sealed, end = _replay_all_segments(found, keep_from)
         # Nothing is changed until everything has been verified.
         for name in names:
             if name.endswith(UNFINISHED):
@@ -233,7 +233,7 @@ def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
             return replay, Segments(site, tip=replay.tip, sealed=sealed, active=begin_segment(site, header, replay.tip))
         _cut(found[-1], end, replay, site.owner)
     last = found[-1]
-    with disk_errors("opening", last.path):
+    with convert_disk_errors("opening", last.path):
         file = site.disk.open(last.path)
         segment = Segment(last.path, last.header.sequence, end.offset, replay.highest_index)
         active = Active(segment, file, last.seed, end.chain, end.groups, file.size())
@@ -245,11 +245,11 @@ def read(site: Site, *, keep_from: int) -> Replay:
 
     `keep_from` and the exceptions are the same as for `recover`.
     """
-    with ExitStack() as opened, disk_errors("reading", site.folder):
-        return _read_all(_open_segments(site, site.disk.names(site.folder), opened), keep_from)[0]
+    with ExitStack() as opened, convert_disk_errors("reading", site.folder):
+        return _replay_all_segments(_open_segments(site, site.disk.names(site.folder), opened), keep_from)[0]
 
 
-def missing_entries(folder: Path, first_index: int, snapshot_index: int) -> JournalDamaged:
+def missing_entries_error(folder: Path, first_index: int, snapshot_index: int) -> JournalDamaged:
     """Build the error for a gap between the snapshot and the journal's first entry.
 
     A `snapshot_index` of 0 means that there is no snapshot.
@@ -263,29 +263,31 @@ def missing_entries(folder: Path, first_index: int, snapshot_index: int) -> Jour
     return JournalDamaged(folder, f"it begins with entry {first_index}, and {problem}")
 
 
-def _open_segments(site: Site, names: Sequence[str], opened: ExitStack) -> list[_Found]:
+def _open_segments(site: Site, names: Sequence[str], opened: ExitStack) -> list[_OpenSegment]:
     """Open all segment files in order, and verify their headers. The exit stack `opened` closes the files."""
-    found: list[_Found] = []
+    found: list[_OpenSegment] = []
     for name in names:
         if name.endswith(SUFFIX):
             file = site.disk.open(site.folder / name)
             opened.callback(file.close)
             found.append(_read_header(file, site.owner))
-    _check_order(site.folder, found)
+    _check_segment_sequence(site.folder, found)
     return found
 
 
-def _read_all(found: Sequence[_Found], keep_from: int) -> tuple[Replay, list[Segment], SegmentEnd | None]:
+def _replay_all_segments(
+    found: Sequence[_OpenSegment], keep_from: int
+) -> tuple[Replay, list[Segment], SegmentEnd | None]:
     """Replay all segments. Return the log, the completed segments, and the end of the last segment if there is one."""
     if not found:
         return Replay(Tip(), keep_from), [], None
     first = found[0].header
     replay = Replay(Tip(next_index=first.first_index, previous_term=first.previous_term), keep_from)
-    sealed = [_read_sealed(each, successor.header, replay) for each, successor in pairwise(found)]
-    return replay, sealed, _read_last(found[-1], replay)
+    sealed = [_replay_sealed_segment(each, successor.header, replay) for each, successor in pairwise(found)]
+    return replay, sealed, _replay_last_segment(found[-1], replay)
 
 
-def _read_header(file: DiskFile, owner: Owner) -> _Found:
+def _read_header(file: DiskFile, owner: Owner) -> _OpenSegment:
     path = file.path
     try:
         header, seed = decode_header(file.read(HEADER_BYTES, 0))
@@ -301,10 +303,10 @@ def _read_header(file: DiskFile, owner: Owner) -> _Found:
             found=f"cluster {header.cluster_id}, disk {header.disk_id}",
             expected=f"cluster {owner.cluster_id}, disk {owner.disk_id}",
         )
-    return _Found(path, file, header, seed)
+    return _OpenSegment(path, file, header, seed)
 
 
-def _check_order(folder: Path, found: Sequence[_Found]) -> None:
+def _check_segment_sequence(folder: Path, found: Sequence[_OpenSegment]) -> None:
     for one, other in pairwise(found):
         if other.header.sequence != one.header.sequence + 1:
             raise JournalDamaged(folder, f"segment {one.header.sequence + 1} is missing, before {other.path.name}")
@@ -312,9 +314,9 @@ def _check_order(folder: Path, found: Sequence[_Found]) -> None:
         raise JournalDamaged(found[0].path, "it is the first segment, and does not begin with the first entry", 0)
 
 
-def _read_sealed(found: _Found, successor: SegmentHeader, replay: Replay) -> Segment:
+def _replay_sealed_segment(found: _OpenSegment, successor: SegmentHeader, replay: Replay) -> Segment:
     """Replay a completed segment, and check that it ends exactly where the next segment's header says."""
-    end = _read(found, replay, until=successor.previous_end)
+    end = _replay_segment(found, replay, until=successor.previous_end)
     if (end.offset, end.chain) != (successor.previous_end, successor.previous_chain):
         raise JournalDamaged(found.path, "a record is not what was written, and more was written after it", end.offset)
     if (replay.tip.next_index, replay.tip.previous_term) != (successor.first_index, successor.previous_term):
@@ -325,9 +327,9 @@ def _read_sealed(found: _Found, successor: SegmentHeader, replay: Replay) -> Seg
     return Segment(found.path, found.header.sequence, end.offset, replay.highest_index)
 
 
-def _read_last(found: _Found, replay: Replay) -> SegmentEnd:
+def _replay_last_segment(found: _OpenSegment, replay: Replay) -> SegmentEnd:
     """Replay the newest segment. An incomplete last write is accepted; any other defect raises JournalDamaged."""
-    end = _read(found, replay)
+    end = _replay_segment(found, replay)
     if end.offset <= HEADER_BYTES + MARK_BYTES:
         # This cannot be a torn write, because the first record is synced before the file gets its final name.
         raise JournalDamaged(found.path, "its first record is not what was written", HEADER_BYTES)
@@ -346,7 +348,7 @@ def _read_last(found: _Found, replay: Replay) -> SegmentEnd:
     return end
 
 
-def _cut(found: _Found, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
+def _cut(found: _OpenSegment, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
     """Truncate an incomplete write at the end of the last segment, then rewrite the last group and sync the file."""
     if not scan_remainder(found.file, end, found.seed).is_empty:
         _log.warning(
@@ -363,12 +365,12 @@ def _cut(found: _Found, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
     found.file.sync_all()
 
 
-def _read(found: _Found, replay: Replay, *, until: int | None = None) -> SegmentEnd:
+def _replay_segment(found: _OpenSegment, replay: Replay, *, until: int | None = None) -> SegmentEnd:
     """Apply a segment's records to `replay`, and return the position at which the valid records end."""
     replay.begin_segment(found.header.first_index)
     try:
         end = read_records(found.file, found.seed, replay.apply, until=until)
     except InvalidRecord as error:
         raise JournalDamaged(found.path, f"its records contradict each other: {error}") from error
-    replay.note_highest()
+    replay.update_highest_index()
     return end

@@ -102,7 +102,7 @@ def first_record(metadata: Metadata) -> Record:
 
 
 @contextmanager
-def disk_errors(doing: str, path: Path) -> Iterator[None]:
+def convert_disk_errors(doing: str, path: Path) -> Iterator[None]:
     """Turn an OSError into a DiskFailed that names the action and the path."""
     try:
         yield
@@ -136,7 +136,7 @@ class Segments:
         data, chain = encode_group(
             records, number=active.groups, offset=segment.end, chain=active.chain, seed=active.seed
         )
-        with disk_errors("writing to", segment.path):
+        with convert_disk_errors("writing to", segment.path):
             if segment.end + len(data) > active.allocated:
                 active.allocated = max(self._site.segment_bytes, segment.end + len(data))
                 active.file.allocate(active.allocated)
@@ -153,14 +153,14 @@ class Segments:
     def delete_below(self, index: int) -> None:
         """Delete the segments that hold only entries below `index`. Raises DiskFailed."""
         while self._sealed and self._sealed[0].highest_index < index:
-            with disk_errors("deleting", self._sealed[0].path):
+            with convert_disk_errors("deleting", self._sealed[0].path):
                 self._site.disk.unlink(self._sealed[0].path)
                 self._site.disk.sync_folder(self._site.folder)
             del self._sealed[0]
 
     def free_bytes(self) -> int:
         """Return the free space on the journal's file system. Raises DiskFailed."""
-        with disk_errors("asking for the free space of", self._site.folder):
+        with convert_disk_errors("asking for the free space of", self._site.folder):
             return self._site.disk.free_bytes(self._site.folder)
 
     def close(self) -> None:
@@ -185,7 +185,7 @@ class Segments:
         data, _ = encode_group(
             [seal], number=former.groups, offset=former.segment.end, chain=former.chain, seed=former.seed
         )
-        with disk_errors("sealing", former.segment.path):
+        with convert_disk_errors("sealing", former.segment.path):
             former.file.write(data, former.segment.end)
             former.file.truncate(former.segment.end + len(data))
             former.file.sync_all()
@@ -203,7 +203,7 @@ def begin_segment(site: Site, header: SegmentHeader, tip: Tip) -> Active:
     unfinished = path.with_name(path.name + UNFINISHED)
     end = HEADER_BYTES + len(group)
     allocated = max(site.segment_bytes, end)
-    with disk_errors("beginning", path):
+    with convert_disk_errors("beginning", path):
         file = site.disk.create(unfinished)
         try:
             file.allocate(allocated)
@@ -295,25 +295,25 @@ class JournalWriter:
         self._put_bytes += len(record.payload)
         self.put_count += 1
         self._waiting.append(record)
-        self._notify()
+        self._wake_writer()
         return self.put_count
 
     def delete_below(self, index: int) -> None:
         """Schedule the deletion of all segment files that contain only entries below `index`."""
         self._deletions.append(index)
-        self._notify()
+        self._wake_writer()
 
     def measure_space(self) -> None:
         """Ask the writer's thread to measure the free disk space and update `free_bytes`."""
         self._measure = True
-        self._notify()
+        self._wake_writer()
 
     def wait_durable(self, number: int) -> None:
         """Write pending records on the calling thread until record `number` is durable. Re-raises any write error."""
         while self.durable < number:
             self.write_waiting()
 
-    def _notify(self) -> None:
+    def _wake_writer(self) -> None:
         """Wake the writer's thread, unless a wake-up is already pending.
 
         Call this after queuing the work, so that a pending wake-up covers that work too.

@@ -64,7 +64,7 @@ COMMAND = b"\1"
 """The placeholder for a command whose effect is in the snapshot. It equals pysyncobj's no-op."""
 
 
-def last_entries(header: SnapshotHeader) -> tuple[LogTuple, LogTuple]:
+def placeholder_entries(header: SnapshotHeader) -> tuple[LogTuple, LogTuple]:
     """Return placeholder log entries for the last two indexes that a snapshot covers."""
     return (COMMAND, header.index - 1, header.previous_term), (COMMAND, header.index, header.term)
 

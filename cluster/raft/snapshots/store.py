@@ -22,7 +22,7 @@ from garbagetruck.cluster.raft.errors import (
     StateTooNew,
     StorageRefused,
 )
-from garbagetruck.cluster.raft.journal.writer import disk_errors
+from garbagetruck.cluster.raft.journal.writer import convert_disk_errors
 from garbagetruck.cluster.raft.snapshots.format import (
     CHUNK_BYTES_MAX,
     HEADER_BYTES,
@@ -67,12 +67,12 @@ class SnapshotStore:
         """Verify the newest snapshot, and delete unfinished files. Raises StorageRefused before changing anything."""
         found = self.find()
         newest = self.load(found[0], lambda _: None)[0] if found else None
-        self.continue_with(newest)
+        self.set_newest_and_clean_up(newest)
         return newest
 
     def find(self) -> list[Path]:
         """Return the paths of the snapshot files, newest first. Creates the folder if it is missing."""
-        with disk_errors("reading", self._folder):
+        with convert_disk_errors("reading", self._folder):
             if self._disk.make_folder(self._folder):
                 self._disk.sync_folder(self._folder.parent)
             names = self._disk.names(self._folder)
@@ -84,8 +84,8 @@ class SnapshotStore:
         `decode` must raise SnapshotUnfit for an invalid state. This method raises StorageRefused, whose subclass
         SnapshotTooNew means that the file is intact but needs a newer version.
         """
-        with disk_errors("reading", path), closing(self._disk.open(path)) as file:
-            header, _ = self._open_header(file)
+        with convert_disk_errors("reading", path), closing(self._disk.open(path)) as file:
+            header, _ = self._read_header(file)
             name = name_of(header)
             if path.name != name:
                 raise SnapshotDamaged(path, f"by its header its name is {name}")
@@ -106,17 +106,17 @@ class SnapshotStore:
                 damaged.append(error)
         return None, None, damaged
 
-    def continue_with(self, newest: SnapshotHeader | None) -> None:
+    def set_newest_and_clean_up(self, newest: SnapshotHeader | None) -> None:
         """Record the loaded snapshot `newest` as the current one, and clean up the folder.
 
         Any newer files must be damaged, and are renamed to `*.damaged`. Unfinished files are deleted, and so are all
         older snapshots except one.
         """
-        with disk_errors("clearing", self._folder):
+        with convert_disk_errors("clearing", self._folder):
             found = self.find()
             self._disk.sync_folder(self._folder)  # the newest file's name may not be durable yet
             older = [path for path in found if newest is not None and path.name < name_of(newest)]
-            previous = self._header_of(older)
+            previous = self._read_first_header(older)
             self.newest = newest
             self._previous = previous
             for path in found:
@@ -128,7 +128,7 @@ class SnapshotStore:
                 if name.endswith(UNFINISHED):
                     self._disk.unlink(self._folder / name)
 
-    def begin_unless_newer(self, header: SnapshotHeader) -> "SnapshotWriter | None":
+    def create_writer_if_newer(self, header: SnapshotHeader) -> "SnapshotWriter | None":
         """Start writing a snapshot file, or return None if the store already has a snapshot at this or a later
         index.
         """
@@ -141,7 +141,7 @@ class SnapshotStore:
         newest = self.newest
         assert newest is not None
         path = self._folder / name_of(newest)
-        with disk_errors("opening", path):
+        with convert_disk_errors("opening", path):
             return newest, self._disk.open(path)
 
     def begin(self, header: SnapshotHeader) -> "SnapshotWriter":
@@ -149,16 +149,16 @@ class SnapshotStore:
         assert header.cluster_id == self._cluster_id
         assert self.newest is None or header.index > self.newest.index, "an older snapshot in the place of a newer"
         path = self._folder / (name_of(header) + UNFINISHED)
-        with disk_errors("beginning", path):
+        with convert_disk_errors("beginning", path):
             return SnapshotWriter(self, header, self._disk.create(path))
 
-    def receive(self, snapshot_id: str) -> DiskFile:
+    def create_incoming_file(self, snapshot_id: str) -> DiskFile:
         """Create a temporary file for a snapshot that another node sends.
 
         Afterwards, either `verify` and `finish` the file, or `abandon` it.
         """
         path = self._folder / f"{RECEIVED}{snapshot_id}{UNFINISHED}"
-        with disk_errors("beginning", path):
+        with convert_disk_errors("beginning", path):
             return self._disk.create(path)
 
     def verify(self, file: DiskFile, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:
@@ -166,7 +166,7 @@ class SnapshotStore:
 
         Unlike `load`, this does not check the file's name, so it also works for a temporary file.
         """
-        header, seed = self._open_header(file)
+        header, seed = self._read_header(file)
         chunks = read_chunks(file, seed)
         try:
             state = decode(chunks)
@@ -186,7 +186,7 @@ class SnapshotStore:
         former = self.newest
         if former is not None and header.index <= former.index:
             return False
-        with disk_errors("finishing", unfinished):
+        with convert_disk_errors("finishing", unfinished):
             self._disk.rename(unfinished, self._folder / name_of(header))
             self._disk.sync_folder(self._folder)
             self.newest = header
@@ -202,7 +202,7 @@ class SnapshotStore:
 
         If the store has a snapshot at this or a later index by now, delete the file and return False.
         """
-        with disk_errors("finishing", file.path):
+        with convert_disk_errors("finishing", file.path):
             file.sync_all()
             file.close()
             adopted = self.adopt(header, file.path)
@@ -212,23 +212,23 @@ class SnapshotStore:
 
     def abandon(self, file: DiskFile) -> None:
         """Close and delete an unfinished file."""
-        with disk_errors("deleting", file.path):
+        with convert_disk_errors("deleting", file.path):
             file.close()
             self._disk.unlink(file.path)
 
-    def _header_of(self, older: Sequence[Path]) -> SnapshotHeader | None:
+    def _read_first_header(self, older: Sequence[Path]) -> SnapshotHeader | None:
         """Return the header of the first file in `older`, or None if the list is empty or that header is invalid."""
         if not older:
             return None
         file = self._disk.open(older[0])
         try:
-            return self._open_header(file)[0]
+            return self._read_header(file)[0]
         except StorageRefused:
             return None
         finally:
             file.close()
 
-    def _open_header(self, file: DiskFile) -> tuple[SnapshotHeader, int]:
+    def _read_header(self, file: DiskFile) -> tuple[SnapshotHeader, int]:
         header, seed = decode_header(file.path, file.read(HEADER_BYTES, 0))
         if header.cluster_id != self._cluster_id:
             raise JournalForeign(
@@ -246,13 +246,13 @@ class SnapshotWriter:
         self._file = file
         self._framing = Framing(header)
         self._end = 0
-        self._put(self._framing.page)
+        self._append_bytes(self._framing.page)
 
     def write(self, chunk: bytes) -> None:
         """Append and sync a chunk of 1 to CHUNK_BYTES_MAX bytes."""
         assert 0 < len(chunk) <= CHUNK_BYTES_MAX
-        self._put(self._framing.frame(chunk))
-        with disk_errors("writing to", self._file.path):
+        self._append_bytes(self._framing.frame(chunk))
+        with convert_disk_errors("writing to", self._file.path):
             self._file.sync()  # one large sync at the end would delay the journal's syncs
 
     def finish(self) -> bool:
@@ -260,14 +260,14 @@ class SnapshotWriter:
 
         If the store has a snapshot at this or a later index by now, delete the file and return False.
         """
-        self._put(self._framing.frame(b""))
+        self._append_bytes(self._framing.frame(b""))
         return self._store.finish(self._header, self._file)
 
     def abandon(self) -> None:
         self._store.abandon(self._file)
 
-    def _put(self, data: bytes) -> None:
-        with disk_errors("writing to", self._file.path):
+    def _append_bytes(self, data: bytes) -> None:
+        with convert_disk_errors("writing to", self._file.path):
             self._file.write(data, self._end)
         self._end += len(data)
 
@@ -276,6 +276,6 @@ def name_of(header: SnapshotHeader) -> str:
     return f"{header.index:020d}{SUFFIX}"
 
 
-def index_of(path: Path) -> int:
+def parse_snapshot_index(path: Path) -> int:
     """Return the log index that is encoded in a snapshot's file name."""
     return int(path.name.removesuffix(SUFFIX))

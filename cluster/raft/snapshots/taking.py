@@ -73,8 +73,8 @@ class SnapshotSchedule:
         self._begin = begin
         self._under_way = False
         self._wanted = False
-        self._growth_threshold = self._draw()
-        self._interval_ms = self._draw_interval_ms()
+        self._growth_threshold = self._random_growth_threshold()
+        self._interval_ms = self._random_interval_ms()
         self._bytes_before = 0
         """The journal's `payload_bytes` when the last snapshot began."""
         self._taken_ns = monotonic_ns()
@@ -107,9 +107,9 @@ class SnapshotSchedule:
     def turn(self, applied_index: int) -> None:
         """Compact the log if that is allowed, and start a snapshot if one is due. Call this before every Raft tick."""
         self._compact_if_allowed()
-        if self._waiting and not self._under_way and self._is_newest(applied_index):
-            self._answer(self._waiting)
-        if self._under_way or not self._voters.is_certain or not self._is_due(applied_index):
+        if self._waiting and not self._under_way and self._is_snapshot_up_to_date(applied_index):
+            self._resolve_futures(self._waiting)
+        if self._under_way or not self._voters.is_certain or not self._is_snapshot_due(applied_index):
             return
         self._under_way = True
         self._wanted = False
@@ -117,11 +117,11 @@ class SnapshotSchedule:
         self._waiting = []
         self._begin()
 
-    def _is_newest(self, applied_index: int) -> bool:
+    def _is_snapshot_up_to_date(self, applied_index: int) -> bool:
         """Return True if the newest snapshot covers all applied entries."""
         return self._store.newest is not None and self._store.newest.index >= applied_index
 
-    def _answer(self, waiting: "list[Future[SnapshotHeader | None]]") -> None:
+    def _resolve_futures(self, waiting: "list[Future[SnapshotHeader | None]]") -> None:
         for each in waiting:
             if each.set_running_or_notify_cancel():
                 each.set_result(self._store.newest)
@@ -139,7 +139,7 @@ class SnapshotSchedule:
         self._compact_before_index = None
         self._compaction.forget_before(index)
 
-    def _is_due(self, applied_index: int) -> bool:
+    def _is_snapshot_due(self, applied_index: int) -> bool:
         settings = self._settings
         newest = self._store.newest
         snapshot_index = 0 if newest is None else newest.index
@@ -150,9 +150,9 @@ class SnapshotSchedule:
             return False
         if self._wanted or growth >= self._growth_threshold:
             return True
-        return growth >= IDLE_SHARE * self._growth_threshold and self._age_ms() >= self._interval_ms
+        return growth >= IDLE_SHARE * self._growth_threshold and self._last_snapshot_age_ms() >= self._interval_ms
 
-    def _age_ms(self) -> int:
+    def _last_snapshot_age_ms(self) -> int:
         return (self._monotonic_ns() - self._taken_ns) // NS_PER_MS
 
     def describe(self, index: int) -> SnapshotHeader | None:
@@ -180,8 +180,8 @@ class SnapshotSchedule:
     def taken(self, header: SnapshotHeader) -> None:
         """Record that a snapshot is durable, and allow the log to be compacted up to the previous snapshot."""
         self.dropped()
-        self._growth_threshold = self._draw()
-        self._interval_ms = self._draw_interval_ms()
+        self._growth_threshold = self._random_growth_threshold()
+        self._interval_ms = self._random_interval_ms()
         self._compact_before_index = self._store.keep_from
         self._compact_if_allowed()
         self._voters.forget_before(header.index)
@@ -190,13 +190,13 @@ class SnapshotSchedule:
     def dropped(self) -> None:
         """End the current snapshot attempt, successful or not, and notify the callers that are waiting for it."""
         self._under_way = False
-        self._answer(self._asked)
+        self._resolve_futures(self._asked)
         self._taken_ns = self._monotonic_ns()
 
-    def _draw(self) -> float:
+    def _random_growth_threshold(self) -> float:
         return 1.0 - SPREAD * self._random.random()
 
-    def _draw_interval_ms(self) -> int:
+    def _random_interval_ms(self) -> int:
         return int(self._settings.snapshot_interval_ms * (1.0 + INTERVAL_SPREAD * self._random.random()))
 
 
@@ -214,7 +214,7 @@ async def write_capture(
             header = await describe(capture.index)
             if header is None:
                 return None
-            writer = await asyncio.wrap_future(submit(store.begin_unless_newer, header))
+            writer = await asyncio.wrap_future(submit(store.create_writer_if_newer, header))
             if writer is None:
                 return None
             try:

@@ -28,7 +28,7 @@ from typing_extensions import override
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.disk import DiskFile
 from garbagetruck.cluster.raft.errors import SnapshotDamaged, SnapshotTooNew, StorageRefused
-from garbagetruck.cluster.raft.journal.writer import disk_errors
+from garbagetruck.cluster.raft.journal.writer import convert_disk_errors
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.network import Refusals
 from garbagetruck.cluster.raft.pysyncobj import Consensus
@@ -37,7 +37,7 @@ from garbagetruck.cluster.raft.snapshots.format import (
     Background,
     Restored,
     SnapshotHeader,
-    last_entries,
+    placeholder_entries,
 )
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.transport import GuardedTransport, SnapshotListener
@@ -62,7 +62,7 @@ class _Incoming:
     writing: bool = False
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         return self.received == self.offer.size_bytes
 
 
@@ -90,14 +90,14 @@ class Receiver:
         self.unfit: dict[str, str] = {}
         """The last received snapshot that failed verification, as {snapshot id: reason}. It has at most one item."""
 
-    def offered(self, offer: SnapshotOffer) -> int | None:
+    def on_offer(self, offer: SnapshotOffer) -> int | None:
         """Handle the leader's offer of a snapshot.
 
         Return the offset to request next, or None if no data is needed now.
         """
         incoming = self._incoming
         if incoming is not None and incoming.offer.snapshot_id != offer.snapshot_id:
-            if incoming.writing or incoming.complete:
+            if incoming.writing or incoming.is_complete:
                 return None  # the newly offered snapshot must wait until the current one's disk I/O is done
             if incoming.file is not None:
                 self._background(partial(self._store.abandon, incoming.file), lambda _: None)
@@ -107,11 +107,11 @@ class Receiver:
                 return None
             incoming = self._incoming = _Incoming(offer)
             _log.info("snapshot_coming", index=offer.index, bytes=offer.size_bytes, snapshot=offer.snapshot_id)
-        if incoming.writing or incoming.complete:
+        if incoming.writing or incoming.is_complete:
             return None
         return incoming.received
 
-    def take(self, peer_id: str, chunk: SnapshotChunk, on_written: Callable[[int], None]) -> None:
+    def on_chunk(self, peer_id: str, chunk: SnapshotChunk, on_written: Callable[[int], None]) -> None:
         """Write a received chunk in the background, then call `on_written` with the next offset to request.
 
         After the last chunk, the snapshot is verified instead. A stale or corrupt chunk is ignored.
@@ -131,24 +131,24 @@ class Receiver:
         incoming.writing = True
 
         def write() -> DiskFile:
-            file = incoming.file or self._store.receive(incoming.offer.snapshot_id)
-            with disk_errors("writing to", file.path):
+            file = incoming.file or self._store.create_incoming_file(incoming.offer.snapshot_id)
+            with convert_disk_errors("writing to", file.path):
                 file.write(chunk.content, chunk.offset)
                 file.sync()
             return file
 
-        def written(file: DiskFile) -> None:
+        def on_chunk_written(file: DiskFile) -> None:
             incoming.file = file
             incoming.writing = False
             incoming.received += len(chunk.content)
-            if incoming.complete:
-                self._finish(incoming, file)
+            if incoming.is_complete:
+                self._verify_and_store(incoming, file)
             else:
                 on_written(incoming.received)
 
-        self._background(write, written)
+        self._background(write, on_chunk_written)
 
-    def _finish(self, incoming: _Incoming, file: DiskFile) -> None:
+    def _verify_and_store(self, incoming: _Incoming, file: DiskFile) -> None:
         """Verify a completely received snapshot in the background, store it, and pass it to `on_ready`."""
         offer = incoming.offer
 
@@ -164,7 +164,7 @@ class Receiver:
                 return error
             return Restored(header, state) if self._store.finish(header, file) else None
 
-        def finished(outcome: Restored | StorageRefused | None) -> None:
+        def on_verified(outcome: Restored | StorageRefused | None) -> None:
             self._incoming = None
             if isinstance(outcome, StorageRefused):
                 why = outcome.reason if isinstance(outcome, SnapshotDamaged) else str(outcome)
@@ -173,7 +173,7 @@ class Receiver:
             elif outcome is not None:
                 self._on_ready(outcome)
 
-        self._background(finish, finished)
+        self._background(finish, on_verified)
 
 
 # -- Sending -----------------------------------------------------------------------------------------------------------
@@ -238,9 +238,9 @@ class Sender:
         """Start offering the newest snapshot to a peer, unless a transfer to that peer is already in progress."""
         if peer_id not in self._sendings:
             sending = self._sendings[peer_id] = _Sending()
-            self._background(self._store.open_newest, lambda opened: self._opened(peer_id, sending, *opened))
+            self._background(self._store.open_newest, lambda opened: self._on_file_opened(peer_id, sending, *opened))
 
-    def _opened(self, peer_id: str, sending: _Sending, header: SnapshotHeader, file: DiskFile) -> None:
+    def _on_file_opened(self, peer_id: str, sending: _Sending, header: SnapshotHeader, file: DiskFile) -> None:
         if self._sendings.get(peer_id) is not sending:
             self._background(file.close, lambda _: None)
             return
@@ -291,7 +291,7 @@ class Sender:
         assert file is not None
 
         def read() -> bytes:
-            with disk_errors("reading", file.path):
+            with convert_disk_errors("reading", file.path):
                 return file.read(length, offset)
 
         def send(content: bytes) -> None:
@@ -356,7 +356,7 @@ class SnapshotTransfer(SnapshotListener):
     def _on_ready(self, restored: Restored) -> None:
         """Install a received snapshot that is now durable, or keep it until it can be installed."""
         self._ready = restored
-        self._install()
+        self._install_if_ready()
 
     # -- The leader ----------------------------------------------------------------------------------------------------
 
@@ -372,7 +372,7 @@ class SnapshotTransfer(SnapshotListener):
         if index is None or not message.success or message.next_index <= index:
             return False
         self._sender.stop(peer_id)
-        self._transport.announce_again(peer_id)
+        self._transport.resume_sending_to(peer_id)
         return True
 
     @override
@@ -386,8 +386,8 @@ class SnapshotTransfer(SnapshotListener):
         else:
             for peer_id in sorted(self._sender.peers):
                 self._sender.stop(peer_id)
-                self._transport.announce_again(peer_id)
-        self._install()
+                self._transport.resume_sending_to(peer_id)
+        self._install_if_ready()
 
     # -- Messages ------------------------------------------------------------------------------------------------------
 
@@ -405,23 +405,25 @@ class SnapshotTransfer(SnapshotListener):
         if message.term < consensus.term:
             transport.say(peer_id, wire.TermNotice(consensus.term))
             return
-        transport.follow(peer_id, message.term)
+        transport.follow_leader(peer_id, message.term)
         transport.election.heard(peer_id)
         receiver = self._receiver
         if isinstance(message, wire.SnapshotChunk):
-            receiver.take(peer_id, message, lambda offset: self._want(peer_id, message.snapshot_id, offset))
+            receiver.on_chunk(
+                peer_id, message, lambda offset: self._request_chunk(peer_id, message.snapshot_id, offset)
+            )
         elif message.index <= consensus.applied_index:
             # Applied entries match the leader's log, so the leader can continue after them.
             transport.send_when_durable(peer_id, wire.NextIndex(message.term, consensus.applied_index + 1, True, True))
         elif (reason := receiver.unfit.get(message.snapshot_id)) is not None:
             transport.send_when_durable(peer_id, wire.SnapshotUnfit(message.term, message.snapshot_id, reason))
         else:
-            offset = None if self._ready is not None else receiver.offered(message)
+            offset = None if self._ready is not None else receiver.on_offer(message)
             if offset is None:
                 offset = message.size_bytes  # this requests no data, but shows the leader that this node is alive
-            self._want(peer_id, message.snapshot_id, offset)
+            self._request_chunk(peer_id, message.snapshot_id, offset)
 
-    def _want(self, peer_id: str, snapshot_id: str, offset: int) -> None:
+    def _request_chunk(self, peer_id: str, snapshot_id: str, offset: int) -> None:
         self._transport.send_when_durable(peer_id, wire.SnapshotWanted(self._consensus.term, snapshot_id, offset))
 
     def _on_follower_message(self, peer_id: str, message: wire.SnapshotWanted | wire.SnapshotUnfit) -> None:
@@ -440,7 +442,7 @@ class SnapshotTransfer(SnapshotListener):
 
     # -- The follower's log --------------------------------------------------------------------------------------------
 
-    def _install(self) -> None:
+    def _install_if_ready(self) -> None:
         """Install the received snapshot, if there is one and this node has a leader to send the acknowledgement to."""
         restored = self._ready
         consensus = self._consensus
@@ -454,6 +456,6 @@ class SnapshotTransfer(SnapshotListener):
         if leader is None or consensus.role is not Role.FOLLOWER:
             return
         self._ready = None
-        consensus.journal.align(*last_entries(header), keep_from=self._store.keep_from)
+        consensus.journal.align(*placeholder_entries(header), keep_from=self._store.keep_from)
         self._on_restored(restored)
-        self._transport.install_verified(leader, header)
+        self._transport.install_verified_snapshot(leader, header)
