@@ -1,1 +1,1 @@
-"""The `garbagetruck` command line: it talks to the API through the client and starts nodes."""
+"""The `garbagetruck` command line. It calls the cluster's API through the Python client, and it starts nodes."""

@@ -1,7 +1,7 @@
-"""Assembles the `garbagetruck` command.
+"""Builds the top-level `garbagetruck` command from its subcommands.
 
-Each command is imported only when it is used, and so are the client and the node: imports are most of the cost of a
-short command. The root's help imports none, because it is generated ahead into `root_help`.
+Imports take most of a short command's run time, so each subcommand, the client and the node are imported only when
+needed. The top-level help imports none of them, because its text is generated in advance and stored in `root_help`.
 """
 
 import functools
@@ -26,7 +26,7 @@ from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.conversion import spare_pydantic
-from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, examples_text
+from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, format_examples
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, note, say
 from garbagetruck.cli.root_help import ROOT_HELP
@@ -61,19 +61,23 @@ COMMAND_GROUPS = {
     },
     "Commands that test GarbageTruck itself": {"bench": "bench:app", "chaos": "chaos:app"},
 }
-"""The sections of the help, and the `Typer` that declares each command or group."""
+"""The commands in each section of the top-level help. Each value locates a `Typer` app as `module:attribute`."""
 COMMANDS = {name: source for group in COMMAND_GROUPS.values() for name, source in group.items()}
-FOR_LINUX = {"up", "serve", "run", "trash", "bench", "chaos"}
-PLAIN: dict[str, Any] = {
+LINUX_ONLY_COMMANDS = {"up", "serve", "run", "trash", "bench", "chaos"}
+PLAIN_TEXT_OPTIONS: dict[str, Any] = {
     "pretty_exceptions_enable": False,
     # Plain text: help and errors are piped, searched and read over slow lines.
     "rich_markup_mode": None,
 }
 SHARED_FLAGS = {"-n", "-o", *(f"--{each}".replace("_", "-") for each in COMMON)}
-"""These take a value, and may stand before the command."""
+"""The shared flags that take a value. Users may also write these flags before the command's name."""
 SHARED_SWITCHES = {"-A", "--all-namespaces", "-y", "--yes"}
+"""The shared flags that take no value."""
 YOUNG_OBJECTS_MAX = 50_000
-"""Between two collections. With the default of 700, they would visit the large tables of a scan again and again."""
+"""The garbage collector's threshold: the number of new objects that triggers a collection.
+
+With Python's default of 700, the collector would traverse the large tables of `scan` far too often.
+"""
 SYNONYMS = {
     "acquire grant create add put register": ("lease acquire", "namespace set", "member add", "resource import"),
     "release revoke": ("lease release", "session close"),
@@ -99,12 +103,15 @@ SYNONYMS = {
     "undo undelete recover": ("trash restore", "trash list"),
     "whoami login auth": ("access who", "access token"),
 }
-"""The verbs of other tools, and the commands that they may mean. They are only hints: a guess could delete."""
-NO_LOCK = "A lease is not a lock: any number of holders can lease one resource at the same time."
+"""Maps verbs that users know from other tools to the commands that they probably want.
+
+These commands are only suggested and never run, because a wrong guess could delete data.
+"""
+NOT_A_LOCK_HINT = "A lease is not a lock: any number of holders can lease one resource at the same time."
 
 
 class LazyCommands(UserDict[str, Any]):
-    """A group's commands, each of which is built at its first use."""
+    """A mapping from names to commands, which builds each command only when it is looked up."""
 
     def __init__(self, names: Iterable[str], build: Callable[[str], Any]) -> None:
         super().__init__(dict.fromkeys(names))
@@ -116,45 +123,58 @@ class LazyCommands(UserDict[str, Any]):
 
 
 @functools.cache
-def _load(name: str) -> Any:
+def _load_command(name: str) -> Any:
+    """Import and return the top-level command, or group of commands, with this name."""
     module, _, attribute = COMMANDS[name].partition(":")
     source = getattr(import_module(f"garbagetruck.cli.commands.{module}"), attribute)
     parts = [source, *(each.typer_instance for each in source.registered_groups)]
     declared = {each.name: each for part in parts for each in part.registered_commands}
-    commands = LazyCommands(declared, functools.cache(lambda each: _built(declared[each])))
+    commands = LazyCommands(declared, functools.cache(lambda each: _build_command(declared[each])))
     if source.info.name != name:
         return commands[name]
     group = TyperGroup(name=name, help=source.info.help, no_args_is_help=True, rich_markup_mode=None)
-    group.commands, group.short_help = commands, summary_of(source.info.help)
+    group.commands = commands
+    group.short_help = summary_of(source.info.help)
     return group
 
 
-def _built(declared: CommandInfo) -> Any:
-    alone = typer.Typer(add_completion=False, **PLAIN)
-    alone.registered_commands.append(declared)
-    command = typer.main.get_command(alone)
-    command.callback = command.callback and _in_typers_terms()(command.callback)
-    command.short_help = summary_of(command.help or "")  # typer would cut it to one line
+def _build_command(declared: CommandInfo) -> Any:
+    """Build the runnable command for a typer declaration, and tidy up its help text."""
+    single_command_app = typer.Typer(add_completion=False, **PLAIN_TEXT_OPTIONS)
+    single_command_app.registered_commands.append(declared)
+    command = typer.main.get_command(single_command_app)
+    if command.callback:
+        command.callback = _convert_to_typer_errors()(command.callback)
+    command.short_help = summary_of(command.help or "")  # typer would truncate the summary to one line
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
-            parameter.show_envvar = False  # the root's help gives the rule once
+            parameter.show_envvar = False  # the top-level help explains how the variables are named
             if not (parameter.metavar or parameter.is_flag or isinstance(parameter.default, Enum)):
-                parameter.metavar = max(parameter.opts, key=len).rpartition("-")[2].upper()  # in place of `<str>`
+                # Show the flag's last word as the placeholder for its value, instead of typer's `<str>`.
+                longest_flag = max(parameter.opts, key=len)
+                parameter.metavar = longest_flag.rpartition("-")[2].upper()
         else:
-            _describe_argument(parameter)
+            _customize_argument_help(parameter)
     return command
 
 
-def _describe_argument(argument: Any) -> None:
-    """Write `[PATH...]`, as the manual does. Newer versions of typer write `[[PATH]...]... <list[str]>`."""
+def _customize_argument_help(argument: Any) -> None:
+    """Make the help show a positional argument in the manual's style, such as `[PATH...]`.
+
+    Newer versions of typer would show `[[PATH]...]... <list[str]>`.
+    """
     name = argument.metavar.strip("[].") + ("..." if argument.nargs == -1 else "")
     argument.get_usage_pieces = lambda _: [name if argument.required else f"[{name}]"]
-    argument.get_help_record = lambda _: (name, argument.help or "")  # a newer click erases it in typer 0.20
+    # With typer 0.20, newer versions of click would omit the argument from the help.
+    argument.get_help_record = lambda _: (name, argument.help or "")
 
 
 @contextmanager
-def _in_typers_terms() -> Iterator[None]:
-    """Wraps each command, because only there does typer know whose usage to print."""
+def _convert_to_typer_errors() -> Iterator[None]:
+    """Convert `UsageError` and `KeyboardInterrupt` into typer's exceptions.
+
+    This wraps each command separately, so that typer prints the usage of the command that failed.
+    """
     try:
         yield
     except UsageError as error:
@@ -164,13 +184,16 @@ def _in_typers_terms() -> Iterator[None]:
 
 
 def summary_of(help_text: str) -> str:
-    """Return the first sentence."""
+    """Return the first sentence of a help text."""
     return re.split(r"(?<=\.) ", " ".join(help_text.split()), maxsplit=1)[0]
 
 
 @contextmanager
-def _printable_errors() -> Iterator[None]:
-    """Typer prints usage errors itself, with the arguments in them. It raises a group's help as one, too."""
+def _sanitize_usage_errors() -> Iterator[None]:
+    """Escape control characters and hide tickets in usage errors, before typer prints them.
+
+    Usage errors quote the user's arguments. typer also raises a group's help text as an error, which is left unchanged.
+    """
     try:
         yield
     except Exception as error:
@@ -179,7 +202,7 @@ def _printable_errors() -> Iterator[None]:
         raise
 
 
-def _flag_with_several_values(command: Any, words: list[str]) -> str:
+def _find_flag_with_several_values(command: Any, words: list[str]) -> str:
     """Return a repeatable flag that is followed by two values, as in `--root /a /b`, or "" if there is none."""
     repeatable = {flag for each in command.params if each.multiple for flag in each.opts}
     for flag, second_value in zip(words, words[2:], strict=False):
@@ -189,10 +212,12 @@ def _flag_with_several_values(command: Any, words: list[str]) -> str:
 
 
 class Root(TyperGroup):
+    """The top-level command group. It loads subcommands lazily, and adds hints to usage errors."""
+
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
         own = self.commands
-        self.commands = LazyCommands(COMMANDS, _load)
+        self.commands = LazyCommands(COMMANDS, _load_command)
         self.commands.update(own)
 
     @override
@@ -208,49 +233,49 @@ class Root(TyperGroup):
 
     @override
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Move shared flags behind the command, which declares them."""
+        """Parse the arguments, after moving any shared flags behind the name of the subcommand that declares them."""
         if args[:1] == ["help"]:
             args = [*args[1:], "--help"]
-        path, flags, rest = self._split(args)
+        path, flags, rest = self._split_arguments(args)
         if path == ["leader"] and not rest:
             path.append("get")
-        if isinstance(self._find(path), TyperGroup) and "--" not in rest:
-            flags = []  # nothing will run: report the missing command, not its flags
+        if isinstance(self._find_command(path), TyperGroup) and "--" not in rest:
+            flags = []  # no subcommand is named, so typer should report that instead of unknown flags
         for depth in range(len(path) + 1):
-            for parameter in self._find(path[:depth]).get_params(ctx):
+            for parameter in self._find_command(path[:depth]).get_params(ctx):
                 spare_pydantic(parameter)
         ctx.meta["typed"] = path, rest
-        with _printable_errors():
+        with _sanitize_usage_errors():
             return super().parse_args(ctx, [*path, *flags, *rest])
 
     @override
     def invoke(self, ctx: Any) -> Any:
-        """Add a hint to the usage errors that newcomers meet."""
+        """Run the subcommand, and add a hint to common usage errors."""
         path, rest = ctx.meta["typed"]
-        if not IS_LINUX and FOR_LINUX.intersection(path[:1]) and not {"-h", "--help"}.intersection(rest):
+        if not IS_LINUX and LINUX_ONLY_COMMANDS.intersection(path[:1]) and not {"-h", "--help"}.intersection(rest):
             fail(NEEDS_LINUX)
         try:
-            with _printable_errors():
+            with _sanitize_usage_errors():
                 return super().invoke(ctx)
         except Exception as error:  # the class of usage errors differs between versions of typer
-            if hasattr(error, "show") and (hint := self._hint(error, path, rest)):
+            if hasattr(error, "show") and (hint := self._usage_error_hint(error, path, rest)):
                 error.show()
                 note(*hint.splitlines())
                 raise typer.Exit(Exit.USAGE) from error
             raise
 
-    def _find(self, path: list[str]) -> Any:
+    def _find_command(self, path: list[str]) -> Any:
         found: Any = self
         for name in path:
             found = found.commands[name]
         return found
 
-    def _split(self, args: list[str]) -> tuple[list[str], list[str], list[str]]:
-        """Return the words that name the command, the shared flags among them, and the rest."""
+    def _split_arguments(self, args: list[str]) -> tuple[list[str], list[str], list[str]]:
+        """Split the arguments into the subcommand's name, the shared flags before or within that name, and the rest."""
         path: list[str] = []
         flags: list[str] = []
         rest = list(args)
-        while rest and isinstance(group := self._find(path), TyperGroup):
+        while rest and isinstance(group := self._find_command(path), TyperGroup):
             word = rest[0]
             if word in group.commands:
                 path.append(rest.pop(0))
@@ -262,41 +287,45 @@ class Root(TyperGroup):
                 break
         return path, flags, rest
 
-    def _hint(self, error: Exception, path: list[str], rest: list[str]) -> str:
-        command = self._find(path)
+    def _usage_error_hint(self, error: Exception, path: list[str], rest: list[str]) -> str:
+        """Return a hint on how to fix a usage error, or "" if there is none."""
+        command = self._find_command(path)
         if isinstance(command, TyperGroup):
-            return self._suggest(path, rest[0]) if rest else ""
+            return self._suggest_commands(path, rest[0]) if rest else ""
         unknown = getattr(error, "option_name", "")
         if unknown in {"--exclusive", "--lock"}:
-            return NO_LOCK
+            return NOT_A_LOCK_HINT
         parameter = getattr(error, "param", None)
         if isinstance(parameter, TyperOption) and not set(parameter.opts).intersection(rest):
             variable = parameter.envvar or "_".join([ENV_PREFIX, *path, str(parameter.name)]).upper().replace("-", "_")
             if os.environ.get(str(variable)):
                 return f"Check the variable {variable}."
-        if "unexpected extra argument" in str(error) and (flag := _flag_with_several_values(command, rest)):
+        if "unexpected extra argument" in str(error) and (flag := _find_flag_with_several_values(command, rest)):
             return f"Repeat {flag} for each value."
         if "--" in rest or all(isinstance(each, TyperOption) for each in command.params):
             return ""
-        dashed = any(re.match(r"-[^-].", word) and before[:2] != "--" for before, word in pairwise(["", *rest]))
-        if dashed or not getattr(error, "possibilities", True):
+        has_dashed_argument = any(
+            re.match(r"-[^-].", word) and before[:2] != "--" for before, word in pairwise(["", *rest])
+        )
+        if has_dashed_argument or not getattr(error, "possibilities", True):
             return f"Write an argument that begins with a dash after `--`: garbagetruck {' '.join(path)} FLAGS -- -name"
         return ""
 
-    def _suggest(self, path: list[str], verb: str) -> str:
+    def _suggest_commands(self, path: list[str], verb: str) -> str:
+        """Return a hint that lists up to three commands which may be meant by an unknown verb, or ""."""
         if verb in {"lock", "unlock"}:
-            return NO_LOCK
-        meant = [each for verbs, commands in SYNONYMS.items() if verb in verbs.split() for each in commands]
-        meant.sort(key=lambda each: each.split()[:1] != path)
-        lines = [f"  garbagetruck {each:<17} {self._find(each.split()).short_help}" for each in meant[:3]]
+            return NOT_A_LOCK_HINT
+        suggestions = [each for verbs, commands in SYNONYMS.items() if verb in verbs.split() for each in commands]
+        suggestions.sort(key=lambda each: each.split()[:1] != path)
+        lines = [f"  garbagetruck {each:<17} {self._find_command(each.split()).short_help}" for each in suggestions[:3]]
         return "\n".join(["You may be looking for:", *lines]) if lines else ""
 
 
 app = typer.Typer(
     cls=Root,
     name="garbagetruck",
-    help="GarbageTruck deletes files, rows and other resources when their last lease is gone.\n\n" + NO_LOCK,
-    epilog=examples_text(
+    help="GarbageTruck deletes files, rows and other resources when their last lease is gone.\n\n" + NOT_A_LOCK_HINT,
+    epilog=format_examples(
         "garbagetruck up",
         "garbagetruck run -- python train.py",
         "garbagetruck resource explain uploads/42",
@@ -307,38 +336,38 @@ app = typer.Typer(
     "GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease acquire`.",
     no_args_is_help=True,
     context_settings={"auto_envvar_prefix": ENV_PREFIX, "help_option_names": ["-h", "--help"]},
-    **PLAIN,
+    **PLAIN_TEXT_OPTIONS,
 )
 
 
-@app.command("version", epilog=examples_text("garbagetruck version"))
+@app.command("version", epilog=format_examples("garbagetruck version"))
 def version() -> None:
     """Print the version."""
     say(__version__)
 
 
-def _version_flag(given: bool) -> None:
+def _handle_version_flag(given: bool) -> None:
     if given:
         version()
         raise typer.Exit
 
 
 @app.callback()
-def root(
+def enable_garbage_collector(
     _: Annotated[
         bool,
         typer.Option(
             "--version",
             "-V",
-            callback=_version_flag,
+            callback=_handle_version_flag,
             is_eager=True,
             allow_from_autoenv=False,
             help="Print the version.",
         ),
     ] = False,
 ) -> None:
-    """Runs when the command has been imported, and turns on the garbage collector that `main` turned off."""
+    """Re-enable the garbage collector that `main` disabled. typer calls this after importing the subcommand."""
     if not gc.isenabled():
-        gc.freeze()  # modules live to the end, so no collection needs to visit them, not even the one at exit
+        gc.freeze()  # imported modules are never freed, so exclude them from all collections, including the final one
         gc.set_threshold(YOUNG_OBJECTS_MAX)
         gc.enable()

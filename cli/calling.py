@@ -130,7 +130,7 @@ def is_cleaned_or_untracked(story: Story) -> bool:
 
 
 def describe_location(there: Invocation, verb: str) -> str:
-    """Return a sentence that names the namespace and resource that `locate_resource` found, and the command to inspect it."""
+    """Return a sentence that says where `locate_resource` found the resource, and how to inspect it."""
     explain = inline_command(there, "resource explain", there.resource)
     return f"Namespace {there.namespace} {verb} {printable(there.resource)}; see {explain}."
 

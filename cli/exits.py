@@ -1,4 +1,4 @@
-"""How a command ends: exit codes, wrong usage, and signals. `output/errors.py` maps errors to the codes."""
+"""Exit codes, usage errors and signal handling for commands. `output/errors.py` maps API errors to exit codes."""
 
 import contextlib
 import signal
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class Exit(IntEnum):
-    """Relied on by scripts; docs/reference/cli.md lists them."""
+    """The command line's exit codes. Scripts rely on them, and docs/reference/cli.md lists them."""
 
     DONE = 0
     REFUSED = 1
@@ -23,7 +23,7 @@ class Exit(IntEnum):
 
 
 class UsageError(Exception):
-    """A command was called wrongly. `app` prints this as typer prints its own errors, and exits with `Exit.USAGE`."""
+    """Invalid flags or arguments. `app` prints the error in typer's style, and exits with `Exit.USAGE`."""
 
     def __init__(self, problem: str, flag: str | None = None) -> None:
         super().__init__(problem)
@@ -35,26 +35,28 @@ NUMBERS = tuple(each for each in signal.Signals if each.name in {"SIGTERM", "SIG
 
 @contextlib.contextmanager
 def interrupted_by_termination() -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP as Ctrl-C, for commands that must stop the processes they start.
+    """Treat SIGTERM and SIGHUP like Ctrl-C, for commands that must stop their child processes before they exit.
 
-    They are raised again as SIGINT. So asyncio cancels the main task, or outside a loop Python raises
-    `KeyboardInterrupt`. An exception in the middle of the loop's work could leak a child that had just been started.
+    Both signals are re-raised as SIGINT. asyncio then cancels the main task, or Python raises `KeyboardInterrupt` if no
+    loop is running. Raising an exception directly in the signal handler could interrupt the loop just after it has
+    started a child, and leak that child.
     """
     on_interrupt = signal.getsignal(signal.SIGINT)
     if on_interrupt is signal.SIG_IGN:  # shells ignore SIGINT for background jobs
         on_interrupt = signal.default_int_handler
-    with handling(NUMBERS, _interrupt), handling([signal.SIGINT], on_interrupt):
+    with handling(NUMBERS, _raise_sigint), handling([signal.SIGINT], on_interrupt):
         yield
 
 
 @contextlib.contextmanager
 def handling(numbers: Sequence[int], handler: Any) -> Iterator[None]:
-    """Give these signals another handler while the block lasts."""
+    """Install a handler for these signals, and restore the previous handlers when the `with` block ends."""
     with contextlib.ExitStack() as stack:
         for number in numbers:
-            stack.callback(signal.signal, number, signal.signal(number, handler))
+            previous_handler = signal.signal(number, handler)
+            stack.callback(signal.signal, number, previous_handler)
         yield
 
 
-def _interrupt(_number: int, _frame: FrameType | None) -> None:
+def _raise_sigint(_number: int, _frame: FrameType | None) -> None:
     signal.raise_signal(signal.SIGINT)

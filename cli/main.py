@@ -1,6 +1,6 @@
 """The entry point of the `garbagetruck` command.
 
-It imports `app` late, so that Ctrl-C prints no traceback even during the imports.
+`app` is imported inside `main`, so that Ctrl-C during the imports prints no traceback.
 """
 
 import errno
@@ -12,28 +12,33 @@ import sys
 from garbagetruck import __version__
 from garbagetruck.cli.root_help import ROOT_HELP
 
-FAILED, INTERRUPTED = 1, 130
-"""As in `Exit`, which is not imported yet."""
-UNWRITABLE = frozenset({errno.ENOSPC, errno.EIO, errno.EBADF, errno.EDQUOT})
-"""How standard output fails when help is printed to it; for everything else see `render.say`."""
+# These two exit codes are copied from `exits.Exit`, so that this module does not have to import it.
+FAILED = 1
+INTERRUPTED = 130
+STDOUT_ERRNOS = frozenset({errno.ENOSPC, errno.EIO, errno.EBADF, errno.EDQUOT})
+"""The errors that can occur when typer prints help to stdout. `render.say` handles them for all other output."""
 FIXED_ANSWERS: dict[tuple[str, ...], str] = {
     **dict.fromkeys([("version",), ("--version",), ("-V",)], f"{__version__}\n"),
     **dict.fromkeys([("help",), ("--help",), ("-h",)], ROOT_HELP),
 }
-"""What `app` would print for these arguments. Importing typer would take three times as long as all the rest."""
+"""The precomputed output of the version and help commands, by argument list.
+
+Printing it directly avoids importing typer, which takes three times as long as the rest of the startup.
+"""
 
 
 def main() -> None:
-    """Run the command line of this process, and end it."""
+    """Run the command that this process's arguments name."""
     # gRPC would log every lost connection to standard error. The commands report what matters.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     try:
-        if (answer := FIXED_ANSWERS.get(tuple(sys.argv[1:]))) and _printed(answer):
+        answer = FIXED_ANSWERS.get(tuple(sys.argv[1:]))
+        if answer and _try_write_stdout(answer):
             return
-        gc.disable()  # imports make many objects and no garbage; `app.root` turns it on again
+        gc.disable()  # imports create many objects but no garbage; see `app.enable_garbage_collector`
         from garbagetruck.base.forking import turn_fork_handlers_off
 
-        turn_fork_handlers_off()  # before a command imports gRPC
+        turn_fork_handlers_off()  # this must happen before a command imports gRPC
         from garbagetruck.cli.app import app
 
         for stream in (sys.stdout, sys.stderr):
@@ -42,23 +47,23 @@ def main() -> None:
         app()
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)
-    except (ImportError, AttributeError, NotImplementedError) as error:  # Python lacks what the system lacks
+    except (ImportError, AttributeError, NotImplementedError) as error:  # other systems lack some of Python's APIs
         from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 
         if IS_LINUX:
             raise
         sys.exit(f"Error: {NEEDS_LINUX} ({error!r})")
     except OSError as error:
-        if error.errno not in UNWRITABLE:
+        if error.errno not in STDOUT_ERRNOS:
             raise
         sys.stderr.write(f"Error: nothing can be written to standard output: {error.strerror}\n")
-        os._exit(FAILED)  # an orderly exit would try to write what is left, and complain again
+        os._exit(FAILED)  # a normal exit would flush stdout, and report the same error again
 
 
-def _printed(text: str) -> bool:
-    """If this fails, `app` tries again and reports the failure."""
+def _try_write_stdout(text: str) -> bool:
+    """Write the text to stdout, and return True on success. After a failure, `app` retries and reports the error."""
     data = text.encode()
     try:
         return os.write(sys.stdout.fileno(), data) == len(data)
-    except (OSError, AttributeError):  # a closed standard output is None
+    except (OSError, AttributeError):  # `sys.stdout` is None if stdout is closed
         return False

@@ -1,1 +1,1 @@
-"""The flags that several commands share, and how their values are read."""
+"""The flags that several commands share, and the parsers for their values."""

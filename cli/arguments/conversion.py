@@ -1,7 +1,8 @@
-"""Converts the values of simple flags without pydantic.
+"""Converts the values of simple flags without importing pydantic.
 
-typer imports pydantic for the first value that it converts, which costs more than a call to the cluster. Texts,
-choices and flags with a parser need none of it. All other values, and every wrong choice, still go to typer.
+typer imports pydantic when it converts its first value, and that import takes longer than a call to the cluster.
+Strings, enum choices and flags with their own parser do not need pydantic. typer still converts all other values, and
+reports invalid choices.
 """
 
 from collections.abc import Callable
@@ -10,7 +11,10 @@ from typing import Any
 
 
 def spare_pydantic(parameter: Any) -> None:
-    """This uses hooks that typer does not document. A typer without them converts as it always does."""
+    """Make a typer parameter convert simple values without importing pydantic.
+
+    This relies on undocumented hooks of typer. If the installed version lacks them, the parameter is left unchanged.
+    """
     has_hooks = hasattr(parameter, "get_runtime_param") and hasattr(parameter, "type_descriptor")
     if has_hooks and "get_runtime_param" not in vars(parameter):
         conversion = _Conversion(parameter.type_descriptor, parameter.get_runtime_param)
@@ -18,9 +22,11 @@ def spare_pydantic(parameter: Any) -> None:
 
 
 class _Conversion:
-    def __init__(self, descriptor: Any, typers_own: Callable[[], Any]) -> None:
+    """A replacement for typer's converter. It handles simple values itself, and passes all others to typer."""
+
+    def __init__(self, descriptor: Any, get_typer_converter: Callable[[], Any]) -> None:
         self._descriptor = descriptor
-        self._typers_own = typers_own
+        self._get_typer_converter = get_typer_converter
 
     def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
         kind = self._descriptor.annotation
@@ -39,4 +45,4 @@ class _Conversion:
             for choice in kind:
                 if value in {choice, choice.value}:
                     return choice
-        return self._typers_own().coerce(value, param=param, ctx=ctx)
+        return self._get_typer_converter().coerce(value, param=param, ctx=ctx)

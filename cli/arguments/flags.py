@@ -1,8 +1,10 @@
 """Declares and parses the flags that several commands share, and passes them to a command as an `Invocation`.
 
-They are declared on each command, so that users can write them after its name. A flag overrides its variable, which
-typer derives from the command and the flag (`GARBAGETRUCK_LEASE_LIST_LIMIT`). The common flags have one variable
-for all commands (`GARBAGETRUCK_ENDPOINTS`).
+The shared flags are declared on every command, so that users can write them after the command's name.
+
+Each flag has an environment variable, which the flag overrides. typer derives the variable's name from the command and
+the flag (`GARBAGETRUCK_LEASE_LIST_LIMIT`). The flags in `COMMON` have one variable for all commands
+(`GARBAGETRUCK_ENDPOINTS`).
 """
 
 import dataclasses
@@ -24,12 +26,15 @@ from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.exits import Exit
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
-"""The first three nodes of `garbagetruck up`."""
+"""The API addresses of the first three nodes that `garbagetruck up` starts by default."""
 DEFAULT_TIMEOUT = "5s"
 DEFAULT_LIMIT = 100
 ENV_PREFIX = "GARBAGETRUCK"
 TOKEN_VARIABLE = f"{ENV_PREFIX}_TOKEN"
-"""No flag carries the token itself, because every user of a machine can read a process's arguments."""
+"""The environment variable that holds the access token.
+
+There is no flag for the token, because every user of a machine can read a process's arguments.
+"""
 
 
 class Output(StrEnum):
@@ -51,67 +56,67 @@ class Shape(StrEnum):
     JSON = "json"
 
 
-def duration_ms(text: str) -> int:
-    """Read a duration flag; typer shows the message as a usage error that names the flag."""
+def parse_duration_flag(text: str) -> int:
+    """Parse a duration such as `30s` into milliseconds. Raise a usage error if it is invalid."""
     try:
         return parse_duration_ms(text)
     except DurationError as error:
         raise typer.BadParameter(str(error)) from error
 
 
-def positive_duration_ms(text: str) -> int:
-    """As `duration_ms`, but refuse 0."""
-    if (value := duration_ms(text)) <= 0:
+def parse_positive_duration_flag(text: str) -> int:
+    """Parse a duration such as `30s` into milliseconds. Raise a usage error if it is invalid or zero."""
+    if (value := parse_duration_flag(text)) <= 0:
         raise typer.BadParameter(f"{text!r} is zero; write a duration longer than 0s")
     return value
 
 
-def duration(*names: str, help: str) -> Any:  # noqa: A002  # typer's own word, and typer's own type
-    """A flag that takes `30s` and gives milliseconds."""
-    return typer.Option(*names, parser=duration_ms, metavar="DURATION", help=help)
+def duration_option(*names: str, help: str) -> Any:  # noqa: A002  # typer calls it `help`
+    """Declare a flag that takes a duration such as `30s`, and converts it to milliseconds."""
+    return typer.Option(*names, parser=parse_duration_flag, metavar="DURATION", help=help)
 
 
-def positive_duration(*names: str, help: str, envvar: str | None = None) -> Any:  # noqa: A002  # as above
-    """As `duration`, but it refuses 0."""
-    return typer.Option(*names, envvar=envvar, parser=positive_duration_ms, metavar="DURATION", help=help)
+def positive_duration_option(*names: str, help: str, envvar: str | None = None) -> Any:  # noqa: A002  # typer's name
+    """Declare a flag that takes a duration above zero, and converts it to milliseconds."""
+    return typer.Option(*names, envvar=envvar, parser=parse_positive_duration_flag, metavar="DURATION", help=help)
 
 
 def read_moment(text: str) -> Moment:
-    """Read a time flag, in this machine's time zone."""
+    """Parse the value of a time flag. A time without a zone is in this machine's time zone."""
     try:
-        return parse_moment(text, dt.datetime.now())  # noqa: DTZ005  # each date has its own offset
+        return parse_moment(text, dt.datetime.now())  # noqa: DTZ005  # the UTC offset depends on the date
     except MomentError as error:
         raise typer.BadParameter(str(error)) from error
 
 
-def moment(*names: str, help: str) -> Any:  # noqa: A002  # as above
-    """A flag that takes a time and gives a `Moment`."""
+def time_option(*names: str, help: str) -> Any:  # noqa: A002  # typer calls it `help`
+    """Declare a flag that takes a time, and converts it to a `Moment`."""
     return typer.Option(*names, parser=read_moment, metavar="TIME", help=help)
 
 
-def period(since: Moment | None, until: Moment | None) -> dict[str, Any]:
-    """Check --since and --until, and return them as arguments for the client. The period includes both."""
+def parse_time_range(since: Moment | None, until: Moment | None) -> dict[str, Any]:
+    """Validate --since and --until, and return them as keyword arguments for the client. Both ends are inclusive."""
     if since and until and since.first_ms > until.last_ms:
         raise typer.BadParameter("is later than --until; swap them, or add the dates", param_hint="--since")
     ends = {"since": since and since.first_ms, "until": until and until.last_ms}
     return {name: at_ms and dt.datetime.fromtimestamp(at_ms / 1_000, dt.UTC) for name, at_ms in ends.items()}
 
 
-def _refuse_empty(context: typer.Context, parameter: typer.CallbackParam, value: str) -> str:
-    """Refuse an explicitly empty value: an unset shell variable would otherwise select everything."""
+def _reject_empty_value(context: typer.Context, parameter: typer.CallbackParam, value: str) -> str:
+    """Reject a filter flag with an empty value, because an unset shell variable would otherwise select everything."""
     source = context.get_parameter_source(parameter.name or "")
     if not value and source is not None and source.name == "COMMANDLINE":
         raise typer.BadParameter("is empty, which would choose everything; give it a value, or leave the flag out")
     return value
 
 
-def chooser(*names: str, help: str, metavar: str | None = None) -> Any:  # noqa: A002  # as above
-    """Declare a filter flag. Without it, everything is selected."""
-    return typer.Option(*names, callback=_refuse_empty, metavar=metavar, help=help)
+def filter_option(*names: str, help: str, metavar: str | None = None) -> Any:  # noqa: A002  # typer calls it `help`
+    """Declare a filter flag. Omitting the flag selects everything, but passing an empty value is an error."""
+    return typer.Option(*names, callback=_reject_empty_value, metavar=metavar, help=help)
 
 
 def read_labels(texts: Sequence[str] | None, *, flag: str = "--label") -> dict[str, str]:
-    """`key=value`, each key once. A value may be empty and may contain `=`."""
+    """Parse `key=value` texts into labels. Each key may appear only once. A value may be empty or contain `=`."""
     labels: dict[str, str] = {}
     for text in texts or []:
         key, equals, value = text.partition("=")
@@ -125,14 +130,17 @@ def read_labels(texts: Sequence[str] | None, *, flag: str = "--label") -> dict[s
     return labels
 
 
-def choices(noun: str, known: Sequence[str], which: str = "with this", more: str = "") -> Any:
-    """Declare the repeated filter flag `--NOUN`, for `read_choices`."""
+def choice_option(noun: str, known: Sequence[str], which: str = "with this", more: str = "") -> Any:
+    """Declare a repeatable filter flag, named after `noun`, whose values must be in `known`.
+
+    The command validates the values with `validate_choices`.
+    """
     text = f"Only {which} {noun}; may be repeated: {', '.join(known)}.{more}"
     return typer.Option(f"--{noun}", metavar=noun.upper(), help=text)
 
 
-def read_choices(texts: list[str] | None, known: list[str], noun: str) -> list[str]:
-    """Check the values of the repeated flag `--NOUN`."""
+def validate_choices(texts: list[str] | None, known: list[str], noun: str) -> list[str]:
+    """Return the values of the repeatable flag named after `noun`. Raise a usage error if one is not in `known`."""
     for text in texts or ():
         if lists.is_list_of_words(text):
             raise typer.BadParameter(lists.list_problem(text, f"repeat --{noun} for each"), param_hint=f"--{noun}")
@@ -142,14 +150,14 @@ def read_choices(texts: list[str] | None, known: list[str], noun: str) -> list[s
     return texts or []
 
 
-def _credential(name: str, text: str) -> Any:
+def _credential_option(name: str, text: str) -> Any:
     return typer.Option(envvar=f"{ENV_PREFIX}_{name}", metavar="FILE", help=text)
 
 
 CREDENTIALS = ("token_file", "tls_authority", "tls_certificate", "tls_key")
 COMMON = ("endpoints", "namespace", "output", "timeout", *CREDENTIALS)
 LOCAL = ("output",)
-"""Replaces `COMMON` in commands that call no cluster."""
+"""The shared flags of commands that do not call a cluster. These commands use it instead of `COMMON`."""
 MUTATION = ("request_id",)
 CONFIRMATION = ("yes",)
 PAGING = ("limit", "all", "page_token")
@@ -165,7 +173,10 @@ Root = Annotated[
 
 @dataclasses.dataclass(frozen=True)
 class Invocation:
-    """The shared flags. Those that a command does not declare keep their defaults."""
+    """The values of the shared flags for one run of a command.
+
+    Flags that the command does not declare keep their defaults.
+    """
 
     endpoints: Annotated[
         str,
@@ -183,12 +194,15 @@ class Invocation:
         Output.TABLE
     )
     timeout: Annotated[
-        int, positive_duration(envvar=f"{ENV_PREFIX}_TIMEOUT", help="How long a call may take, retries included.")
+        int,
+        positive_duration_option(envvar=f"{ENV_PREFIX}_TIMEOUT", help="How long a call may take, retries included."),
     ] = DEFAULT_TIMEOUT  # type: ignore[assignment]  # typer parses defaults, too
-    token_file: Annotated[str, _credential("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")] = ""
-    tls_authority: Annotated[str, _credential("TLS_AUTHORITY", "Use TLS, and trust this authority.")] = ""
-    tls_certificate: Annotated[str, _credential("TLS_CERTIFICATE", "Your client certificate.")] = ""
-    tls_key: Annotated[str, _credential("TLS_KEY", "The private key of your certificate.")] = ""
+    token_file: Annotated[str, _credential_option("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")] = (
+        ""
+    )
+    tls_authority: Annotated[str, _credential_option("TLS_AUTHORITY", "Use TLS, and trust this authority.")] = ""
+    tls_certificate: Annotated[str, _credential_option("TLS_CERTIFICATE", "Your client certificate.")] = ""
+    tls_key: Annotated[str, _credential_option("TLS_KEY", "The private key of your certificate.")] = ""
     all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", help="In every namespace.")] = False
     request_id: Annotated[
         str, typer.Option(metavar="UUID", help="An id for this change, so that repeating the command is harmless.")
@@ -213,21 +227,25 @@ class Invocation:
         list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only with this label; may be repeated.")
     ] = None
     selector: Annotated[
-        str, chooser("--selector", "-l", metavar="KEY=VALUE,...", help="Only with all these labels.")
+        str, filter_option("--selector", "-l", metavar="KEY=VALUE,...", help="Only with all these labels.")
     ] = ""
     is_sign_of_life: bool = False
-    """Not a flag: see `calling.as_sign_of_life`."""
+    """True if calls are sent even with an unusable token. It is set by `calling.as_sign_of_life`, not by a flag."""
     resource: str = ""
-    """Not a flag: the resource that the command names, for the advice in an error message."""
+    """The resource that the command acts on, which error messages insert into suggested commands. It is not a flag."""
     cleanups: tuple[str, ...] = ()
-    """Not a flag: that resource's cleanups as values of --cleanup, if they are known. See `cleanups.about`."""
+    """The cleanups of `resource`, if known, formatted as values of --cleanup for use in suggested commands.
+
+    It is set by `cleanups.with_resource_context`, not by a flag.
+    """
 
     @property
     def timeout_s(self) -> float:
         return self.timeout / 1_000
 
     @property
-    def proves_identity(self) -> bool:
+    def has_credentials(self) -> bool:
+        """True if the user has supplied a token or a client certificate."""
         return bool(self.token_file or self.tls_certificate or os.environ.get(TOKEN_VARIABLE))
 
     @property
@@ -237,13 +255,19 @@ class Invocation:
 
     @property
     def rows_max(self) -> int | None:
-        """Only a terminal gets a default limit: a script would mistake a truncated list for the whole."""
+        """The maximum number of rows to list, or None for no limit.
+
+        The default limit applies only at a terminal, because a script would mistake a truncated list for a complete
+        one.
+        """
         if self.all and self.limit is not None:
             raise typer.BadParameter("cannot be combined with --all; remove one, or its variable", param_hint="--limit")
-        return self.limit or (DEFAULT_LIMIT if prints_to_terminal() and not self.all else None)
+        if self.limit:
+            return self.limit
+        return DEFAULT_LIMIT if prints_to_terminal() and not self.all else None
 
     def confirm(self, danger: str) -> None:
-        """Ask before something that cannot be undone, and exit unless the answer is yes or `--yes` is given."""
+        """Ask the user to confirm an irreversible action, unless `--yes` was given. Exit if the user declines."""
         if self.yes:
             return
         if not can_ask():
@@ -259,14 +283,17 @@ class Invocation:
             raise
 
     def confirm_or_warn(self, danger: str) -> None:
-        """As `confirm`, but print the danger even with `--yes`, which may have been pasted from our own advice."""
+        """Ask for confirmation like `confirm`, but with `--yes` print the danger as a warning.
+
+        The user may have pasted `--yes` as part of a suggested command, without knowing the danger.
+        """
         if self.yes:
             typer.echo(f"Warning: {printable(danger)}", err=True)
         self.confirm(danger)
 
 
 def can_ask() -> bool:
-    """Whether a person is there to answer a question."""
+    """Return True if stdin is a terminal, so that the user can answer a prompt."""
     return sys.stdin is not None and sys.stdin.isatty()
 
 
@@ -282,7 +309,11 @@ def command(
     common: Sequence[str] = COMMON,
     **settings: Any,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Register a command whose first parameter is an `Invocation`. `flags` and `common` name the fields to declare."""
+    """Return a decorator that registers a command, and passes it the shared flags as its first parameter.
+
+    That parameter's type must be `Invocation` or a subclass. `flags` and `common` list the fields of that type which
+    the command accepts as flags.
+    """
     shared = [flag for group in (*flags, common) for flag in group]
 
     def register(function: Callable[..., None]) -> Callable[..., None]:
@@ -291,20 +322,20 @@ def command(
         parameters += [declared[flag].replace(kind=inspect.Parameter.KEYWORD_ONLY) for flag in shared]
 
         @functools.wraps(function)
-        def run(**values: Any) -> None:
+        def run_with_invocation(**values: Any) -> None:
             invocation = first.annotation(
                 resource=values.get("resource", ""), **{flag: values.pop(flag) for flag in shared}
             )
             function(invocation, **values)
 
-        run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # read by inspect
-        run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-        return app.command(name, epilog=examples_text(*examples), context_settings=settings)(run)
+        run_with_invocation.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        run_with_invocation.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+        return app.command(name, epilog=format_examples(*examples), context_settings=settings)(run_with_invocation)
 
     return register
 
 
-def examples_text(*examples: str) -> str:
-    """Format the end of a help text. Click does not rewrap a paragraph that starts with a backspace."""
+def format_examples(*examples: str) -> str:
+    """Format examples for the end of a help text. The leading backspace stops click from rewrapping them."""
     title = "Example:" if len(examples) == 1 else "Examples:"
     return "\b\n" + "\n".join([title, *(f"  {each}" for each in examples)])

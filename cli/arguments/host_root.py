@@ -1,4 +1,8 @@
-"""The flag --root of the commands that lease: it gives `host` to the cleanups of handlers with `per_host`."""
+"""Implements the --root flag of the commands that take leases.
+
+A handler with `per_host` deletes files on individual machines, so each of its cleanups needs a `host` parameter. --root
+names a local folder, whose host id is filled in as that parameter.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -13,15 +17,16 @@ from garbagetruck.client.errors import PermissionDenied, Unauthenticated
 
 @dataclass(frozen=True, slots=True)
 class Hosting:
-    """What --root says."""
+    """The host id that --root selects, and the handlers whose cleanups need that id."""
 
     host: str = ""
-    """Empty without the flag."""
+    """The host id of the folder given by --root, or "" if the flag was omitted."""
     per_host: Mapping[str, bool] = field(default_factory=dict)
-    """By handler, once the cluster was asked."""
+    """Whether each handler has `per_host` set, by handler name. It is empty until `asked` has fetched the handlers."""
 
     @classmethod
-    def of(cls, root: str) -> Self:
+    def from_root(cls, root: str) -> Self:
+        """Create an instance from the value of --root. Raise `UsageError` if the folder's host id is unavailable."""
         if is_list_of_folders(root):
             raise UsageError(list_problem(root, "name one folder"), flag="--root")
         try:
@@ -30,16 +35,21 @@ class Hosting:
             raise UsageError(str(error), flag="--root") from error
 
     async def asked(self, truck: Truck) -> Self:
-        """Learn which handlers take `host`."""
+        """Fetch the cluster's handlers, and return a copy with `per_host` filled in."""
         if not self.host:
             return self
         try:
             return replace(self, per_host={each.name: each.per_host for each in await truck.handlers()})
-        except (PermissionDenied, Unauthenticated):  # the acquire is refused, too, and that is a sign of life (I12)
+        except (PermissionDenied, Unauthenticated):
+            # Continue to the acquire. It will be denied too, but it shows the cluster that the holder is alive (I12).
             return self
 
     def completed(self, cleanups: Sequence[Cleanup]) -> list[Cleanup]:
-        """A `host` that a cleanup names stays. A handler that was not listed gets one, too: the cluster judges that."""
+        """Return the cleanups with the `host` parameter added wherever the handler needs it.
+
+        An existing `host` parameter is left unchanged. Cleanups of unknown handlers get the parameter too, and the
+        cluster validates them.
+        """
         takes_host = [self.per_host.get(each.handler, True) for each in cleanups]
         if cleanups and not any(takes_host):
             problem = f"{cleanups[0].handler} is no handler with per_host, and would not clean in the folder of --root"

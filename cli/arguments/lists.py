@@ -1,6 +1,7 @@
-"""Recognises a list that was typed into an option that takes one value, as in `--root /srv/a,/srv/b`.
+"""Detects a list that was typed into an option that takes one value, as in `--root /srv/a,/srv/b`.
 
-A separator is also a legal character in a path or a label. So a folder that exists is never taken for a list.
+Separators such as commas are also legal in paths and labels, so the path of an existing folder is never treated as a
+list.
 """
 
 import os
@@ -12,19 +13,19 @@ import typer
 from garbagetruck.cli.exits import UsageError
 
 _PATHS = re.compile(r"[,;:\s]/|,$|\{.*,.*\}")
-"""A second absolute path, a comma before the next word, or braces that the shell has not expanded."""
+"""Matches signs of a list of paths: a second absolute path, a trailing comma, or unexpanded shell braces."""
 _WORDS = re.compile(r"[,;]|\S\s+\S")
 _ANOTHER_LABEL = re.compile(r"[,;\s][\w./-]+=")
 _ANOTHER_CLEANUP = re.compile(r"[,;\s][\w-]+(,[^:]+)?:\w+=")
 
 
 def is_list_of_words(text: str) -> bool:
-    """Whether a text that is no valid name seems to be several names."""
+    """Return True if the text looks like several names. Call this only for a text that is not a valid name."""
     return bool(_WORDS.search(text))
 
 
 def is_list_of_folders(text: str) -> bool:
-    """Whether a text is no folder on this machine, and seems to name several."""
+    """Return True if the text looks like several paths, and is not an existing folder on this machine."""
     return ("," in text or bool(_PATHS.search(text))) and not _is_folder(text)
 
 
@@ -37,12 +38,15 @@ def has_another_cleanup(value: str) -> bool:
 
 
 def list_problem(text: str, remedy: str) -> str:
-    """Return the message of a refusal."""
+    """Return the error message for a list that was given to an option that takes one value."""
     return f"{text!r} looks like a list, but the option takes one value; {remedy}"
 
 
 def check_new_root(root: str, flag: str, remedy: str) -> None:
-    """Refuse a list as a root of `init`. That root is on other machines, so a mere comma only gets a warning."""
+    """Raise `UsageError` if a root that is given to `init` looks like a list of paths.
+
+    The root is on other machines, where a comma could be part of its name, so a comma alone only causes a warning.
+    """
     if not is_list_of_folders(root):
         return
     if _PATHS.search(root):
@@ -51,9 +55,9 @@ def check_new_root(root: str, flag: str, remedy: str) -> None:
     warn_of_list(root, flag, "folder", remedy)
 
 
-@cache  # a command may read its flags again for each page
+@cache  # warn only once, although a command may parse its flags again for each page
 def warn_of_list(text: str, flag: str, noun: str, remedy: str) -> None:
-    """Warn of a value that is valid, but was probably meant as several."""
+    """Warn that a value looks like a list, but is treated as a single value."""
     typer.echo(f"Warning: {flag} {text!r} is taken as one {noun}; if you meant several, {remedy}", err=True)
 
 

@@ -1,1 +1,1 @@
-"""One module for each command or group. It declares the flags, calls the work, and prints the result."""
+"""One module for each command or group of commands. Each declares the flags, runs the command and prints the result."""

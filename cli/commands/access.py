@@ -93,7 +93,7 @@ def check_grants(
             note(f"Warning: {warning}")
         fields["warnings"] = [*warnings, *fields["warnings"]]
     if invocation.output in {Output.TABLE, Output.WIDE}:
-        changes = []
+        changes: list[str] = []
         if not offline:
             changes = fields["changes"] or ["It changes nothing."]
         say("\n".join(map(printable, [valid, *changes])))

@@ -1,4 +1,4 @@
-"""`garbagetruck bench`: lists the scenarios, runs the chosen ones in turn, and prints their figures."""
+"""`garbagetruck bench`: runs the selected benchmark scenarios one after another, and prints their results."""
 
 import json
 import os
@@ -15,7 +15,7 @@ import grpc.aio
 import typer
 
 from garbagetruck import __version__
-from garbagetruck.cli.arguments.flags import Shape, examples_text, positive_duration
+from garbagetruck.cli.arguments.flags import Shape, format_examples, positive_duration_option
 from garbagetruck.cli.bench.load import BenchError, Row, Run
 from garbagetruck.cli.bench.rounds import choose, in_turns
 from garbagetruck.cli.bench.scenarios import SCENARIOS
@@ -34,7 +34,7 @@ app = typer.Typer()
 
 @app.command(
     "bench",
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck bench",
         "garbagetruck bench --scenario acquire --scenario renew-batch --duration 10s -o json",
         "garbagetruck bench --scenario lifecycle --target postgres",
@@ -66,7 +66,9 @@ def bench(
     ] = None,
     duration: Annotated[
         int | None,
-        positive_duration("--duration", help=f"How long each row is measured. Default: {DURATION_S_DEFAULT:g}s."),
+        positive_duration_option(
+            "--duration", help=f"How long each row is measured. Default: {DURATION_S_DEFAULT:g}s."
+        ),
     ] = None,
     endpoints: Annotated[
         str | None,
@@ -86,26 +88,27 @@ def bench(
     if operations is not None and duration is not None:
         raise typer.BadParameter("give --operations or --duration, not both")
     duration_s = DURATION_S_DEFAULT if duration is None else duration / 1_000
-    rows = _run_all([Run(name, target, operations, duration_s) for name in names], endpoints, rounds, output)
+    rows = _run_benchmarks([Run(name, target, operations, duration_s) for name in names], endpoints, rounds, output)
     if growth:
         draw_growth(rows, Path(CHART))
 
 
-def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, output: Shape) -> list[Row]:
+def _run_benchmarks(runs: Sequence[Run], endpoints: str | None, rounds: int | None, output: Shape) -> list[Row]:
+    """Run the benchmarks, print their results even if a later benchmark fails, and return the result rows."""
     rows: list[Row] = []
     try:
         with interrupted_by_termination():
-            note(*conditions("at the beginning"))
+            note(*describe_environment("at the beginning"))
             for run in runs:
                 rows += in_turns(run, endpoints, rounds)
-            note(load_average("at the end"))
+            note(format_load_average("at the end"))
     except (BenchError, NoFreePorts) as error:
-        note(*f"Error: {error}".splitlines())  # it may be a node's log
+        note(*f"Error: {error}".splitlines())  # the error may include several lines of a node's log
         raise typer.Exit(Exit.UNREACHABLE) from error
-    except grpc.aio.AioRpcError as failure:  # from a preparation; a load only counts its failures
+    except grpc.aio.AioRpcError as failure:  # setup calls raise, whereas measured calls only count errors
         fail(f"{failure.code().name}: {failure.details()}")
     finally:
-        if rows:  # those measured before a failure took minutes, and are still valid
+        if rows:  # the results from before a failure took minutes to measure, and are still valid
             say(json.dumps(rows, ensure_ascii=False) if output is Shape.JSON else table(rows))
     return rows
 
@@ -113,25 +116,28 @@ def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, out
 # -- The table ---------------------------------------------------------------------------------------------------------
 
 DECIMALS_BELOW = 1_000
-"""Larger numbers are shown without decimals, which would be noise."""
+"""The value from which numbers are shown without decimals, because the decimals would only be noise."""
 
 
 def table(rows: Sequence[Mapping[str, object]]) -> str:
-    """Format aligned Markdown: the columns that every row has, then one for all other figures."""
+    """Format the results as an aligned Markdown table.
+
+    Each value that all rows have gets a column. A final column, "more", lists each row's other values.
+    """
     common = [name for name in rows[0] if all(name in each for each in rows)]
     lines = [[*common, "more"]]
     for each in rows:
-        more = ", ".join(f"{name} {_cell(value)}" for name, value in each.items() if name not in common)
-        lines.append([*(_cell(each[name]) for name in common), more])
+        more = ", ".join(f"{name} {_format_cell(value)}" for name, value in each.items() if name not in common)
+        lines.append([*(_format_cell(each[name]) for name in common), more])
     if not any(line[-1] for line in lines[1:]):
         lines = [line[:-1] for line in lines]
     widths = [max(len(line[column]) for line in lines) for column in range(len(lines[0]))]
     numeric = [column > 1 and column < len(common) for column in range(len(widths))]
     rule = ["-" * (width - 1) + ":" if right else "-" * width for width, right in zip(widths, numeric, strict=True)]
-    return "\n".join(_line(line, widths, numeric) for line in [lines[0], rule, *lines[1:]])
+    return "\n".join(_format_table_line(line, widths, numeric) for line in [lines[0], rule, *lines[1:]])
 
 
-def _line(cells: Sequence[str], widths: Sequence[int], numeric: Sequence[bool]) -> str:
+def _format_table_line(cells: Sequence[str], widths: Sequence[int], numeric: Sequence[bool]) -> str:
     padded = [
         cell.rjust(width) if right else cell.ljust(width)
         for cell, width, right in zip(cells, widths, numeric, strict=True)
@@ -139,18 +145,18 @@ def _line(cells: Sequence[str], widths: Sequence[int], numeric: Sequence[bool]) 
     return f"| {' | '.join(padded)} |"
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     if value is None:
         return "-"
     if isinstance(value, list):
-        return " ".join(_cell(each) for each in value)
+        return " ".join(_format_cell(each) for each in value)
     if isinstance(value, float):
         return f"{value:,.0f}" if value >= DECIMALS_BELOW else f"{value:g}"
     return f"{value:,}" if isinstance(value, int) and not isinstance(value, bool) else str(value)
 
 
 def draw_growth(rows: Sequence[Row], path: Path) -> None:
-    """Draw each target's rate of acquires against the leases that it had already."""
+    """Plot the rate of acquires against the number of live leases for each benchmarked system, and save the chart."""
     figure = import_module("matplotlib.figure").Figure(figsize=(7, 3.5), layout="constrained")
     axes = figure.subplots()
     for target, label in (("self", "GarbageTruck"), ("etcd", "etcd")):
@@ -171,25 +177,25 @@ def draw_growth(rows: Sequence[Row], path: Path) -> None:
 PACKAGES = ("grpcio", "protobuf", "pysyncobj", "msgspec", "uvloop")
 
 
-def conditions(when: str) -> list[str]:
-    """Describe the machine, its load and the package versions. `when` labels the moment."""
+def describe_environment(when: str) -> list[str]:
+    """Return lines that describe the machine, its load and the package versions. `when` labels the load's line."""
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return [
-        load_average(when),
-        f"- machine: {os.cpu_count()} cores ({_processor()}), {memory_gib:.0f} GiB, {platform.release()}",
+        format_load_average(when),
+        f"- machine: {os.cpu_count()} cores ({_cpu_model_name()}), {memory_gib:.0f} GiB, {platform.release()}",
         f"- garbagetruck {__version__}",
         f"- Python {platform.python_version()}, {', '.join(f'{name} {version(name)}' for name in PACKAGES)}",
     ]
 
 
-def load_average(when: str) -> str:
-    """One line: the moment, and how busy the machine was."""
+def format_load_average(when: str) -> str:
+    """Return a line with the current time and the machine's load average, labelled with `when`."""
     clock = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     load = " ".join(f"{each:.2f}" for each in os.getloadavg())
     return f"- {when}: {clock}, load average {load} (1, 5 and 15 minutes)"
 
 
-def _processor() -> str:
+def _cpu_model_name() -> str:
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="ascii", errors="replace").splitlines()
     except OSError:

@@ -1,4 +1,4 @@
-"""`garbagetruck chaos`: simulators, mutants, and fault scenarios on real processes.
+"""`garbagetruck chaos`: runs the simulators, the mutation tests, and fault scenarios on real processes.
 
 The commands import `garbagetruck.chaos` only when they run, so that other commands start quickly.
 """
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
-from garbagetruck.cli.arguments.flags import Shape, examples_text
+from garbagetruck.cli.arguments.flags import Shape, format_examples
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.output.render import note, say
 
@@ -37,7 +37,7 @@ T = TypeVar("T")
 VIOLATED = Exit.REFUSED
 SURVIVED = Exit.REFUSED
 UNDECIDED = Exit.UNREACHABLE
-"""The exit code of a run that proved nothing either way."""
+"""The exit code of an inconclusive run, for example one in which no injected fault had an effect."""
 
 
 Output = Annotated[Shape, typer.Option("--output", "-o", help="Output format.")]
@@ -57,7 +57,7 @@ NOTE_EVERY = 100
 
 
 class SimulatedWorld(StrEnum):
-    """What to simulate."""
+    """The simulators that `chaos simulate --world` can run."""
 
     CLUSTER = "cluster"
     RAFT = "raft"
@@ -66,7 +66,7 @@ class SimulatedWorld(StrEnum):
 
 @app.command(
     "simulate",
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck chaos simulate --seeds 100",
         "garbagetruck chaos simulate --world raft --seeds 1000 --start 5000 --jobs 4 -o json",
         "garbagetruck chaos simulate --seeds 1 --start 17",
@@ -91,7 +91,7 @@ def simulate(
     """
     counts: Counter[str] = Counter()
     violated: list[dict[str, Any]] = []
-    for shown in _results(range(start, start + seeds), world, jobs):
+    for shown in _simulate_seeds(range(start, start + seeds), world, jobs):
         counts[shown["verdict"]] += 1
         if shown["violations"]:
             violated.append(shown)
@@ -101,8 +101,8 @@ def simulate(
     if output is Shape.JSON:
         say(json.dumps({"world": world.value, "start": start, "seeds": seeds, **counts, "violated_seeds": violated}))
     else:
-        told = ", ".join(f"{count} {verdict}" for verdict, count in sorted(counts.items()))
-        say(f"{world} simulator, seeds {start} to {start + seeds - 1}: {told}")
+        totals = ", ".join(f"{count} {verdict}" for verdict, count in sorted(counts.items()))
+        say(f"{world} simulator, seeds {start} to {start + seeds - 1}: {totals}")
         for each in violated:
             say("\n".join([f"seed {each['seed']}:", *(f"  {violation}" for violation in each["violations"])]))
             say(f"  repeat it: {each['repeat']}")
@@ -112,19 +112,20 @@ def simulate(
         raise typer.Exit(UNDECIDED)
 
 
-def _results(seeds: range, world: SimulatedWorld, jobs: int) -> Iterator[dict[str, Any]]:
+def _simulate_seeds(seeds: range, world: SimulatedWorld, jobs: int) -> Iterator[dict[str, Any]]:
+    """Run the simulator once for each seed, in `jobs` processes, and yield the results in the order of the seeds."""
     if jobs == 1:
         yield from map(partial(run_seed, world), seeds)
         return
     # Spawn, because a fork would inherit the locks that this process's threads hold.
-    os.environ["PYTHONSAFEPATH"] = "1"  # or the children would begin with modules of the current folder
+    os.environ["PYTHONSAFEPATH"] = "1"  # otherwise the children could import modules from the current folder
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context) as pool:
         yield from pool.map(partial(run_seed, world), seeds, chunksize=SEEDS_PER_TASK)
 
 
 def run_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
-    """Run one seed. The result omits the history, which is long and reproducible."""
+    """Run the simulator with one seed, and return the result without its long history, which the seed can reproduce."""
     from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
 
     silence_logs()
@@ -142,13 +143,13 @@ def run_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
 
 @app.command(
     "mutants",
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck chaos mutants --list",
         "garbagetruck chaos mutants --jobs 2",
         "garbagetruck chaos mutants targets-may-overlap proposal-exceeds-message-size -o json",
     ),
 )
-def mutants(
+def check_mutants(
     name: Annotated[
         list[str] | None, typer.Argument(metavar="[NAME]...", help="Names from `--list`. Default: all.")
     ] = None,
@@ -164,28 +165,35 @@ def mutants(
     from garbagetruck.chaos.mutants.table import FORMER_NAMES, MUTANTS
 
     names = [FORMER_NAMES.get(each, each) for each in name or ()]
-    chosen = _chosen(names, MUTANTS, "`garbagetruck chaos mutants --list` has the names")
+    chosen = _select_by_name(names, MUTANTS, "`garbagetruck chaos mutants --list` has the names")
     if list_:
-        _list(chosen, output)
+        _print_mutant_list(chosen, output)
         return
     with interrupted_by_termination():
-        broken, judged = asyncio.run(_run_mutants(chosen, jobs))
+        control_failure, judged = asyncio.run(_run_mutants(chosen, jobs))
     if output is Shape.JSON:
-        control = "passed" if broken is None else broken
-        say(json.dumps({"control": control, "mutants": [_fields(each) for each in judged]}, ensure_ascii=False))
+        control = "passed" if control_failure is None else control_failure
+        say(
+            json.dumps(
+                {"control": control, "mutants": [_mutant_result_to_json(each) for each in judged]}, ensure_ascii=False
+            )
+        )
     else:
-        say("\n".join(_lines(broken, judged)))
-    raise typer.Exit(_mutants_exit_code(broken, judged))
+        say("\n".join(_mutant_summary_lines(control_failure, judged)))
+    raise typer.Exit(_mutants_exit_code(control_failure, judged))
 
 
-def _chosen(names: Sequence[str], known: Mapping[str, T], remedy: str) -> list[T]:
-    """Without names, all are chosen."""
+def _select_by_name(names: Sequence[str], known: Mapping[str, T], remedy: str) -> list[T]:
+    """Return the items of `known` with these names, or all items if `names` is empty.
+
+    An unknown name is a usage error.
+    """
     if unknown := [name for name in names if name not in known]:
         raise typer.BadParameter(f"{', '.join(unknown)}: not known; {remedy}")
     return [known[name] for name in names or known]
 
 
-def _list(chosen: Iterable["Mutant"], output: Shape) -> None:
+def _print_mutant_list(chosen: Iterable["Mutant"], output: Shape) -> None:
     rows = [
         {
             "mutant": each.name,
@@ -209,26 +217,31 @@ def _list(chosen: Iterable["Mutant"], output: Shape) -> None:
 
 
 async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | None, list["Judged"]]:
+    """Run the checks without any mutant as a control, and then with each mutant.
+
+    Return the control's failure, or None if it passed, and the mutants' results. If the control fails, no mutant is
+    run.
+    """
     from garbagetruck.chaos.mutants.run import ProcessPool
 
     bench = ProcessPool(jobs)
     note(f"control: what catches {len(chosen)} mutants has to pass without any")
-    broken = await bench.control(chosen)
-    if broken is not None:
-        return broken, []
-    return None, await bench.judge(chosen, lambda each: note(_line(each)))
+    control_failure = await bench.control(chosen)
+    if control_failure is not None:
+        return control_failure, []
+    return None, await bench.judge(chosen, lambda each: note(_format_mutant_result(each)))
 
 
-def _line(judged: "Judged") -> str:
+def _format_mutant_result(judged: "Judged") -> str:
     trial = judged.trial
     return f"{judged.mutant.name} {trial.fate.value} in {judged.seconds:.1f} s: {trial.said}"
 
 
-def _lines(broken: str | None, judged: Sequence["Judged"]) -> list[str]:
+def _mutant_summary_lines(control_failure: str | None, judged: Sequence["Judged"]) -> list[str]:
     from garbagetruck.chaos.mutants.trial import TrialOutcome
 
-    if broken is not None:
-        return [f"undecided: without any mutant, {broken}"]
+    if control_failure is not None:
+        return [f"undecided: without any mutant, {control_failure}"]
     counts = {fate: sum(each.trial.fate is fate for each in judged) for fate in TrialOutcome}
     lines = [", ".join(f"{count} {fate.value}" for fate, count in counts.items() if count)]
     for each in judged:
@@ -238,7 +251,7 @@ def _lines(broken: str | None, judged: Sequence["Judged"]) -> list[str]:
     return lines
 
 
-def _fields(judged: "Judged") -> Mapping[str, Any]:
+def _mutant_result_to_json(judged: "Judged") -> Mapping[str, Any]:
     mutant = judged.mutant
     trial = judged.trial
     return {
@@ -253,23 +266,23 @@ def _fields(judged: "Judged") -> Mapping[str, Any]:
     }
 
 
-def _mutants_exit_code(broken: str | None, judged: Sequence["Judged"]) -> Exit:
+def _mutants_exit_code(control_failure: str | None, judged: Sequence["Judged"]) -> Exit:
     from garbagetruck.chaos.mutants.trial import TrialOutcome
 
     fates = {each.trial.fate for each in judged}
     if TrialOutcome.SURVIVED in fates:
         return SURVIVED
-    return UNDECIDED if broken is not None or TrialOutcome.UNDECIDED in fates else Exit.DONE
+    return UNDECIDED if control_failure is not None or TrialOutcome.UNDECIDED in fates else Exit.DONE
 
 
 # -- list, run ---------------------------------------------------------------------------------------------------------
 
 CLIENTS = 12
 SIZE_MAX = 2_000_000
-"""The default quota of a namespace."""
+"""The maximum value of --size, which equals a namespace's default quota."""
 
 Flags = Mapping[str, str | int | None]
-"""Flags by name. None means the scenario's default."""
+"""The values of the flags of `chaos run`, by flag name. None means the scenario's default."""
 Clients = Annotated[
     int | None,
     typer.Option(
@@ -283,7 +296,7 @@ Size = Annotated[
 ]
 
 
-@app.command("list", epilog=examples_text("garbagetruck chaos list"))
+@app.command("list", epilog=format_examples("garbagetruck chaos list"))
 def list_scenarios(output: Output = Shape.TABLE) -> None:
     """List the scenarios."""
     from garbagetruck.chaos.scenarios import SCENARIOS
@@ -303,7 +316,7 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
 
 @app.command(
     "run",
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck chaos run kill-leader", "garbagetruck chaos run flapping --duration 60s --seed 7 -o json"
     ),
 )
@@ -333,7 +346,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     """
     from garbagetruck.chaos.scenarios import SCENARIOS
 
-    scenarios = _chosen(scenario, SCENARIOS, f"choose from {', '.join(SCENARIOS)}")
+    scenarios = _select_by_name(scenario, SCENARIOS, f"choose from {', '.join(SCENARIOS)}")
     chosen_seed = secrets.randbits(32) if seed is None else seed
     folder = Path(tempfile.mkdtemp(prefix="garbagetruck-chaos-")) if keep is None else keep.absolute()
     flags = {
@@ -349,14 +362,16 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
         with interrupted_by_termination():
             for each in scenarios:
                 plan = _plan(each, chosen_seed, flags)
-                reports.append(_run(each, plan, _fresh(folder, each.name), _repeat(each.name, chosen_seed, flags)))
+                reports.append(
+                    _run(each, plan, _create_run_folder(folder, each.name), _repeat(each.name, chosen_seed, flags))
+                )
                 if output is Shape.TABLE:
                     say("\n".join(reports[-1].lines()))
     except KeyboardInterrupt:
         if keep is None:
             shutil.rmtree(folder, ignore_errors=True)
         raise
-    code = _exit_code(reports)
+    code = _scenarios_exit_code(reports)
     if output is Shape.JSON:
         say(json.dumps([each.fields() for each in reports], ensure_ascii=False))
     if keep is None and code is Exit.DONE:
@@ -371,8 +386,8 @@ def _plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
 
     return Plan(
         seed=seed,
-        duration_s=_seconds("--duration", flags, scenario.duration_s),
-        outage_s=_seconds("--outage", flags, scenario.outage_s),
+        duration_s=_parse_duration_flag("--duration", flags, scenario.duration_s),
+        outage_s=_parse_duration_flag("--outage", flags, scenario.outage_s),
         times=int(flags["--times"] or scenario.times),
         nodes=int(flags["--nodes"] or scenario.nodes),
         clients=int(flags["--clients"] or (1 if scenario.heavy else CLIENTS)),
@@ -380,10 +395,10 @@ def _plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
     )
 
 
-def _seconds(flag: str, flags: Flags, otherwise: float) -> float:
+def _parse_duration_flag(flag: str, flags: Flags, default: float) -> float:
     text = flags[flag]
     if text is None:
-        return otherwise
+        return default
     try:
         return parse_duration_ms(str(text)) / 1_000
     except DurationError as error:
@@ -395,8 +410,8 @@ def _repeat(name: str, seed: int, flags: Flags) -> str:
     return f"garbagetruck chaos run {name} --seed {seed}{given}"
 
 
-def _fresh(folder: Path, name: str) -> Path:
-    """A folder for one run, beside those of earlier ones."""
+def _create_run_folder(folder: Path, name: str) -> Path:
+    """Create and return a new numbered folder for one run, without reusing the folder of an earlier run."""
     number = 1
     while (made := folder / f"{name}-{number}").exists():
         number += 1
@@ -416,7 +431,7 @@ def _run(scenario: "Scenario", plan: "Plan", folder: Path, repeat: str) -> "Repo
         return nothing_shown(scenario.name, plan.seed, str(error), repeat)
 
 
-def _exit_code(reports: Sequence["Report"]) -> Exit:
+def _scenarios_exit_code(reports: Sequence["Report"]) -> Exit:
     from garbagetruck.chaos.simulator.result import RunOutcome
 
     verdicts = {each.verdict for each in reports}

@@ -1,4 +1,7 @@
-"""`garbagetruck cleanup`: show, pause and resume cleanups, and decide on those that are stuck."""
+"""`garbagetruck cleanup`: show, pause and resume cleanups, and retry, discard or finish stuck ones.
+
+To *settle* a cleanup means to apply an operator's decision to it, which is called a *verdict*.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -18,7 +21,12 @@ from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
-from garbagetruck.cli.arguments.cleanups import about, cleanups_in, kept_cleanups, read_cleanups
+from garbagetruck.cli.arguments.cleanups import (
+    cleanups_blocked_by_keep,
+    cleanups_in,
+    read_cleanups,
+    with_resource_context,
+)
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
     EVERYWHERE,
@@ -26,30 +34,30 @@ from garbagetruck.cli.arguments.flags import (
     PAGING,
     SELECTION,
     Invocation,
-    choices,
-    chooser,
+    choice_option,
     command,
-    duration,
-    moment,
-    period,
-    read_choices,
+    duration_option,
+    filter_option,
+    parse_time_range,
+    time_option,
+    validate_choices,
 )
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
-    across_namespaces,
+    build_client,
     call,
-    client_of,
-    fetch,
+    fetch_rows,
+    list_across_namespaces,
     print_listing,
     together,
-    with_namespace,
+    with_namespace_column,
 )
 from garbagetruck.cli.commands import history
-from garbagetruck.cli.commands.host_names import HOSTS_SHOWN_MAX, find_host, hosts_of, nearest_first
+from garbagetruck.cli.commands.host_names import HOSTS_SHOWN_MAX, cleanup_host_ids, find_host, sort_prefix_matches_first
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import ERASING, TO_ERASE, advised, completed, quoted
-from garbagetruck.cli.output.events import time_or_cluster_time
+from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, inline_command, quoted
+from garbagetruck.cli.output.events import format_local_or_cluster_time
 from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_one
 from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
@@ -58,27 +66,30 @@ from garbagetruck.client.world import user_at_host
 
 NAMES_SHOWN_MAX = 20
 WAITS_OF_RESTORE = (Wait.RESTORED, Wait.PAUSED)
-"""The pause of a restore comes before its wait."""
+"""The obstacles that show that a restore is holding a cleanup back.
+
+A restore also pauses cleanups, and until that pause ends, the cluster reports the pause as the obstacle.
+"""
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
 
 
 @dataclass(frozen=True)
 class Filtered(Invocation):
-    """Adds the flags that filter cleanups. Without any, every cleanup matches."""
+    """An `Invocation` with the flags that filter cleanups. If none of them is given, every cleanup matches."""
 
-    handler: Annotated[str, chooser(help="Only cleanups by this handler.")] = ""
-    prefix: Annotated[str, chooser(help="Only resources whose names have this prefix.")] = ""
+    handler: Annotated[str, filter_option(help="Only cleanups by this handler.")] = ""
+    prefix: Annotated[str, filter_option(help="Only resources whose names have this prefix.")] = ""
     error_contains: Annotated[
-        str, chooser(metavar="TEXT", help="Only if the last error contains this text, in any case.")
+        str, filter_option(metavar="TEXT", help="Only if the last error contains this text, in any case.")
     ] = ""
     older_than: Annotated[
-        int, duration("--older-than", help="Only if the last lease ended at least this long ago.")
+        int, duration_option("--older-than", help="Only if the last lease ended at least this long ago.")
     ] = "0s"  # type: ignore[assignment]  # typer parses defaults, too
 
-    def listing(
+    def list_cleanups(
         self, truck: Truck, states: Collection[ResourceState], page_size: int, **filters: Any
     ) -> Listing[PendingCleanup]:
-        """`filters`: further arguments of `Cleanups.list`."""
+        """List the cleanups that match the filter flags. `filters` are extra keyword arguments for `Cleanups.list`."""
         return truck.cleanups.list(
             states=states,
             handler=self.handler,
@@ -90,13 +101,17 @@ class Filtered(Invocation):
         )
 
 
-def _goes_in_ms(row: Fields) -> int:
-    """Without an expected end, it is when the row would go if its obstacle were lifted."""
+def _time_until_cleanup_ms(row: Fields) -> int:
+    """Return the milliseconds until the row's resource is expected to be cleaned.
+
+    If no time is expected, return the time until the cleanup is due, as if nothing were blocking it.
+    """
     left_ms: int = (row["expected_end"] or {}).get("in_ms") or row["due_in_ms"]
     return left_ms
 
 
-def _goes_after(row: Fields) -> str | None:
+def _wait_reason(row: Fields) -> str | None:
+    """Return what the row's cleanup is waiting for, such as "timer", or None if it has no timed wait."""
     end = row["expected_end"]
     return end["kind"].replace("_", " ") if end and end["in_ms"] else None
 
@@ -109,10 +124,10 @@ app.add_typer(history.app)
 WITHIN_DEFAULT = "1h"
 DONE = "done"
 STATES = ["orphaned", "due", "claimed", "dead_letter", DONE]
-ENDINGS = frozenset({CleanupOutcome.DELETED, CleanupOutcome.ALREADY_GONE, CleanupOutcome.SETTLED})
+FINAL_OUTCOMES = frozenset({CleanupOutcome.DELETED, CleanupOutcome.ALREADY_GONE, CleanupOutcome.SETTLED})
 OUTCOMES = [each.value for each in CleanupOutcome if each not in {CleanupOutcome.UNKNOWN, CleanupOutcome.KEPT}]
-HANDLER = Column("HANDLER", lambda row: shapes.of_each_step(row, "handler") or row["handler"])
-TARGET = Column("TARGET", lambda row: shapes.of_each_step(row, "target") or row["target"], wide=True)
+HANDLER = Column("HANDLER", lambda row: shapes.format_steps(row, "handler") or row["handler"])
+TARGET = Column("TARGET", lambda row: shapes.format_steps(row, "target") or row["target"], wide=True)
 OUTCOME = Column("OUTCOME", lambda row: row["outcome_detail"] or row["last_error"])
 BECAUSE = Column("BECAUSE", lambda row: None if row["blocked_by"] == row["outcome"] else row["blocked_because"])
 COLUMNS = (
@@ -122,8 +137,8 @@ COLUMNS = (
     Column("ATTEMPTS"),
     Column("BLOCKED BY"),
     OUTCOME,
-    Column("ENDS", shapes.ends),
-    Column("DUE AT", lambda row: time_or_cluster_time(row["due_at"], row["due_ms"]), wide=True),
+    Column("ENDS", shapes.describe_expected_end),
+    Column("DUE AT", lambda row: format_local_or_cluster_time(row["due_at"], row["due_ms"]), wide=True),
     TARGET,
     Column("EXECUTOR", lambda row: row["claim"] and row["claim"]["executor"], wide=True),
 )
@@ -131,18 +146,18 @@ PREVIEW_COLUMNS = (
     Column("RESOURCE"),
     Column("STATE"),
     HANDLER,
-    Column("IN", lambda row: None if row["state"] == "dead_letter" else format_remaining(_goes_in_ms(row))),
+    Column("IN", lambda row: None if row["state"] == "dead_letter" else format_remaining(_time_until_cleanup_ms(row))),
     Column("HELD BACK BY", "blocked_by"),
     BECAUSE,
     Column("OUTCOME", lambda row: row["outcome"] if row["state"] == "dead_letter" else row["outcome_detail"]),
-    Column("AFTER", _goes_after),
+    Column("AFTER", _wait_reason),
     TARGET,
     Column("LABELS", wide=True),
 )
 RECORD_COLUMNS = (
     Column("RESOURCE"),
-    Column("AT", lambda row: time_or_cluster_time(row["cleaned_at"], row["cleaned_ms"])),
-    Column("OUTCOME", lambda row: shapes.in_trash(row) or row["outcome"]),
+    Column("AT", lambda row: format_local_or_cluster_time(row["cleaned_at"], row["cleaned_ms"])),
+    Column("OUTCOME", lambda row: shapes.describe_trash_status(row) or row["outcome"]),
     Column("HANDLER"),
     Column("TOKEN", "fencing_token"),
     Column("LAST HOLDER"),
@@ -169,54 +184,64 @@ EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", help="In
 def list_(
     invocation: Filtered,
     state: Annotated[
-        list[str] | None, choices("state", STATES, "in this", " Default: all but orphaned and done.")
+        list[str] | None, choice_option("state", STATES, "in this", " Default: all but orphaned and done.")
     ] = None,
     *,
-    outcome: Annotated[list[str] | None, choices("outcome", OUTCOMES)] = None,
-    resource: Annotated[str, chooser(help="Only cleanups of this resource.")] = "",
-    target: Annotated[str, chooser(help="Only if the target contains this text, or is a folder above it.")] = "",
+    outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
+    resource: Annotated[str, filter_option(help="Only cleanups of this resource.")] = "",
+    target: Annotated[str, filter_option(help="Only if the target contains this text, or is a folder above it.")] = "",
     since: Annotated[
         Moment | None,
-        moment("--since", help="Only cleanups done since then: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."),
+        time_option("--since", help="Only cleanups done since then: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."),
     ] = None,
-    until: Annotated[Moment | None, moment("--until", help="Only cleanups done until then.")] = None,
+    until: Annotated[Moment | None, time_option("--until", help="Only cleanups done until then.")] = None,
 ) -> None:
     """List pending cleanups, or the finished ones.
 
     --state done lists the record of deletions, the oldest first. --since and --until imply it.
     """
-    outcomes = [CleanupOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")]
-    states = _states(state or [], of_record=bool(since or until or ENDINGS.intersection(outcomes)))
-    filters = {"resource": resource, "target": target, "outcomes": outcomes, **period(since, until)}
+    outcomes = [CleanupOutcome(each) for each in validate_choices(outcome, OUTCOMES, "outcome")]
+    states = _parse_states(state or [], implies_done=bool(since or until or FINAL_OUTCOMES.intersection(outcomes)))
+    filters = {"resource": resource, "target": target, "outcomes": outcomes, **parse_time_range(since, until)}
 
-    def listing(truck: Truck, size: int) -> Listing[PendingCleanup]:
-        return invocation.listing(truck, states, size, all_namespaces=invocation.all_namespaces, **filters)
+    def list_matching(truck: Truck, size: int) -> Listing[PendingCleanup]:
+        return invocation.list_cleanups(truck, states, size, all_namespaces=invocation.all_namespaces, **filters)
 
     if ResourceState.CLEANED in states:
-        _print_record(invocation, listing)
+        _print_finished_cleanups(invocation, list_matching)
     else:
-        print_listing(invocation, "cleanups", listing, shapes.to_json, _columns(invocation), "resource")
+        print_listing(
+            invocation, "cleanups", list_matching, shapes.to_json, _columns_with_full_commands(invocation), "resource"
+        )
 
 
-def _columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
-    """An error or an obstacle may advise a command, which is meant for the row's resource."""
+def _columns_with_full_commands(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
+    """Return the columns, with the commands in errors and obstacles expanded for each row's resource."""
 
-    def advising(column: Column, row: Fields) -> str:
-        advice = (row.get("blocked_advice") or ()) if column is BECAUSE and column.value(row) is not None else ()
-        if "`" not in (text := str(column.value(row) or "")) and not advice:
+    def format_cell_with_commands(column: Column, row: Fields) -> str:
+        shows_obstacle = column is BECAUSE and column.value(row) is not None
+        advice = (row.get("blocked_advice") or ()) if shows_obstacle else ()
+        text = str(column.value(row) or "")
+        if "`" not in text and not advice:
             return text
         cleanups = read_cleanups(row.get("steps") or {key: row[key] for key in ("handler", "parameters")})
         there = replace(invocation, namespace=row["namespace"])
-        return completed(about(there, row["resource"], cleanups), text, *advice)
+        return expand_commands(with_resource_context(there, row["resource"], cleanups), text, *advice)
 
-    return [each._replace(source=partial(advising, each)) if each in (OUTCOME, BECAUSE) else each for each in columns]
+    return [
+        each._replace(source=partial(format_cell_with_commands, each)) if each in (OUTCOME, BECAUSE) else each
+        for each in columns
+    ]
 
 
-def _states(texts: list[str], *, of_record: bool) -> list[ResourceState]:
-    """`of_record`: other flags ask for what is done, so that the state may be left out."""
-    texts = [DONE if each == ResourceState.CLEANED else each for each in texts]  # the state's name everywhere else
-    pending = [ResourceState(each) for each in read_choices(texts, STATES, "state") if each != DONE]
-    if DONE not in texts and not of_record:
+def _parse_states(texts: list[str], *, implies_done: bool) -> list[ResourceState]:
+    """Parse the values of --state. Raise a usage error if they mix pending and finished cleanups.
+
+    `implies_done` is True if other flags, such as --since, imply `--state done`.
+    """
+    texts = [DONE if each == ResourceState.CLEANED else each for each in texts]  # "cleaned" is an alias of "done"
+    pending = [ResourceState(each) for each in validate_choices(texts, STATES, "state") if each != DONE]
+    if DONE not in texts and not implies_done:
         return pending
     if pending:
         wrong = f"{pending[0]} does not go with done, --since, --until or an outcome of what is done; ask for one list"
@@ -224,15 +249,15 @@ def _states(texts: list[str], *, of_record: bool) -> list[ResourceState]:
     return [ResourceState.CLEANED]
 
 
-def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listing[PendingCleanup]]) -> None:
-    """Print the record of deletions and how far back it reaches, since earlier deletions are not listed."""
+def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, int], Listing[PendingCleanup]]) -> None:
+    """Print the finished cleanups, and how far back the cluster's record of them reaches."""
     done = partial(shapes.to_json, shape=shapes.DONE)
     reach = print_listing(invocation, "cleanups", listing, done, RECORD_COLUMNS, "resource", closing=shapes.to_json)
     if invocation.output.is_structured:
         return
-    since = time_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
+    since = format_local_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
     extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
-    further = advised(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
+    further = inline_command(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
     note(f"The record {extent}.", f"For earlier deletions, use {further}, or the nodes' logs if there is no storage.")
     if not invocation.all_namespaces:
         note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
@@ -242,7 +267,7 @@ def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listin
 def get(invocation: Invocation, resource: Name) -> None:
     """Show the pending cleanup of one resource."""
     record = call(invocation, lambda truck: truck.cleanups.get(resource))
-    print_one(invocation.output, shapes.to_json(record), _columns(invocation), "resource")
+    print_one(invocation.output, shapes.to_json(record), _columns_with_full_commands(invocation), "resource")
 
 
 @command(
@@ -255,24 +280,28 @@ def get(invocation: Invocation, resource: Name) -> None:
 )
 def preview(
     invocation: Invocation,
-    within: Annotated[int, duration("--within", help="How far to look ahead.")] = WITHIN_DEFAULT,  # type: ignore[assignment]
+    within: Annotated[int, duration_option("--within", help="How far to look ahead.")] = WITHIN_DEFAULT,  # type: ignore[assignment]
 ) -> None:
     """Show the coming cleanups, and what holds them back.
 
     It includes resources whose timer or ticket will expire by then, and assumes that nothing changes meanwhile.
     """
-    listing = across_namespaces(
+    listing = list_across_namespaces(
         invocation,
         lambda truck, size: truck.cleanups.preview(within=within / 1_000, labels=invocation.labels, page_size=size),
     )
-    rows, more = fetch(invocation, listing, shapes.to_json)
+    rows, more = fetch_rows(invocation, listing, shapes.to_json)
     rows.sort(key=lambda each: (each["expected_end"] or {}).get("at_ms") or each["due_ms"] or 0)
-    columns = _columns(invocation, with_namespace(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS)
+    columns = _columns_with_full_commands(
+        invocation, with_namespace_column(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS
+    )
     print_list(invocation.output, "cleanups", rows, columns, "resource", more)
     held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
     causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
     coming = f"{len(rows) - held.total()} cleaned within {format_duration(within)}, {held.total()} held back"
-    note(f"{'Of these: ' if more else ''}{coming}{f' ({causes})' if causes else ''}")
+    prefix = "Of these: " if more else ""
+    suffix = f" ({causes})" if causes else ""
+    note(f"{prefix}{coming}{suffix}")
 
 
 @command(
@@ -290,7 +319,7 @@ def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason
     It applies to the namespace, or with -A to the whole cluster. Running cleanups continue.
     """
     call(invocation, lambda truck: truck.cleanups.pause(all_namespaces=all_namespaces, reason=reason))
-    where, fields = _where(invocation, all_namespaces, paused=True)
+    where, fields = _describe_pause_scope(invocation, all_namespaces, paused=True)
     print_done(invocation.output, fields, "namespace", f"cleanups are paused {where}")
 
 
@@ -338,30 +367,32 @@ def resume(
     elif all_namespaces:
         invocation.confirm("Everything that is due in any namespace will be deleted.")
 
-    async def work(truck: Truck) -> list[Notice]:
+    async def resume_and_list_notices(truck: Truck) -> list[Notice]:
         await truck.cleanups.resume(
             all_namespaces=all_namespaces, release_brake=release_brake, end_wait=end_wait, reason=reason
         )
         with suppress(GarbageTruckError):
-            await truck.members()  # a linearizable read, so that this node's status has the resume
+            await truck.members()  # this linearizable read ensures that the status reflects the resume
             notices = (await truck.status()).cleanup.held_back
             return [each for each in notices if all_namespaces or each.namespace in ("", invocation.namespace)]
         return []
 
-    left = call(invocation, work)
-    where, fields = _where(invocation, all_namespaces, paused=False)
-    told = f"cleanups go on {where}{', except:' if left else ''}"
+    left = call(invocation, resume_and_list_notices)
+    where, fields = _describe_pause_scope(invocation, all_namespaces, paused=False)
+    sentence = f"cleanups go on {where}"
+    if left:
+        sentence += ", except:"
     if end_wait and any(each.kind == Wait.PAUSED for each in left):
-        told = f"the wait is ended {where}, but:"
-    print_done(invocation.output, fields, "namespace", told)
+        sentence = f"the wait is ended {where}, but:"
+    print_done(invocation.output, fields, "namespace", sentence)
     for each in left:
         note(f"- {printable(each.description)}")
 
 
 def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
-    """Show what is in doubt, which waits are cut short and what would go at once, and then ask."""
+    """Show what `resume --end-wait` would allow to be deleted after a restore, and ask for confirmation."""
 
-    async def show(truck: Truck) -> None:
+    async def print_affected_resources(truck: Truck) -> None:
         namespaces = [invocation.namespace]
         if everywhere:
             namespaces = [each.name async for each in truck.namespaces.list()]
@@ -378,7 +409,7 @@ def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
                 due = counted(len(names), "thing")
                 note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all to come")
 
-    call(invocation, show)
+    call(invocation, print_affected_resources)
     where = "any namespace" if everywhere else invocation.namespace
     invocation.confirm_or_warn(f"This concerns everything in {where} that is due or in doubt: {END_WAIT_RISK}.")
 
@@ -411,7 +442,7 @@ def close_breaker(
     CONFIRMATION,
     examples=["garbagetruck cleanup fleet-brake --holders-min 10 --share 0.4"],
 )
-def fleet_brake(
+def configure_fleet_brake(
     invocation: Invocation,
     enabled: Annotated[
         bool | None, typer.Option("--enabled/--disabled", help="Stop all cleanups when holders everywhere go silent.")
@@ -438,24 +469,26 @@ def fleet_brake(
     print_done(invocation.output, {"revision": revision}, "revision", f"the fleet's brake is at revision {revision}")
 
 
-def _where(invocation: Invocation, everywhere: bool, *, paused: bool) -> tuple[str, shapes.Fields]:
+def _describe_pause_scope(invocation: Invocation, everywhere: bool, *, paused: bool) -> tuple[str, shapes.Fields]:
+    """Return the scope of a pause or resume as a phrase, and the fields for the JSON output."""
     where = "in the whole cluster" if everywhere else f"in {invocation.namespace}"
     return where, {"namespace": None if everywhere else invocation.namespace, "paused": paused}
 
 
 # -- now, retry, discard, finish ---------------------------------------------------------------------------------------
-# A command names one resource, or selects cleanups by flags. Those are listed first, then settled in batches. One
-# that has changed since it was listed is left alone, so an interrupted command can be repeated.
+# These commands act on one named resource, or (except for `finish`) on all cleanups that match the filter flags. The
+# matching cleanups are listed first, and then settled in batches. A cleanup that has changed since it was listed is
+# skipped, so an interrupted command can safely be repeated.
 
 BATCH_ITEMS_MAX = 250
-"""Small enough not to delay other calls for long."""
+"""The maximum number of cleanups in one request. It is small, so that a batch does not delay other calls for long."""
 CHOSEN_MAX = 100_000
-"""The most that one command settles; repeat it for more."""
+"""The maximum number of cleanups that one bulk command acts on. Users repeat the command for more."""
 CHOSEN_DEFAULT = 10_000
 REFUSALS_SHOWN_MAX = 100
-"""The report only counts further refusals."""
+"""The maximum number of refusals that a bulk command lists individually. Any further refusals are only counted."""
 CHANGED = frozenset({"RESOURCE_CHANGED", "RESOURCE_NOT_FOUND"})
-"""These refusals mean a concurrent change, and are not failures."""
+"""The error reasons which mean that a resource changed concurrently. They do not count as failures."""
 EFFECTS = {
     Verdict.NOW: "cleaned without the rest of the grace, and without a trash",
     Verdict.RETRY: "due again, with all attempts",
@@ -477,7 +510,7 @@ BULK = (*FILTERS, "all", "limit", "dry_run")
 
 @dataclass(frozen=True)
 class Bulk(Filtered):
-    """Adds the flags of commands that act on many cleanups."""
+    """An `Invocation` with the flags of commands that act on many cleanups."""
 
     all: Annotated[
         bool, typer.Option("--all", help="All that match the filters, or without filters the whole namespace.")
@@ -500,29 +533,32 @@ MOVES = (Column("RESOURCE"), Column("OLD TARGET", "target"), Column("NEW TARGET"
 
 @dataclass
 class SettleReport:
-    """What became of those that were chosen."""
+    """The result of a bulk command: how many of the selected cleanups were settled, skipped or refused."""
 
     verdict: str
     chosen: int
     more: bool
-    """There are others, past `--limit`."""
+    """True if more cleanups matched than `--limit` allowed."""
     settled: int = 0
     changed: int = 0
-    """Left alone, because they changed after they were listed."""
+    """The number of cleanups that were skipped because they changed after they were listed."""
     refused: int = 0
     refusals: list[Fields] = field(default_factory=list)
     retargeted: list[Fields] | None = None
-    """Only with `--retarget`: every one, since somebody has to look after the old targets."""
+    """The old and new target of each retargeted cleanup, or None without `--retarget`.
 
-    def count(self, each: PendingCleanup, error: GarbageTruckError | None) -> None:
+    The list is never truncated, because the operator has to clean up the old targets by hand.
+    """
+
+    def record_result(self, each: PendingCleanup, error: GarbageTruckError | None) -> None:
         if error is None:
             self.settled += 1
             if self.retargeted is not None:
-                self.retargeted.append(_move(each))
+                self.retargeted.append(_retarget_fields(each))
         else:
-            self.count_refusal(each.resource, error.reason, str(error))
+            self.record_refusal(each.resource, error.reason, str(error))
 
-    def count_refusal(self, resource: str, reason: str, message: str) -> None:
+    def record_refusal(self, resource: str, reason: str, message: str) -> None:
         if reason in CHANGED:
             self.changed += 1
         else:
@@ -543,7 +579,7 @@ class SettleReport:
         "garbagetruck cleanup now -n datasets --older-than 7d --dry-run",
     ],
 )
-def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
+def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
     """Clean an unleased resource without waiting for its grace.
 
     It bypasses a handler's trash, so it cannot be undone. `trash purge` erases what is in a trash already. A cleanup
@@ -560,82 +596,95 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     if not reason.strip() and not invocation.dry_run:
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
-        call(invocation, lambda truck: _warn_of_others(truck, invocation))
+        call(invocation, lambda truck: _warn_about_remaining_data(truck, invocation))
         note(f"Things that were kept are not included, and stay. {TO_ERASE}")
-        _settle(invocation, Verdict.NOW, reason, who)
+        _settle_matching_cleanups(invocation, Verdict.NOW, reason, who)
         return
-    seen = call(invocation, lambda truck: _read_to_erase(truck, invocation))
-    advising = about(invocation, resource, cleanups_in(seen))
+    seen = call(invocation, lambda truck: _fetch_resource_with_warnings(truck, invocation))
+    with_resource = with_resource_context(invocation, resource, cleanups_in(seen))
     targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
-    confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn  # a leased one is refused
+    # The cluster refuses to clean a leased resource, so no warning is needed in that case.
+    confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn
     confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}, {IN_USE_RISK}."))
 
-    async def work(truck: Truck) -> None:
+    async def end_grace(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
         with suppress(GarbageTruckError):  # the grace has ended even if this read fails
             for each in (await truck.resources.explain(resource)).obstacles:
                 if each.kind not in ROUTINE:
-                    note(f"Warning: it is not cleaned yet: {completed(advising, each.description, *each.advice)}")
+                    note(
+                        f"Warning: it is not cleaned yet: {expand_commands(with_resource, each.description, *each.advice)}"
+                    )
 
-    call(advising, work)
+    call(with_resource, end_grace)
     if seen.state is ResourceState.DEAD_LETTER:
-        note(f"{advised(invocation, 'cleanup retry', resource)} erases it.")
+        note(f"{inline_command(invocation, 'cleanup retry', resource)} erases it.")
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
     print_done(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
 
-async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
-    """Whoever erases a kept name must learn that it stays, though the cluster may no longer track it."""
+async def _fetch_resource_with_warnings(truck: Truck, invocation: Invocation) -> Resource:
+    """Fetch the resource for `cleanup now`, after warning if it is in a trash, kept, in doubt or locked.
+
+    The warnings come first, because the fetch fails for a kept resource that the cluster has stopped tracking.
+    """
     resource = invocation.resource
-    with suppress(Refused):  # the read below reports it
+    with suppress(Refused):  # the `get` call below reports a missing resource or permission
         story = await truck.resources.explain(resource)
         if story.resource and story.resource.trash_until_wall_ms:
-            note(f"Warning: {resource}: {shapes.in_trash(shapes.to_json(story.resource))}. {TO_PURGE}")
+            note(f"Warning: {resource}: {shapes.describe_trash_status(shapes.to_json(story.resource))}. {TO_PURGE}")
         if story.kept:
-            erase = completed(about(invocation, resource, kept_cleanups(story)), ERASING)
+            erase = expand_commands(
+                with_resource_context(invocation, resource, cleanups_blocked_by_keep(story)), ERASING
+            )
             note(f"Warning: something named {resource} was kept, so it stays. {erase}")
         if story.resource and story.resource.in_doubt:
             note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
-        _warn_of_locks([await truck.cleanups.get(resource)])
+        _warn_about_locks([await truck.cleanups.get(resource)])
     return await truck.resources.get(resource)
 
 
-def _warn_of_locks(chosen: Iterable[PendingCleanup]) -> None:
-    """Name each lock that an erasure overrules."""
+def _warn_about_locks(chosen: Iterable[PendingCleanup]) -> None:
+    """Warn about each resource that a running program has locked, because `cleanup now` overrides such locks."""
     for each in chosen:
         if each.locked:
             note(f"Warning: a running program has locked {printable(each.resource)}; this command overrules that lock")
 
 
-async def _warn_of_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
+async def _warn_about_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
+    """Warn about the reasons why some of the named resources cannot be cleaned yet."""
     with suppress(GarbageTruckError):  # the grace has ended even if this read fails
         coming = truck.cleanups.preview(within=SOON_S, with_timers=False, page_size=PAGE_ITEMS_MAX)
         held = Counter([each.blocked_because async for each in coming if each.blocked_by and each.resource in names])
         for because, number in held.most_common(REFUSALS_SHOWN_MAX):
             note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")
         if held:
-            note(f"{advised(invocation, 'cleanup preview')} shows which.")
+            note(f"{inline_command(invocation, 'cleanup preview')} shows which.")
 
 
-def _what_is_left(invocation: Filtered) -> str:
-    return advised(
+def _command_to_list_remaining(invocation: Filtered) -> str:
+    return inline_command(
         invocation, f"resource list --prefix={quoted(invocation.prefix)}" if invocation.prefix else "resource list"
     )
 
 
-async def _warn_of_others(truck: Truck, invocation: Filtered) -> None:
-    """Whoever erases many things must learn that some stay."""
+async def _warn_about_remaining_data(truck: Truck, invocation: Filtered) -> None:
+    """Warn about data that a bulk `cleanup now` will not erase: files in a trash, and resources that are still
+    leased.
+    """
     with suppress(GarbageTruckError):
         if (await truck.status()).cleanup.trashed:
             note(f"Warning: what was cleaned earlier may still be in a trash. {TO_PURGE}")
     if not invocation.prefix:
         return
     async for each in truck.resources.list(states=[ResourceState.LIVE], name_prefix=invocation.prefix, page_size=1):
-        note(f"Warning: {each.name} is still leased, and stays; {_what_is_left(invocation)} shows all that is left")
+        note(
+            f"Warning: {each.name} is still leased, and stays; {_command_to_list_remaining(invocation)} shows all that is left"
+        )
         with suppress(GarbageTruckError):
             for obstacle in (await truck.resources.explain(each.name)).obstacles:
                 if obstacle.kind == Wait.SILENT:
-                    note(completed(invocation, obstacle.description, *obstacle.advice))
+                    note(expand_commands(invocation, obstacle.description, *obstacle.advice))
         break
 
 
@@ -661,38 +710,38 @@ def retry(
     """
     who = actor or user_at_host()
     if _is_bulk(invocation, resource, retarget=retarget):
-        _settle(invocation, Verdict.RETRY, reason, who, retarget=retarget)
+        _settle_matching_cleanups(invocation, Verdict.RETRY, reason, who, retarget=retarget)
     elif retarget:
-        _retarget_one(invocation, resource, reason, who)
+        _retry_one_at_new_target(invocation, resource, reason, who)
     else:
         call(invocation, lambda truck: truck.cleanups.retry(resource, actor=who))
         print_done(invocation.output, {"resource": resource, "state": "due"}, "resource", f"{resource} is due again")
 
 
-def _retarget_one(invocation: Invocation, resource: str, reason: str, actor: str) -> None:
+def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str, actor: str) -> None:
     seen = call(invocation, lambda truck: truck.cleanups.get(resource))
     if not seen.new_target:
         remedy = "if it has failed, retry without --retarget, or discard it"
         fail(
             f"--retarget: the node finds no other target for {resource} than {seen.target}; {remedy}", Exit.PRECONDITION
         )
-    message = f"{_describe_move(_move(seen))}. {OLD_STAYS}"
+    message = f"{_describe_retarget(_retarget_fields(seen))}. {OLD_STAYS}"
     invocation.confirm(message)
 
-    async def work(truck: Truck) -> None:
+    async def retry_at_new_target(truck: Truck) -> None:
         (error,) = await truck.cleanups.settle_many([seen], Verdict.RETRY, reason=reason, actor=actor, retarget=True)
         if error is not None:
             raise error
 
-    call(invocation, work)
-    print_done(invocation.output, {**_move(seen), "state": "due"}, "resource", message)
+    call(invocation, retry_at_new_target)
+    print_done(invocation.output, {**_retarget_fields(seen), "state": "due"}, "resource", message)
 
 
-def _move(seen: PendingCleanup) -> Fields:
+def _retarget_fields(seen: PendingCleanup) -> Fields:
     return {"resource": seen.resource, "old_target": seen.target, "new_target": seen.new_target}
 
 
-def _describe_move(move: Fields) -> str:
+def _describe_retarget(move: Fields) -> str:
     return printable(f"{move['resource']} will be cleaned at {move['new_target']} instead of {move['old_target']}")
 
 
@@ -717,7 +766,7 @@ def discard(
     reason: Reason = "",
     actor: Actor = "",
     host: Annotated[
-        str, chooser(metavar="ID", help="Give up all resources on this host, which is gone for good.")
+        str, filter_option(metavar="ID", help="Give up all resources on this host, which is gone for good.")
     ] = "",
 ) -> None:
     """Give up failed cleanups, or those of a host that is gone.
@@ -735,12 +784,12 @@ def discard(
             raise typer.BadParameter("cannot be combined with any filter but -n", param_hint="--host")
         if not reason.strip() and not invocation.dry_run:
             raise typer.BadParameter("is required to give up a host; say why", param_hint="--reason")
-        is_named = getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE"
-        _discard_host(replace(invocation, all_namespaces=not is_named), host, reason, who)
+        has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE"
+        _discard_host(replace(invocation, all_namespaces=not has_explicit_namespace), host, reason, who)
     if _is_bulk(invocation, resource):
         if not reason and not invocation.dry_run:
             raise typer.BadParameter("is required to discard several dead letters", param_hint="--reason")
-        _settle(invocation, Verdict.ABANDONED, reason, who)
+        _settle_matching_cleanups(invocation, Verdict.ABANDONED, reason, who)
         return
     invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
     call(invocation, lambda truck: truck.cleanups.discard(resource, reason=reason, actor=who))
@@ -784,12 +833,15 @@ def finish(  # noqa: PLR0917  # typer reads flags from parameters
     message = f"{resource} is {verdict}"
     if waits:
         message += ", once the running attempt can have no effect; until then its name is blocked"
-        message += f" ({advised(invocation, 'resource explain', resource)} shows how long)"
+        message += f" ({inline_command(invocation, 'resource explain', resource)} shows how long)"
     print_done(invocation.output, {"resource": resource, "verdict": verdict.value, "waits": waits}, "resource", message)
 
 
 def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool:
-    """Whether flags select the cleanups rather than a name. Both, or neither, is a usage error."""
+    """Return True if flags select the cleanups, and False if a resource is named.
+
+    Raise a usage error if the user gave both or neither.
+    """
     selects = invocation.all or any(getattr(invocation, flag) for flag in FILTERS)
     if resource:
         if selects or invocation.dry_run:
@@ -804,85 +856,99 @@ def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool
     return True
 
 
-def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, retarget: bool = False) -> None:
+def _settle_matching_cleanups(
+    invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, retarget: bool = False
+) -> None:
+    """Apply a verdict to all cleanups that match the filter flags, and print a report.
+
+    With --dry-run, only list the matching cleanups.
+    """
     limit = invocation.limit or (CHOSEN_MAX if invocation.all else CHOSEN_DEFAULT)
     is_now = verdict is Verdict.NOW
     states = ERASABLE if is_now else (ResourceState.DEAD_LETTER,)
-    found, more = call(invocation, lambda truck: _find(truck, invocation, states, limit, moved=retarget))
-    chosen = counted(len(found), "orphan" if is_now else "dead letter") + (", of more," if more else "")
-    will = EFFECTS[verdict]
+    found, more = call(
+        invocation, lambda truck: _find_matching_cleanups(truck, invocation, states, limit, moved=retarget)
+    )
+    suffix = ", of more," if more else ""
+    chosen = counted(len(found), "orphan" if is_now else "dead letter") + suffix
+    effect = EFFECTS[verdict]
     if retarget and found:
-        will = f"retargeted; for example, {_describe_move(_move(found[0]))}. {OLD_STAYS.removesuffix('.')}"
+        effect = (
+            f"retargeted; for example, {_describe_retarget(_retarget_fields(found[0]))}. {OLD_STAYS.removesuffix('.')}"
+        )
     elif retarget:
         note(f"No such dead letter of namespace {invocation.namespace} has a new target; -n names another namespace.")
     elif not found:
-        _tell_why_none(invocation, verdict)
-    _warn_of_locks(found if is_now else ())
+        _explain_no_matches(invocation, verdict)
+    _warn_about_locks(found if is_now else ())
     if invocation.dry_run:
         rows = [shapes.to_json(each) for each in found]
         print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")
-        note(f"{chosen} would be {will}. Nothing was changed.")
+        note(f"{chosen} would be {effect}. Nothing was changed.")
         return
     if found:
-        invocation.confirm(f"{chosen} will be {will}.")
+        invocation.confirm(f"{chosen} will be {effect}.")
     report = SettleReport(verdict.value, len(found), more, retargeted=[] if retarget else None)
 
-    async def work(truck: Truck) -> None:
+    async def settle_in_batches(truck: Truck) -> None:
         progress = Progress()
         sent = 0
         for batch in batched(found, BATCH_ITEMS_MAX):
             errors = await truck.cleanups.settle_many(batch, verdict, reason=reason, actor=actor, retarget=retarget)
             for each, error in zip(batch, errors, strict=True):
-                report.count(each, error)
+                report.record_result(each, error)
             sent += len(batch)
             progress.note(f"{sent:,} of {len(found):,}")
 
     try:
         if found:
-            call(invocation, work)
+            call(invocation, settle_in_batches)
     except typer.Exit:
         _print_report(invocation, report)
         note("The command did not finish. Run it again, and it skips what is already done.")
         raise
     _print_report(invocation, report)
     if is_now:
-        _tell_of_erasures(invocation, found, report)
-    left = report.refused or (report.more and invocation.all and not invocation.limit)
-    raise typer.Exit(Exit.REFUSED if left else Exit.DONE)
+        _print_advice_after_erasing(invocation, found, report)
+    is_incomplete = report.refused or (report.more and invocation.all and not invocation.limit)
+    raise typer.Exit(Exit.REFUSED if is_incomplete else Exit.DONE)
 
 
-def _tell_why_none(invocation: Bulk, verdict: Verdict) -> None:
+def _explain_no_matches(invocation: Bulk, verdict: Verdict) -> None:
     which = "resources without a lease" if verdict is Verdict.NOW else "dead letters"
     note(f"Nothing matches. This command looks only at {which} in namespace {invocation.namespace}.")
-    note(f"{advised(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
+    note(f"{inline_command(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
     if verdict is Verdict.ABANDONED and HOST_FORM.fullmatch(invocation.error_contains):
         note(f"To give up everything on that host, write --host {invocation.error_contains} instead.")
 
 
-def _tell_of_erasures(invocation: Bulk, found: Sequence[PendingCleanup], report: SettleReport) -> None:
+def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup], report: SettleReport) -> None:
+    """After a bulk `cleanup now`, print what may still prevent the deletions, and how to check the result."""
     if report.changed:
         note(f"Warning: {report.changed:,} of them changed meanwhile, and may go to a trash. Repeat the command.")
     if not report.settled:
         return
-    call(invocation, lambda truck: _warn_of_obstacles(truck, invocation, {each.resource for each in found}))
+    call(invocation, lambda truck: _warn_about_obstacles(truck, invocation, {each.resource for each in found}))
     if dead := next((each.resource for each in found if each.state is ResourceState.DEAD_LETTER), None):
-        note(f"A dead letter is erased once it is retried, as with {advised(invocation, 'cleanup retry', dead)}.")
-    done = advised(invocation, "cleanup list --state done")
-    note(f"{done} shows what is deleted, and {_what_is_left(invocation)} what is left.")
+        note(
+            f"A dead letter is erased once it is retried, as with {inline_command(invocation, 'cleanup retry', dead)}."
+        )
+    done = inline_command(invocation, "cleanup list --state done")
+    note(f"{done} shows what is deleted, and {_command_to_list_remaining(invocation)} what is left.")
 
 
-async def _find(
+async def _find_matching_cleanups(
     truck: Truck, filters: Filtered, states: Sequence[ResourceState], limit: int, *, moved: bool
 ) -> tuple[list[PendingCleanup], bool]:
-    """The cleanups that are meant, and whether there are more of them than `limit`.
+    """Return up to `limit` cleanups that match the filters, and whether more of them match.
 
-    Those in the first state come first, so that a repeated `now` reaches further orphans before those that it has made
-    due. `moved`: only those that have a new target.
+    Cleanups in `states[0]` are listed first. A repeated `cleanup now` therefore reaches the remaining orphans before
+    those that it has already made due. If `moved` is true, only cleanups with a new target are returned.
     """
     found: dict[str, PendingCleanup] = {}
     in_doubt = 0
-    for some in filter(None, (states[:1], states[1:])):
-        async for each in filters.listing(truck, some, min(PAGE_ITEMS_MAX, limit + 1)):
+    for state_group in filter(None, (states[:1], states[1:])):
+        async for each in filters.list_cleanups(truck, state_group, min(PAGE_ITEMS_MAX, limit + 1)):
             if each.in_doubt and states == ERASABLE:
                 in_doubt += 1
             elif each.new_target or not moved:
@@ -900,7 +966,7 @@ def _print_report(invocation: Invocation, report: SettleReport) -> None:
     if invocation.output.is_structured:
         return
     if report.retargeted:
-        note(*map(_describe_move, report.retargeted), OLD_STAYS)
+        note(*map(_describe_retarget, report.retargeted), OLD_STAYS)
     for each in report.refusals:
         note(f"{each['resource']}: {each['message']}")
     if report.refused > len(report.refusals):
@@ -916,84 +982,90 @@ HOST_COLUMNS = (Column("NAMESPACE"), Column("RESOURCE"), Column("STATE"), Column
 
 
 def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoReturn:
+    """Forget the resources of a host that is permanently gone, print a report, and exit."""
     if not HOST_FORM.fullmatch(host):
         name = host
         host = call(invocation, lambda truck: find_host(truck, invocation, name))
         note(f"{name} is host {host}")
-    found = call(invocation, lambda truck: _find_on_host(truck, invocation, host))
+    found = call(invocation, lambda truck: _find_resources_on_host(truck, invocation, host))
     report = SettleReport(Verdict.ABANDONED.value, len(found), more=False)
-    going = list[Resource]()
+    to_discard = list[Resource]()
     for each in found:
-        if refusal := _why_it_stays(replace(invocation, namespace=each.namespace), each, host):
-            report.count_refusal(each.name, *refusal)
+        if refusal := _reason_not_to_discard(replace(invocation, namespace=each.namespace), each, host):
+            report.record_refusal(each.name, *refusal)
         else:
-            going.append(each)
-    groups = Counter(f"{each.state} in {each.namespace}" for each in going)
+            to_discard.append(each)
+    groups = Counter(f"{each.state} in {each.namespace}" for each in to_discard)
     parts = [*(f"{count:,} {group}" for group, count in groups.items()), f"{report.refused:,} more will stay"]
-    chosen = f"{counted(len(going), 'resource')} of host {host} ({', '.join(parts)})"
+    chosen = f"{counted(len(to_discard), 'resource')} of host {host} ({', '.join(parts)})"
     if invocation.dry_run:
-        print_list(invocation.output, "resources", [*map(shapes.to_json, going)], HOST_COLUMNS, "resource")
+        print_list(invocation.output, "resources", [*map(shapes.to_json, to_discard)], HOST_COLUMNS, "resource")
         note(*(f"{each['resource']}: {each['message']}" for each in report.refusals))
         note(f"{chosen} would be {EFFECTS[Verdict.ABANDONED]}. Nothing was changed.")
         raise typer.Exit(Exit.DONE)
-    if going:
+    if to_discard:
         invocation.confirm(f"{chosen} will be {EFFECTS[Verdict.ABANDONED]}.")
 
-    async def give_up(truck: Truck, each: Resource) -> None:
+    async def discard_resource(truck: Truck, each: Resource) -> None:
         name = each.name
         generation = each.generation
         try:
             if each.state in (ResourceState.LIVE, ResourceState.ORPHANED):
                 await truck.resources.forget(name, reason=reason, generation=generation, force=bool(each.leases))
-            else:  # unlike `forget`, this can wait for a running attempt
+            else:  # unlike `forget`, `settle` also works while a cleanup attempt is running
                 await truck.cleanups.settle(name, Verdict.ABANDONED, reason=reason, actor=actor, generation=generation)
             report.settled += 1
         except Refused as error:
-            report.count_refusal(name, error.reason, str(error))
+            report.record_refusal(name, error.reason, str(error))
 
-    async def work(some: Iterable[Resource], truck: Truck) -> None:
+    async def discard_in_batches(some: Iterable[Resource], truck: Truck) -> None:
         for batch in batched(some, HOST_CALLS_MAX):
-            await together(give_up(truck, each) for each in batch)
+            await together(discard_resource(truck, each) for each in batch)
 
     try:
-        for namespace, some in groupby(going, lambda each: each.namespace):
-            call(replace(invocation, namespace=namespace), partial(work, some))
+        for namespace, some in groupby(to_discard, lambda each: each.namespace):
+            call(replace(invocation, namespace=namespace), partial(discard_in_batches, some))
     finally:
         _print_report(invocation, report)
     raise typer.Exit(Exit.REFUSED if report.refused else Exit.DONE)
 
 
-async def _find_on_host(truck: Truck, invocation: Bulk, host: str) -> list[Resource]:
-    """The host's resources with their leases, namespace by namespace. If there are none, it says why."""
+async def _find_resources_on_host(truck: Truck, invocation: Bulk, host: str) -> list[Resource]:
+    """Return the resources that have a cleanup on this host, with their leases, grouped by namespace.
+
+    If there are none, print which hosts do have resources. Exit if the host's worker is still connected.
+    """
     if any(worker.host == host for each in await truck.handlers() for worker in each.workers):
         fail(f"host {host} is not gone: its worker is connected, and cleans it; stop that first", Exit.PRECONDITION)
     found = list[Resource]()
     known = set[str]()
     names = [each.name async for each in truck.namespaces.list()] if invocation.all_namespaces else []
     for name in names or [invocation.namespace]:
-        async with client_of(replace(invocation, namespace=name)) as there:
+        async with build_client(replace(invocation, namespace=name)) as there:
             async for each in there.resources.list(page_size=PAGE_ITEMS_MAX):
-                known.update(hosts := hosts_of(each))
+                hosts = cleanup_host_ids(each)
+                known.update(hosts)
                 if host in hosts:
                     with suppress(ResourceNotFound):
                         found.append(await there.resources.get(each.name) if each.lease_count else each)
     if not found:
-        others = nearest_first(known - {""}, host)[:HOSTS_SHOWN_MAX]
+        others = sort_prefix_matches_first(known - {""}, host)[:HOSTS_SHOWN_MAX]
         hint = f"these hosts have resources: {', '.join(others)}" if others else "no host has any resources"
         where = "any namespace that you may see" if names else f"namespace {invocation.namespace}"
         note(f"Nothing matches: host {host} has no resource in {where}; {hint}.")
     return found
 
 
-def _why_it_stays(invocation: Invocation, resource: Resource, host: str) -> tuple[str, str] | None:
-    """The reason and the message of a refusal, if the operator has to decide on this resource by itself."""
-    forget = advised(invocation, "resource forget --force --reason 'given up'", resource.name)
+def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str) -> tuple[str, str] | None:
+    """Return the error reason and message if `discard --host` must skip this resource, and otherwise None."""
+    forget = inline_command(invocation, "resource forget --force --reason 'given up'", resource.name)
     if resource.holds:
-        unhold = advised(invocation, "resource unhold", resource.name, resource.holds[0].id)
+        unhold = inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
         return "HOLD_CONFLICT", f"it stays, because it is held; run {unhold}, and repeat the command"
-    if hosts_of(resource) != {host}:
+    if cleanup_host_ids(resource) != {host}:
         return "CLEANUP_CONFLICT", f"it stays, because it has a cleanup elsewhere, too; {forget} gives up all of them"
-    end = resource.expected_end  # only this shows an older node's heartbeat before its first renewal
+    # On an older node, only the expected end reveals a heartbeat lease that has not been renewed yet.
+    end = resource.expected_end
     is_renewed = (end and end.kind == Wait.LEASE) or any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)
     remedy = f"repeat the command when that lease has ended, or run {forget}"
     return ("RESOURCE_IN_USE", f"it stays, because a program may still renew it; {remedy}") if is_renewed else None

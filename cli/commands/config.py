@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from garbagetruck.cli.arguments.flags import examples_text
+from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.arguments.lists import is_list_of_words
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import fail, note, say
@@ -26,7 +26,7 @@ ConfigFile = Annotated[
 
 CHECK_S_MAX = 60.0
 TAKES_SETTINGS = {"allow_extra_args": True, "ignore_unknown_options": True}
-"""For commands that take every setting of a node as a flag, too: there are too many to declare."""
+"""The click options for commands that accept every node setting as a flag. There are too many settings to declare."""
 
 EXAMPLE = """\
 # A node of a cluster of three. The members are the same in the files of all nodes; node.id and node.data_dir are not.
@@ -69,16 +69,16 @@ data_dir = "n1"
 
 
 @app.command(
-    "check", context_settings=TAKES_SETTINGS, epilog=examples_text("garbagetruck config check --config n1.toml")
+    "check", context_settings=TAKES_SETTINGS, epilog=format_examples("garbagetruck config check --config n1.toml")
 )
 def check(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
     from garbagetruck.cluster.node.preflight import check_configuration
 
-    watchdog = threading.Timer(CHECK_S_MAX, _give_up)
+    watchdog = threading.Timer(CHECK_S_MAX, _exit_on_check_timeout)
     watchdog.start()
     try:
-        problems = check_configuration(config, os.environ, _setting_flags(context.args), warn=note)
+        problems = check_configuration(config, os.environ, _parse_setting_flags(context.args), warn=note)
     finally:
         watchdog.cancel()
     if problems:
@@ -87,8 +87,11 @@ def check(context: typer.Context, config: ConfigFile) -> None:
     note(f"{config}: nothing is wrong")
 
 
-def _give_up() -> None:
-    """A call to a silent NFS server ends only with its process."""
+def _exit_on_check_timeout() -> None:
+    """Report that the check has timed out, and exit the process immediately.
+
+    A system call that is blocked on an unresponsive NFS server cannot be cancelled in any other way.
+    """
     note(f"Error: a root or another store has not answered for {CHECK_S_MAX:.0f} s; check the servers of the mounts")
     os._exit(Exit.REFUSED)
 
@@ -96,7 +99,7 @@ def _give_up() -> None:
 @app.command(
     "show",
     context_settings=TAKES_SETTINGS,
-    epilog=examples_text("garbagetruck config show --config n1.toml --origin"),
+    epilog=format_examples("garbagetruck config show --config n1.toml --origin"),
 )
 def show(
     context: typer.Context,
@@ -108,8 +111,8 @@ def show(
         say(f"{key} = {value}" + (f"  # {source}" if origin else ""))
 
 
-@app.command("example", epilog=examples_text("garbagetruck config example > n1.toml"))
-def example() -> None:
+@app.command("example", epilog=format_examples("garbagetruck config example > n1.toml"))
+def print_example() -> None:
     """Print an example configuration."""
     say(EXAMPLE.removesuffix("\n"))
 
@@ -120,21 +123,24 @@ def load(config: Path, arguments: list[str]) -> "LoadedSettings":
     from garbagetruck.cluster.config.loading import load_settings
 
     try:
-        return load_settings(config, os.environ, _setting_flags(arguments))
+        return load_settings(config, os.environ, _parse_setting_flags(arguments))
     except SettingsError as error:
         note(*(f"Error: {problem}" for problem in error.problems))
         raise typer.Exit(Exit.REFUSED) from error
 
 
 def check_grants_file(path: Path) -> None:
+    """Raise a usage error if the grants file given by --grants has a problem."""
     from garbagetruck.cluster.node.preflight import check_grants
 
     for found in check_grants(path):
         raise typer.BadParameter(f"--grants {found.problem}")
 
 
-def _setting_flags(arguments: list[str]) -> dict[str, str]:
-    """`--raft-heartbeat 50ms` and `--raft-heartbeat=50ms`, by the key of the setting."""
+def _parse_setting_flags(arguments: list[str]) -> dict[str, str]:
+    """Parse flags such as `--raft-heartbeat 50ms` or `--raft-heartbeat=50ms`, and return their values by setting
+    key.
+    """
     from garbagetruck.cluster.config.loading import leaves
 
     keys = {leaf.flag: leaf.key for leaf in leaves()}
@@ -146,7 +152,8 @@ def _setting_flags(arguments: list[str]) -> dict[str, str]:
             raise typer.BadParameter(f"{flag} is not known; `garbagetruck docs configuration` lists every setting")
         if keys[flag] in flags:
             raise typer.BadParameter(f"{flag} is given twice")
-        if (given := value if equals else next(rest, None)) is None:
+        given = value if equals else next(rest, None)
+        if given is None:
             raise typer.BadParameter(f"{flag} needs a value")
         flags[keys[flag]] = given
     return flags
@@ -156,7 +163,7 @@ def _setting_flags(arguments: list[str]) -> dict[str, str]:
 
 DAYS_MAX = 3_650
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
-"""As in the configuration: a node id is part of a file's name here, and of a URI."""
+"""The valid names of clusters, nodes and clients, as in the configuration. They become parts of file names and URIs."""
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9][A-Za-z0-9.-]{0,200}|[0-9A-Fa-f]*(:[0-9A-Fa-f]*){2,7}", re.ASCII)
 _AUTHORITIES = ("ca", "api-ca")
 
@@ -168,13 +175,13 @@ Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How long
 
 @tls_app.command(
     "init",
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck tls init production --dir tls --node n1 --node n2 --node n3",
         "garbagetruck tls init production --dir tls --node n4",
         "garbagetruck tls init production --dir tls --api truck1.example.org,10.0.0.1 --client resizer",
     ),
 )
-def init(
+def init_certificates(
     cluster_id: Annotated[str, typer.Argument(metavar="CLUSTER_ID", help="As `cluster.id` in the configuration.")],
     folder: Annotated[
         Path, typer.Option("--dir", envvar="GARBAGETRUCK_TLS_INIT_DIR", metavar="DIR", help="Where the files go.")
@@ -195,7 +202,9 @@ def init(
     Called again for the same folder, it signs with the authorities that are there. Nothing is overwritten.
     Keep ca.key and api-ca.key where no node can read them: whoever has them can be any node or client.
     """
-    nodes = node or ([] if api or client else ["n1", "n2", "n3"])
+    nodes = node or []
+    if not (node or api or client):
+        nodes = ["n1", "n2", "n3"]
     apis = api or []
     clients = client or []
     _check_names((cluster_id, *nodes, *clients))
@@ -204,16 +213,18 @@ def init(
             raise typer.BadParameter(f"--api {host!r} is not a host: write a DNS name or an IP address, without a port")
     if taken := {*nodes} & {*_AUTHORITIES}:
         raise typer.BadParameter(f"{min(taken)!r} is the name of an authority's own files; name the node otherwise")
-    with _certificate_errors():
-        for advice in _issue(folder.absolute(), cluster_id, nodes=nodes, apis=apis, clients=clients, days=days):
+    with _exit_on_certificate_error():
+        for advice in _issue_certificates(
+            folder.absolute(), cluster_id, nodes=nodes, apis=apis, clients=clients, days=days
+        ):
             for line in (*advice, ""):
                 say(line)
 
 
-def _issue(
+def _issue_certificates(
     folder: Path, cluster_id: str, *, nodes: list[str], apis: list[str], clients: list[str], days: int
 ) -> Iterator[tuple[str, ...]]:
-    """Write each certificate, and yield the lines of configuration that use it."""
+    """Create each certificate and its key, and yield the configuration lines that refer to these files."""
     from garbagetruck.cluster.access import issuing
 
     now = dt.datetime.now(dt.UTC)
@@ -248,9 +259,9 @@ def _issue(
 
 
 @tls_app.command(
-    "renew", epilog=examples_text("garbagetruck tls renew --dir tls", "garbagetruck tls renew n1 client-resizer")
+    "renew", epilog=format_examples("garbagetruck tls renew --dir tls", "garbagetruck tls renew n1 client-resizer")
 )
-def renew(
+def renew_certificates(
     names: Annotated[
         list[str] | None,
         typer.Argument(metavar="[NAME]...", help="Files in DIR, without .pem. Default: all but the authorities."),
@@ -265,7 +276,7 @@ def renew(
     names = names or sorted(each.stem for each in folder.glob("*.pem") if each.stem not in _AUTHORITIES)
     if not names:
         fail(f"{folder} holds no certificate; name the folder of `garbagetruck tls init` with --dir", Exit.NOT_FOUND)
-    with _certificate_errors():
+    with _exit_on_certificate_error():
         from garbagetruck.cluster.access import issuing
 
         for name in (each.removesuffix(".pem") for each in names):
@@ -274,8 +285,9 @@ def renew(
 
 
 def ensure_certificates(folder: Path, clients: list[str]) -> None:
+    """Create any certificates that `garbagetruck up --tls` needs and that are missing from the folder."""
     _check_names(clients)
-    with _certificate_errors():
+    with _exit_on_certificate_error():
         from garbagetruck.cluster.access.issuing import ensure_local
 
         ensure_local(folder, clients)
@@ -291,8 +303,8 @@ def _check_names(names: Iterable[str]) -> None:
 
 
 @contextmanager
-def _certificate_errors() -> Iterator[None]:
-    """Turn an error of importing or using `certificates` into a message and an exit code."""
+def _exit_on_certificate_error() -> Iterator[None]:
+    """Print a message and exit if creating certificates fails, or if the `cryptography` package is missing."""
     try:
         yield
     except ImportError:

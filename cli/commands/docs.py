@@ -1,4 +1,4 @@
-"""`garbagetruck docs`: the manual, deployment files and examples that are installed with the program."""
+"""`garbagetruck docs`: prints the manual, deployment files and examples that are installed with the program."""
 
 from difflib import get_close_matches
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.cli.arguments.flags import Output, examples_text
+from garbagetruck.cli.arguments.flags import Output, format_examples
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import Column, fail, note, print_rows, say
 
@@ -14,10 +14,10 @@ app = typer.Typer()
 
 PACKAGE = Path(__file__).resolve().parents[2]
 SHARE = PACKAGE / "share" if (PACKAGE / "share").is_dir() else PACKAGE
-"""The folder that holds docs/, deploy/ and examples/: a part of the installed package, or the checkout."""
+"""The folder that contains docs/, deploy/ and examples/. It is in the installed package, or is the source checkout."""
 MANUAL = SHARE / "docs"
 PARTS = ("learn", "guides", "operations", "reference")
-BESIDE_THE_CODE = {
+README_PAGES = {
     "demo": SHARE / "examples/upload_workflow/README.md",
     "internals": PACKAGE / "cluster/README.md",
     "consensus": PACKAGE / "cluster/raft/README.md",
@@ -28,7 +28,7 @@ BESIDE_THE_CODE = {
 
 @app.command(
     "docs",
-    epilog=examples_text("garbagetruck docs", "garbagetruck docs tutorial", "garbagetruck docs deploy --path"),
+    epilog=format_examples("garbagetruck docs", "garbagetruck docs tutorial", "garbagetruck docs deploy --path"),
 )
 def docs(
     page: Annotated[str, typer.Argument(metavar="PAGE", help="A page, or a file of deploy/ or examples/.")] = "",
@@ -43,17 +43,17 @@ def docs(
     }
     if not pages:
         fail("the manual is not installed", Exit.NOT_FOUND)
-    pages |= {each: (file, "code") for each, file in BESIDE_THE_CODE.items()}
+    pages |= {each: (file, "code") for each, file in README_PAGES.items()}
     short = name.removeprefix("docs/").removesuffix(".md")
-    found = pages[short][0] if short in pages else next(filter(Path.exists, _places(name)), None)
+    found = pages[short][0] if short in pages else next(filter(Path.exists, _candidate_paths(name)), None)
     if found is None:
-        near = [each for each in pages if each.endswith(f"/{name}")] or get_close_matches(name, pages, n=1)
-        remedy = f"did you mean {near[0]}?" if near else "garbagetruck docs lists them"
+        similar = [each for each in pages if each.endswith(f"/{name}")] or get_close_matches(name, pages, n=1)
+        remedy = f"did you mean {similar[0]}?" if similar else "garbagetruck docs lists them"
         fail(f"there is no page {page!r}; {remedy}", Exit.NOT_FOUND)
     if path:
         say(str(found))
     elif not name:
-        rows = [{"page": each, "title": _title(file), "part": part} for each, (file, part) in pages.items()]
+        rows = [{"page": each, "title": _read_page_title(file), "part": part} for each, (file, part) in pages.items()]
         print_rows(Output.TABLE, rows, (Column("PAGE"), Column("TITLE"), Column("PART")), "page")
         note("Begin with `garbagetruck docs tutorial`. `docs deploy` and `docs examples` list files to start from.")
     elif found.is_dir():
@@ -62,8 +62,8 @@ def docs(
         typer.echo(found.read_bytes(), nl=False)
 
 
-def _places(name: str) -> list[Path]:
-    """Where a file or folder may be, if its name is no page's."""
+def _candidate_paths(name: str) -> list[Path]:
+    """Return the paths at which to look for a file or folder whose name is not in the list of pages."""
     first = name.split("/", maxsplit=1)[0]
     if name.rstrip("/") == "client/node":
         return [PACKAGE / name]
@@ -73,5 +73,5 @@ def _places(name: str) -> list[Path]:
     return [MANUAL / part / f"{rest}{suffix}" for suffix in ("", ".md") for part in ("", *PARTS)]
 
 
-def _title(page: Path) -> str:
+def _read_page_title(page: Path) -> str:
     return next((line[2:] for line in page.read_text(encoding="utf-8").splitlines() if line.startswith("# ")), "")

@@ -8,7 +8,7 @@ import typer
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
 from garbagetruck.cli.calling import call
-from garbagetruck.cli.output.advice import advised, quoted
+from garbagetruck.cli.output.advice import inline_command, quoted
 from garbagetruck.cli.output.render import Column, Fields, note, print_list, print_rows, say
 from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
@@ -17,7 +17,8 @@ from garbagetruck.cluster.access.grants import ALL, READ
 app = typer.Typer(name="handler", help="Show handlers, and accept a moved store.", no_args_is_help=True)
 
 
-def _problem(row: Fields) -> str | None:
+def _describe_problem(row: Fields) -> str | None:
+    """Return the text for a handler's PROBLEM column, or None if the handler has no problem."""
     if not row["kind"]:
         return "unknown to the leader"
     if row["disabled_because"]:
@@ -35,7 +36,7 @@ COLUMNS = (
     Column("WORKERS", lambda row: row["worker_count"] if row["kind"] == "worker" else None),
     Column("RUNNING"),
     Column("WAITING"),
-    Column("PROBLEM", _problem),
+    Column("PROBLEM", _describe_problem),
 )
 WORKER_COLUMNS = (
     Column("WORKER", "name"),
@@ -47,7 +48,7 @@ WORKER_COLUMNS = (
     Column("PROBLEM", lambda row: "another machine has this host id" if row["contested"] else None),
 )
 PUBLIC = frozenset({"name", "kind", "per_host"})
-"""What every grant sees."""
+"""The fields of a handler that every caller may see, whatever their grant."""
 ABSENT_COLUMNS = (Column("ABSENT HOST", "host"), Column("HANDLER"), Column("WAITING"))
 ACCEPTED_COLUMNS = (
     Column("HANDLER", "name"),
@@ -68,17 +69,17 @@ def list_(invocation: Invocation) -> None:
     if not sees_all:
         note("Workers and waiting cleanups are shown only to a grant that may read the whole cluster.")
     elif invocation.output in {Output.TABLE, Output.WIDE}:
-        _print_part(invocation.output, rows, "workers", "worker_count", WORKER_COLUMNS)
-        _print_part(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
+        _print_detail_table(invocation.output, rows, "workers", "worker_count", WORKER_COLUMNS)
+        _print_detail_table(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
         for row in rows:
             if row["waiting_for_worker"]:
-                look = advised(invocation, f"cleanup list -A --handler {quoted(row['name'])}")
+                list_command = inline_command(invocation, f"cleanup list -A --handler {quoted(row['name'])}")
                 waiting = counted(row["waiting_for_worker"], "cleanup")
-                note(f"{row['name']} has no worker for {waiting}; start one. {look} shows what waits")
+                note(f"{row['name']} has no worker for {waiting}; start one. {list_command} shows what waits")
 
 
 @command(app, "accept", MUTATION, CONFIRMATION, examples=["garbagetruck handler accept file --yes"])
-def accept(
+def accept_moved_stores(
     invocation: Invocation,
     handlers: Annotated[list[str], typer.Argument(metavar="HANDLER...", help="Names of the handlers.")],
 ) -> None:
@@ -97,7 +98,10 @@ def accept(
 
 
 async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
-    """The handlers, and whether their counts are real. Other callers get zeros, which would look like no worker."""
+    """Return the handlers, and whether the caller may see their workers and counts.
+
+    The cluster reports zeros to a caller without that permission, which could be mistaken for "no workers".
+    """
     handlers = await truck.handlers()
     identity = await truck.access.who()
     if identity.mode != "enforce" or (grant := identity.grant) is None:
@@ -105,7 +109,13 @@ async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
     return handlers, READ in grant.verbs and ALL in grant.namespaces and not grant.resources
 
 
-def _print_part(output: Output, handlers: Sequence[Fields], key: str, count: str, columns: Sequence[Column]) -> None:
+def _print_detail_table(
+    output: Output, handlers: Sequence[Fields], key: str, count: str, columns: Sequence[Column]
+) -> None:
+    """Print one table of the lists that the handlers have under `key`, such as their workers.
+
+    `count` is the key of each list's full length, which is used to report how many entries the cluster left out.
+    """
     if rows := [{"handler": handler["name"], **each} for handler in handlers for each in handler[key]]:
         say("")
         print_rows(output, rows, columns, "")

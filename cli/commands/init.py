@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.printing import printable
-from garbagetruck.cli.arguments.flags import examples_text
+from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.commands.docs import SHARE
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, note, say
@@ -48,7 +48,7 @@ UserOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class ReleaseOptions:
-    """The options that only a Helm release has. None stands for one that was left out."""
+    """The options of `init` that apply only to a Helm release. An omitted option is None."""
 
     release: options.Release | None
     image: options.Image | None
@@ -58,7 +58,7 @@ class ReleaseOptions:
 
 @app.command(
     "init",
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck init production --node n1.example.com --root /srv/uploads",
         "garbagetruck init production --node n2.example.com --node n3.example.com",
         "garbagetruck init production --scratch /srv/scratch",
@@ -108,7 +108,7 @@ def init(
             raise UsageError("is for machines; in Kubernetes the nodes are pods, so leave it out", "--node")
         if scratch:
             raise UsageError("is for machines; see `garbagetruck docs deploy/scratch-disk`", "--scratch")
-        _init_release(path, given, roots, postgres)
+        _init_helm_release(path, given, roots, postgres)
     else:
         if flags := choices_of(given.image, given.claim, given.user):
             raise UsageError("is for a Helm release; add --kubernetes, or leave it out", next(iter(flags)))
@@ -116,8 +116,11 @@ def init(
 
 
 def _is_for_kubernetes(path: Path, given: ReleaseOptions) -> bool:
-    """A folder stays what its first run has made it."""
-    with _errors_reported(path):
+    """Return True if the folder is for a Helm release, and False if it is for machines.
+
+    The first run of `init` decides this. Raise `UsageError` if --kubernetes contradicts that first run.
+    """
+    with _exit_on_setup_error(path):
         record = read_record(path)
     if record is None:
         return given.release is not None
@@ -128,8 +131,11 @@ def _is_for_kubernetes(path: Path, given: ReleaseOptions) -> bool:
 
 
 @contextmanager
-def _errors_reported(settings: Path) -> Iterator[None]:
-    """Turn an error into a message and an exit code. `settings` is the file that has the handlers."""
+def _exit_on_setup_error(settings: Path) -> Iterator[None]:
+    """Print a message and exit if the block raises a setup error.
+
+    `settings` is the file that configures the handlers.
+    """
     try:
         yield
     except SettingsError as error:
@@ -150,14 +156,14 @@ def _print_result(folder: OperatorFolder, commands: Iterator[str]) -> None:
 # -- A Helm release ----------------------------------------------------------------------------------------------------
 
 
-def _init_release(path: Path, given: ReleaseOptions, roots: Sequence[str], postgres: str | None) -> None:
+def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], postgres: str | None) -> None:
     if {*str(path)} & {*',"'} or not str(path).isprintable():
         raise UsageError(f'helm and kubectl cannot read files in {str(path)!r}; use a path without , and "', "FOLDER")
     folder = KubernetesFolder(path, SHARE / "deploy")
-    with _errors_reported(path / VALUES):
+    with _exit_on_setup_error(path / VALUES):
         folder.open()
         if folder.is_new:
-            _create_release(folder, given, roots)
+            _create_helm_release(folder, given, roots)
         else:
             folder.require_roots(roots)
             for flag, choice in choices_of(given.image, given.claim, given.user).items():
@@ -170,7 +176,7 @@ def _init_release(path: Path, given: ReleaseOptions, roots: Sequence[str], postg
     _print_result(folder, next_commands(folder))
 
 
-def _create_release(folder: KubernetesFolder, given: ReleaseOptions, roots: Sequence[str]) -> None:
+def _create_helm_release(folder: KubernetesFolder, given: ReleaseOptions, roots: Sequence[str]) -> None:
     assert given.release is not None, "only that option makes a new folder one for Kubernetes"
     if given.image is None:
         raise UsageError("a new release needs our image; see `garbagetruck docs deploy/image`", "--image")
@@ -189,7 +195,7 @@ def _create_release(folder: KubernetesFolder, given: ReleaseOptions, roots: Sequ
 
 def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scratch: str, postgres: str | None) -> None:
     folder = Folder(path, SHARE / "deploy")
-    with _errors_reported(path / CLUSTER):
+    with _exit_on_setup_error(path / CLUSTER):
         folder.open()
         if not (hosts or folder.hosts):
             raise UsageError(f"{path} has no machine yet; name one", "--node")
@@ -205,11 +211,14 @@ def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scrat
         for host in new:
             folder.add_machine(host)
         folder.write()
-    _print_result(folder, _commands(folder, new, adds_scratch=adds_scratch, adds_storage=adds_storage))
+    _print_result(folder, _next_step_commands(folder, new, adds_scratch=adds_scratch, adds_storage=adds_storage))
 
 
-def _commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_storage: bool) -> Iterator[str]:
-    """A shell can run these lines."""
+def _next_step_commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_storage: bool) -> Iterator[str]:
+    """Yield the lines of a shell script with the operator's next steps.
+
+    `new` lists the machines that were just added.
+    """
     file = partial(shell_path, folder.path)
     if adds_storage:
         yield f"# If the database needs a password, first save it as {printable(file('secrets/db.password'))}."

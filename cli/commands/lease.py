@@ -17,7 +17,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import without_tickets
 from garbagetruck.base.tickets import resembles_ticket, ticket_as_name_warning
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
-from garbagetruck.cli.arguments.cleanups import about, read_cleanups
+from garbagetruck.cli.arguments.cleanups import read_cleanups, with_resource_context
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
     EVERYWHERE,
@@ -26,17 +26,17 @@ from garbagetruck.cli.arguments.flags import (
     SELECTION,
     Invocation,
     Root,
-    chooser,
     command,
-    duration,
-    positive_duration,
+    duration_option,
+    filter_option,
+    positive_duration_option,
     read_labels,
 )
 from garbagetruck.cli.arguments.host_root import Hosting
-from garbagetruck.cli.calling import across_namespaces, as_sign_of_life, call, print_listing
+from garbagetruck.cli.calling import as_sign_of_life, call, list_across_namespaces, print_listing
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import ERASING, advised, completed
+from garbagetruck.cli.output.advice import ERASING, expand_commands, inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, note, print_done, print_one, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
@@ -47,8 +47,8 @@ from garbagetruck.client.world import program_labels
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
 
-READS_AT_ONCE_MAX = 32
-CLOSES_AT_ONCE_MAX = 32
+CONCURRENT_READS_MAX = 32
+CONCURRENT_CLOSES_MAX = 32
 CLEANUP_WAITS = "the holder may not know yet, so a cleanup waits for what was left of its lease (not with --own)"
 
 COLUMNS = (
@@ -65,8 +65,10 @@ COLUMNS = (
 KIND = Column("KIND")
 
 
-def _unsplit(context: typer.Context, value: list[str] | None) -> list[str] | None:
-    """Take the variable of --cleanup whole. typer splits it at spaces, which a path may contain."""
+def _unsplit_cleanup_variable(context: typer.Context, value: list[str] | None) -> list[str] | None:
+    """Treat the environment variable of --cleanup as one value. typer would split it at spaces, which a path may
+    contain.
+    """
     source = context.get_parameter_source("cleanup")
     if source is not None and source.name == "ENVIRONMENT":
         return [os.environ[f"{context.auto_envvar_prefix}_CLEANUP"]]
@@ -74,24 +76,26 @@ def _unsplit(context: typer.Context, value: list[str] | None) -> list[str] | Non
 
 
 Resource = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
-Ttl = Annotated[int, duration(help="How long the lease lives without a renewal, as in 30s.")]
+Ttl = Annotated[int, duration_option(help="How long the lease lives without a renewal, as in 30s.")]
 CleanupText = Annotated[
     list[str] | None,
     typer.Option(
         metavar="CLEANUP",
-        callback=_unsplit,
+        callback=_unsplit_cleanup_variable,
         help="How to delete the resource: HANDLER:KEY=VALUE, as in file:path=a/b. More parameters go before the colon, "
         "as in s3,bucket=media:key=a/b. JSON works, too. Repeat it for up to 8 cleanups, which run in order.",
     ),
 ]
 Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label; may be repeated.")]
-Grace = Annotated[int | None, duration(help="Time from the last lease to the cleanup. Default: the namespace's.")]
-TERMS = ("holder", "cleanup", "label", "grace", "existing", "unkeep", "root", "unkeep_all")
+Grace = Annotated[
+    int | None, duration_option(help="Time from the last lease to the cleanup. Default: the namespace's.")
+]
+ACQUIRE_FLAGS = ("holder", "cleanup", "label", "grace", "existing", "unkeep", "root", "unkeep_all")
 
 
 @dataclass(frozen=True)
 class Acquiring(Invocation):
-    """Adds the flags that `acquire` and `exec` share."""
+    """An `Invocation` with the flags that `lease acquire` and `lease exec` share."""
 
     holder: Annotated[
         str, typer.Option(help="The holder's name. Default: user@host, or a name that your grant allows.")
@@ -113,8 +117,8 @@ class Acquiring(Invocation):
         bool, typer.Option("--unkeep-all", help="Like --unkeep, but also undo keeps made under other resource names.")
     ] = False
 
-    def wanted(self, ttl_ms: int) -> Mapping[str, Any]:
-        """What the flags say, as keywords of `_acquire`."""
+    def acquire_options(self, ttl_ms: int) -> Mapping[str, Any]:
+        """Validate the flags, and return them as keyword arguments for `_acquire`."""
         if (self.unkeep or self.unkeep_all) and not self.cleanup:
             flag = "--unkeep-all" if self.unkeep_all else "--unkeep"
             raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint=flag)
@@ -126,14 +130,14 @@ class Acquiring(Invocation):
             "grace": None if self.grace is None else self.grace / 1_000,
             "existing": self.existing,
             "unkeep": "all" if self.unkeep_all else self.unkeep,
-            "hosting": Hosting.of(self.root if self.cleanup else ""),
+            "hosting": Hosting.from_root(self.root if self.cleanup else ""),
         }
 
 
 @command(
     app,
     "acquire",
-    TERMS,
+    ACQUIRE_FLAGS,
     MUTATION,
     examples=[
         "garbagetruck lease acquire uploads/42 --ttl 30s --cleanup file:path=uploads/42",
@@ -155,55 +159,57 @@ def acquire(
     The lease ends after its TTL unless you renew it. Acquire it before you create the thing, so that a crash leaves
     nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
-    wanted = invocation.wanted(ttl)
-    _warn_of_tickets([resource, *(more or ())])
+    lease_options = invocation.acquire_options(ttl)
+    _warn_if_name_is_ticket([resource, *(more or ())])
     if more:
-        _acquire_existing(invocation, [resource, *more], **wanted)
+        _acquire_existing(invocation, [resource, *more], **lease_options)
         return
 
-    async def work(truck: Truck) -> shapes.Fields:
-        lease, _ = await _acquire(truck, invocation, resource, **wanted)
-        return shapes.lease(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
+    async def acquire_lease(truck: Truck) -> shapes.Fields:
+        lease, _ = await _acquire(truck, invocation, resource, **lease_options)
+        return shapes.lease_to_json(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
-    fields = call(as_sign_of_life(invocation), work)
+    fields = call(as_sign_of_life(invocation), acquire_lease)
     print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
-def _warn_of_tickets(names: Sequence[str]) -> None:
+def _warn_if_name_is_ticket(names: Sequence[str]) -> None:
     if any(map(resembles_ticket, names)):
         remedy = 'run `garbagetruck lease exec "$TICKET" -- COMMAND`, without --cleanup'
         note(f"Warning: {ticket_as_name_warning(remedy)}")
 
 
-def _acquire_existing(invocation: Invocation, names: list[str], **wanted: Any) -> None:
-    """Each name is leased or refused separately."""
-    if wanted["cleanup"] or not wanted["existing"]:
+def _acquire_existing(invocation: Invocation, names: list[str], **lease_options: Any) -> None:
+    """Lease several existing resources, and print the results. Each lease succeeds or fails independently."""
+    if lease_options["cleanup"] or not lease_options["existing"]:
         raise typer.BadParameter(
             f"{names[1]!r} is a second resource; to lease several, add --existing and leave out --cleanup"
         )
-    del wanted["hosting"]
-    requests = [LeaseRequest(resource=name, **wanted) for name in names]
+    del lease_options["hosting"]
+    requests = [LeaseRequest(resource=name, **lease_options) for name in names]
     invocation = replace(as_sign_of_life(invocation), resource="")
     answers = call(invocation, lambda truck: truck.acquire_many(requests, request_id=invocation.request_id))
     refused = {name: each for name, each in zip(names, answers, strict=True) if not isinstance(each, Lease)}
-    _print_each(invocation, [shapes.lease(each) for each in answers if isinstance(each, Lease)], refused, COLUMNS)
+    _print_lease_results(
+        invocation, [shapes.lease_to_json(each) for each in answers if isinstance(each, Lease)], refused, COLUMNS
+    )
 
 
 async def _acquire(
-    truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **wanted: Any
+    truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **lease_options: Any
 ) -> tuple[Lease, LeaseRequest]:
-    """The lease, and what was asked for."""
+    """Acquire a lease, and print any warnings about it. Return the lease and the request that created it."""
     if hosting.host:
-        wanted["cleanup"] = (await hosting.asked(truck)).completed(wanted["cleanup"])
-    lease = await truck.acquire(resource, request_id=invocation.request_id, **wanted)
-    erase = completed(about(invocation, resource, wanted["cleanup"] or ()), ERASING)
+        lease_options["cleanup"] = (await hosting.asked(truck)).completed(lease_options["cleanup"])
+    lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
+    erase = expand_commands(with_resource_context(invocation, resource, lease_options["cleanup"] or ()), ERASING)
     if lease.similar_resource:
         note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
     if lease.kept:
         note(f"Note: {leases.kept_note(lease)}. The cluster does not know whether it still exists. {erase}")
     if lease.contains_kept:
         note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
-    return lease, LeaseRequest(resource=resource, **wanted)
+    return lease, LeaseRequest(resource=resource, **lease_options)
 
 
 @command(
@@ -219,8 +225,8 @@ async def _acquire(
 def renew(
     invocation: Invocation,
     lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Leases to renew.")] = None,
-    holder: Annotated[str, chooser(help="Renew all leases of this holder instead.")] = "",
-    ttl: Annotated[int | None, positive_duration(help="A new TTL. Default: each lease keeps its own.")] = None,
+    holder: Annotated[str, filter_option(help="Renew all leases of this holder instead.")] = "",
+    ttl: Annotated[int | None, positive_duration_option(help="A new TTL. Default: each lease keeps its own.")] = None,
 ) -> None:
     """Renew leases for another TTL.
 
@@ -231,23 +237,23 @@ def renew(
     ids = lease_ids or []
     ttl_s = 0.0 if ttl is None else ttl / 1_000
 
-    async def work(truck: Truck) -> list[tuple[str, float | GarbageTruckError]]:
+    async def renew_leases(truck: Truck) -> list[tuple[str, float | GarbageTruckError]]:
         if holder:
             return list((await truck.renew_holder(holder, ttl=ttl_s)).items())
         return list(zip(ids, await truck.renew(ids, ttl=ttl_s), strict=True))
 
     done = []
     refused = {}
-    results = call(as_sign_of_life(invocation), work)
+    results = call(as_sign_of_life(invocation), renew_leases)
     if not results:
-        fail(f"{holder} has no lease; {advised(invocation, 'lease list')} shows all holders", Exit.NOT_FOUND)
+        fail(f"{holder} has no lease; {inline_command(invocation, 'lease list')} shows all holders", Exit.NOT_FOUND)
     for lease_id, result in results:
         if isinstance(result, GarbageTruckError):
             refused[lease_id] = result
         else:
             done.append({"id": lease_id, "remaining_ms": int(result * 1_000)})
     columns = (COLUMNS[0], COLUMNS[4])
-    _print_each(invocation, done, refused, columns)
+    _print_lease_results(invocation, done, refused, columns)
 
 
 @command(
@@ -296,38 +302,45 @@ def release(
         fields = {"holder": holder, "released": released}
         print_done(invocation.output, fields, "holder", f"released {counted(released, 'lease')} of {holder}")
         if released and on_behalf:
-            _note_waiting(invocation)
+            _warn_about_release_on_behalf(invocation)
         return
     ids = lease_ids or []
 
-    async def work(truck: Truck) -> list[GarbageTruckError | None]:
-        of_others = await _of_sessions(truck, ids) if on_behalf is None else set(ids if on_behalf else ())
-        if of_others and invocation.request_id:
-            of_others = set(ids)  # one request id allows only one request, and waiting is safer
-        is_delayed = not keep_resource and await _may_be_relied_on(truck, [*of_others])
+    async def release_leases(truck: Truck) -> list[GarbageTruckError | None]:
+        if on_behalf is None:
+            on_behalf_ids = await _find_session_leases(truck, ids)
+        else:
+            on_behalf_ids = set(ids) if on_behalf else set()
+        if on_behalf_ids and invocation.request_id:
+            on_behalf_ids = set(ids)  # a request id covers only one request, so use the safer mode for all leases
+        is_delayed = not keep_resource and await _includes_non_ticket_lease(truck, [*on_behalf_ids])
         errors: dict[str, GarbageTruckError | None] = {}
-        for waits in (True, False):
-            part = [each for each in ids if (each in of_others) is waits]
-            answers = await truck.release(part, keep_resource=keep_resource, on_behalf=waits, reason=reason)
+        for is_on_behalf in (True, False):
+            part = [each for each in ids if (each in on_behalf_ids) is is_on_behalf]
+            answers = await truck.release(part, keep_resource=keep_resource, on_behalf=is_on_behalf, reason=reason)
             errors.update(zip(part, answers, strict=True))
-        if is_delayed and any(errors[each] is None for each in of_others):
-            _note_waiting(invocation)
+        if is_delayed and any(errors[each] is None for each in on_behalf_ids):
+            _warn_about_release_on_behalf(invocation)
         return [errors[each] for each in ids]
 
-    results = list(zip(ids, call(as_sign_of_life(invocation) if keep_resource else invocation, work), strict=True))
+    caller = as_sign_of_life(invocation) if keep_resource else invocation
+    results = list(zip(ids, call(caller, release_leases), strict=True))
     refused = {lease_id: error for lease_id, error in results if error is not None}
     done = [{"id": lease_id, "state": "released"} for lease_id, error in results if error is None]
-    _print_each(invocation, done, refused, (COLUMNS[0], COLUMNS[3]))
+    _print_lease_results(invocation, done, refused, (COLUMNS[0], COLUMNS[3]))
 
 
-def _note_waiting(invocation: Invocation) -> None:
+def _warn_about_release_on_behalf(invocation: Invocation) -> None:
     note(CLEANUP_WAITS)
-    sessions = advised(invocation, "session list")
+    sessions = inline_command(invocation, "session list")
     note(f"a holder with an open session may notice this too late; to be safe, close the session (see {sessions})")
 
 
-async def _may_be_relied_on(truck: Truck, ids: Sequence[str]) -> bool:
-    """Whether one of these leases is no ticket. It reads only up to the first such lease."""
+async def _includes_non_ticket_lease(truck: Truck, ids: Sequence[str]) -> bool:
+    """Return True if any of these leases is not a ticket, or cannot be read.
+
+    A running holder may rely on such a lease.
+    """
     with suppress(Refused):
         for each in ids:
             if (await truck.get_lease(each)).kind != LeaseKind.TICKET:
@@ -337,15 +350,18 @@ async def _may_be_relied_on(truck: Truck, ids: Sequence[str]) -> bool:
     return True
 
 
-async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
-    """The leases that belong to a session, or may: the command line is never the holder of those."""
+async def _find_session_leases(truck: Truck, ids: Sequence[str]) -> set[str]:
+    """Return the ids of the leases that belong to a session, or that cannot be read.
+
+    The command line never holds a session's lease itself, so it releases these leases on behalf of their holders.
+    """
     found: set[str] = set()
-    for part in batched(ids, READS_AT_ONCE_MAX):
+    for part in batched(ids, CONCURRENT_READS_MAX):
         leases = await asyncio.gather(*map(truck.get_lease, part), return_exceptions=True)
         for lease_id, lease in zip(part, leases, strict=True):
             if not isinstance(lease, Lease | Refused):
                 raise lease
-            if isinstance(lease, Refused) or lease.session_id:  # the release reports what is wrong with an id
+            if isinstance(lease, Refused) or lease.session_id:  # the release call will report an invalid id
                 found.add(lease_id)
     return found
 
@@ -354,7 +370,7 @@ async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
 def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar="ID", help="The lease.")]) -> None:
     """Show one lease, also for some time after its end."""
     lease = call(invocation, lambda truck: truck.get_lease(lease_id))
-    print_one(invocation.output, shapes.lease(lease), (*COLUMNS, KIND), "id")
+    print_one(invocation.output, shapes.lease_to_json(lease), (*COLUMNS, KIND), "id")
 
 
 @command(
@@ -367,28 +383,35 @@ def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar=
 )
 def list_(
     invocation: Invocation,
-    resource: Annotated[str, chooser(help="Only leases on this resource.")] = "",
-    holder: Annotated[str, chooser(help="Only leases of this holder.")] = "",
-    session: Annotated[str, chooser(metavar="ID", help="Only leases of this session.")] = "",
+    resource: Annotated[str, filter_option(help="Only leases on this resource.")] = "",
+    holder: Annotated[str, filter_option(help="Only leases of this holder.")] = "",
+    session: Annotated[str, filter_option(metavar="ID", help="Only leases of this session.")] = "",
 ) -> None:
     """List active leases."""
 
-    def listing(truck: Truck, size: int) -> Listing[Lease]:
+    def list_matching_leases(truck: Truck, size: int) -> Listing[Lease]:
         return truck.list_leases(
             resource=resource, holder=holder, session_id=session, labels=invocation.labels, page_size=size
         )
 
-    invocation = as_sign_of_life(invocation)  # this list may be for `xargs lease renew`
-    print_listing(invocation, "leases", across_namespaces(invocation, listing), shapes.lease, (*COLUMNS, KIND), "id")
+    invocation = as_sign_of_life(invocation)  # a script may pipe this list into `lease renew`
+    print_listing(
+        invocation,
+        "leases",
+        list_across_namespaces(invocation, list_matching_leases),
+        shapes.lease_to_json,
+        (*COLUMNS, KIND),
+        "id",
+    )
 
 
-def _print_each(
+def _print_lease_results(
     invocation: Invocation,
     done: Sequence[shapes.Fields],
     refused: Mapping[str, GarbageTruckError],
     columns: Sequence[Column],
 ) -> None:
-    """Print the outcome for each lease. The first refusal decides the exit code."""
+    """Print the result for each lease. If any lease was refused, exit with the code for the first refusal."""
     if invocation.output.is_structured:
         errors = [
             {"id": lease_id, "reason": error.reason, "message": error.message} for lease_id, error in refused.items()
@@ -405,7 +428,7 @@ def _print_each(
 @command(
     app,
     "exec",
-    TERMS,
+    ACQUIRE_FLAGS,
     MUTATION,
     examples=[
         "garbagetruck lease exec uploads/42 --ttl 30s --cleanup file:path=uploads/42 -- ./make-thumbnail",
@@ -421,12 +444,14 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     resource: Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource, or a ticket.")],
     argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments, after --.")],
     ttl: Annotated[
-        int | None, duration(help="How long the lease lives without a renewal. Required, but 10s for a ticket.")
+        int | None, duration_option(help="How long the lease lives without a renewal. Required, but 10s for a ticket.")
     ] = None,
     keep_resource: Annotated[
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
-    kill_after: Annotated[int, duration(help="Time between SIGTERM and SIGKILL. Choose a longer --grace.")] = "5s",  # type: ignore[assignment]  # typer runs the parser over defaults, too
+    kill_after: Annotated[
+        int, duration_option(help="Time between SIGTERM and SIGKILL. Choose a longer --grace.")
+    ] = "5s",  # type: ignore[assignment]  # typer runs the parser over defaults, too
     pass_credentials: Annotated[
         bool, typer.Option("--pass-credentials", help="Let COMMAND call the cluster with your token or certificate.")
     ] = False,
@@ -459,49 +484,49 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
             "keep_resource": keep_resource,
         }
         raise typer.Exit(_exec_with_ticket(invocation, resource, argv, ttl, **options))
-    _warn_of_tickets([resource])
+    _warn_if_name_is_ticket([resource])
     if ttl is None:
         context.fail("Missing option '--ttl'." if resource.strip() else "RESOURCE is empty; give a name or a ticket.")
-    wanted = invocation.wanted(ttl)
+    lease_options = invocation.acquire_options(ttl)
 
-    async def work(truck: Truck) -> int:
+    async def run_under_lease(truck: Truck) -> int:
         leased = LeasedCommand(truck, invocation, argv, kill_after / 1_000, pass_credentials, keep_resource, resume)
 
-        async def first_lease() -> Lease:
-            lease, leased.asked = await _acquire(truck, invocation, resource, renewed=True, **wanted)
+        async def acquire_first_lease() -> Lease:
+            lease, leased.asked = await _acquire(truck, invocation, resource, renewed=True, **lease_options)
             return lease
 
-        return await leased.run(first_lease())
+        return await leased.run(acquire_first_lease())
 
-    raise typer.Exit(call(as_sign_of_life(invocation), work, fresh_ids=True))
+    raise typer.Exit(call(as_sign_of_life(invocation), run_under_lease, fresh_ids=True))
 
 
 def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_ms: int | None, **options: Any) -> int:
-    """Run the command in a `use` block of the ticket, and return the exit code.
+    """Run the command while protecting the ticket's file, as the client's `use` does. Return the exit code.
 
-    `options` are those of `TicketCommand`. A block implies --existing and --resume.
+    `options` are passed to `TicketCommand`. A ticket always implies --existing and --resume.
     """
     from garbagetruck.cli.processes.ticket_exec import TicketCommand
 
     if invocation.request_id:
         problem = "has no effect with a ticket, because every run takes a lease of its own; leave it out"
         raise typer.BadParameter(problem, param_hint="--request-id")
-    wanted = invocation.wanted(ttl_ms or 0)
+    lease_options = invocation.acquire_options(ttl_ms or 0)
     terms = {
-        "ttl": TTL_S_DEFAULT if ttl_ms is None else wanted["ttl"],
-        "grace": wanted["grace"],
-        "labels": wanted["labels"] or program_labels(without_tickets(argv[0])),
+        "ttl": TTL_S_DEFAULT if ttl_ms is None else lease_options["ttl"],
+        "grace": lease_options["grace"],
+        "labels": lease_options["labels"] or program_labels(without_tickets(argv[0])),
     }
-    invocation = replace(invocation, resource="")  # advice must not name the ticket
+    invocation = replace(invocation, resource="")  # the ticket is a secret, so suggested commands must not show it
 
-    async def work(truck: Truck) -> int:
+    async def run_with_ticket(truck: Truck) -> int:
         using = TicketCommand(truck, invocation, argv, **options)
         return await using.run(using.enter(ticket, invocation.holder, **terms))
 
-    return call(as_sign_of_life(invocation), work, fresh_ids=True)
+    return call(as_sign_of_life(invocation), run_with_ticket, fresh_ids=True)
 
 
-if getattr(sys, "frozen", False):  # see `guardian.IS_FROZEN`
+if getattr(sys, "frozen", False):  # a standalone executable has no `python` to run the guardian, so it runs itself
     from garbagetruck.cli.processes import guardian
 
     app.command("guardian", hidden=True)(guardian.main)
@@ -532,13 +557,13 @@ SessionId = Annotated[str, typer.Argument(metavar="ID", help="The session.")]
     examples=["garbagetruck session list", "garbagetruck session list --holder resizer-7 -o json"],
 )
 def list_sessions(
-    invocation: Invocation, holder: Annotated[str, chooser(help="Only sessions of this holder.")] = ""
+    invocation: Invocation, holder: Annotated[str, filter_option(help="Only sessions of this holder.")] = ""
 ) -> None:
     """List active sessions.
 
     A session is a program's heartbeat, which renews all its leases at once.
     """
-    listing = across_namespaces(invocation, lambda truck, size: truck.sessions.list(holder=holder, page_size=size))
+    listing = list_across_namespaces(invocation, lambda truck, size: truck.sessions.list(holder=holder, page_size=size))
     print_listing(invocation, "sessions", listing, shapes.to_json, SESSION_COLUMNS, "id")
 
 
@@ -580,20 +605,21 @@ def close_session(
         if not on_behalf:
             raise typer.BadParameter("cannot be combined with --own; leave one out", param_hint="--if-silent")
         invocation.confirm_or_warn(f"This ends the wait for silent holders; {CLOSE_IF_SILENT_RISK}.")
-        call(invocation, lambda truck: _close_silent(truck, invocation, session_id))
+        call(invocation, lambda truck: _close_silent_sessions(truck, invocation, session_id))
         return
     invocation.confirm(
         f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned, even if a"
         " process still uses it."
     )
 
-    async def work(truck: Truck) -> None:
+    async def close_sessions(truck: Truck) -> None:
         total = 0
         refusals = []
         for each in session_id:
             try:
-                total += (released := await truck.sessions.close(each, on_behalf=on_behalf))
-            except Refused as refusal:  # it may have expired since `status` named it
+                released = await truck.sessions.close(each, on_behalf=on_behalf)
+                total += released
+            except Refused as refusal:  # the session may have expired since `status` suggested closing it
                 refusals.append(refusal)
             else:
                 sentence = f"closed {each}; released {counted(released, 'lease')}"
@@ -605,13 +631,16 @@ def close_session(
         if refusals:
             raise refusals[0]
 
-    call(invocation, work)
+    call(invocation, close_sessions)
 
 
-async def _close_silent(truck: Truck, invocation: Invocation, session_ids: Sequence[str]) -> None:
-    """Close several at a time, because each close may wait for a node that does not answer."""
+async def _close_silent_sessions(truck: Truck, invocation: Invocation, session_ids: Sequence[str]) -> None:
+    """Close each of these sessions whose holder is silent, and print the results.
+
+    The requests run concurrently, because each may have to wait for an unresponsive node.
+    """
     failures: list[BaseException] = []
-    for some in batched(session_ids, CLOSES_AT_ONCE_MAX):
+    for some in batched(session_ids, CONCURRENT_CLOSES_MAX):
         results = await asyncio.gather(*(_close_if_silent(truck, each) for each in some), return_exceptions=True)
         for session_id, result in zip(some, results, strict=True):
             if isinstance(result, BaseException):
@@ -625,7 +654,7 @@ async def _close_silent(truck: Truck, invocation: Invocation, session_ids: Seque
 
 
 async def _close_if_silent(truck: Truck, session_id: str) -> tuple[shapes.Fields, str]:
-    """Return what became of the session, as fields and as a sentence."""
+    """Close the session if its holder is silent. Return the result both as JSON fields and as a sentence."""
     fields: shapes.Fields = {"id": session_id, "released": 0, "spared": None}
     try:
         released = await truck.sessions.close(session_id, if_silent=True)

@@ -7,18 +7,18 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.cli.arguments.flags import MUTATION, Invocation, command, duration
+from garbagetruck.cli.arguments.flags import MUTATION, Invocation, command, duration_option
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import advised, completed
+from garbagetruck.cli.output.advice import expand_commands, inline_command
 from garbagetruck.cli.output.render import Column, fail, note, print_done, print_list, print_one
 from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
 
 app = typer.Typer(name="member", help="List, add and remove the cluster's members.", no_args_is_help=True)
 
 POLL_S = 0.3
-"""How often --wait polls the members."""
+"""The interval, in seconds, at which --wait polls the list of members."""
 COLUMNS = (
     Column("ID"),
     Column("ROLE"),
@@ -33,7 +33,7 @@ COLUMNS = (
 Id = Annotated[str, typer.Argument(metavar="ID", help="The node's id.")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is done, and show the progress.")]
 WaitTimeout = Annotated[
-    int, duration("--wait-timeout", help="Stop waiting after this time, and exit with 7. The change continues.")
+    int, duration_option("--wait-timeout", help="Stop waiting after this time, and exit with 7. The change continues.")
 ]
 
 
@@ -44,7 +44,7 @@ def list_(invocation: Invocation) -> None:
     print_list(invocation.output, "members", list(map(shapes.to_json, members)), COLUMNS, "id")
 
 
-def _address(text: str) -> object:
+def _address_option(text: str) -> object:
     return typer.Option(metavar="HOST:PORT", help=text)
 
 
@@ -59,10 +59,10 @@ def _address(text: str) -> object:
 def add(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     member_id: Id,
-    api: Annotated[str, _address("Its gRPC API.")],
-    http: Annotated[str, _address("Its console, metrics and health checks.")],
-    raft: Annotated[str, _address("Its Raft port.")],
-    peer: Annotated[str, _address("Its port for calls that other nodes forward.")],
+    api: Annotated[str, _address_option("Its gRPC API.")],
+    http: Annotated[str, _address_option("Its console, metrics and health checks.")],
+    raft: Annotated[str, _address_option("Its Raft port.")],
+    peer: Annotated[str, _address_option("Its port for calls that other nodes forward.")],
     disk_id: Annotated[
         str, typer.Option(metavar="ID", help="Accept only the data folder with this id, even if it is being removed.")
     ] = "",
@@ -75,20 +75,20 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
     and the clients reach them.
     """
 
-    async def work(truck: Truck) -> Member:
+    async def add_and_wait(truck: Truck) -> Member:
         added = await truck.add_member(member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id)
-        back = bool(added.version)  # only a former member has reported a version
-        note(
-            f"{member_id} is "
-            + ("taken back" if back else "let in; unless it runs, start it with `garbagetruck serve --join`")
-        )
+        is_former_member = bool(added.version)  # a new node has not reported its version yet
+        if is_former_member:
+            note(f"{member_id} is taken back")
+        else:
+            note(f"{member_id} is let in; unless it runs, start it with `garbagetruck serve --join`")
         if wait:
-            await _wait(invocation, truck, member_id, wait_timeout, joins=True)
-            # If it was removed again meanwhile, print the earlier record.
+            await _wait_for_membership_change(invocation, truck, member_id, wait_timeout, joins=True)
+            # Refresh the member's record. If the member has been removed in the meantime, use the earlier record.
             added = next((each for each in await truck.members() if each.id == member_id), added)
         return added
 
-    record = call(invocation, work)
+    record = call(invocation, add_and_wait)
     print_done(invocation.output, shapes.to_json(record), "id", f"{member_id} is a {record.role}")
 
 
@@ -104,62 +104,73 @@ def remove(
     The node then stops. This is refused if the other reachable voters would not be a majority.
     """
 
-    async def work(truck: Truck) -> Member:
+    async def remove_and_wait(truck: Truck) -> Member:
         others = [each.api for each in await truck.members() if each.id != member_id] if wait else []
         removed = await truck.remove_member(member_id)
         if wait:
-            async with _client_of_the_rest(invocation, others) or nullcontext(truck) as rest:
-                await _wait(invocation, rest, member_id, wait_timeout, joins=False)
+            async with _connect_to_other_members(invocation, others) or nullcontext(truck) as rest:
+                await _wait_for_membership_change(invocation, rest, member_id, wait_timeout, joins=False)
         return removed
 
-    record = call(invocation, work)
+    record = call(invocation, remove_and_wait)
     done = f"{member_id} is gone" if wait else f"{member_id} leaves"
     now = {**shapes.to_json(record), "role": "gone" if wait else "leaving"}
     print_done(invocation.output, now, "id", done)
 
 
-def _client_of_the_rest(invocation: Invocation, others: Iterable[str]) -> Truck | None:
-    """Connect to `others` too, because the given endpoint may be the node that is removed.
+def _connect_to_other_members(invocation: Invocation, others: Iterable[str]) -> Truck | None:
+    """Return a client that also connects to the other members, because the given endpoint may be the removed node.
 
-    With credentials there is none: they go only to the members that the first client has learned and verified.
+    Return None if credentials or TLS are in use, because credentials may only be sent to members that the original
+    client has discovered and verified.
     """
-    if not (invocation.proves_identity or invocation.tls_authority):
-        with suppress(ValueError):  # too many addresses, or invalid ones
+    if not (invocation.has_credentials or invocation.tls_authority):
+        with suppress(ValueError):  # `connect` rejects invalid addresses, and too many of them
             return connect(",".join([invocation.endpoints, *others]), timeout=invocation.timeout_s, token="", tls=False)
     return None
 
 
-async def _wait(invocation: Invocation, truck: Truck, member_id: str, timeout_ms: int, *, joins: bool) -> None:
-    """Wait until the member votes, or is gone. Print each new reason for the delay, and exit on timeout."""
+async def _wait_for_membership_change(
+    invocation: Invocation, truck: Truck, member_id: str, timeout_ms: int, *, joins: bool
+) -> None:
+    """Wait until the member has become a voter, or has left if `joins` is false.
+
+    Print each new reason for the delay, and exit on timeout.
+    """
     doing, undone = ("joins", "has no vote yet") if joins else ("leaves", "is still a member")
     printed = ""
-    reached = False
+    is_reachable = False
     try:
         async with asyncio.timeout(timeout_ms / 1_000):
             while True:
                 try:
-                    members, status = await truck.members(), await truck.status()
+                    members = await truck.members()
+                    status = await truck.status()
                 except (Unavailable, DeadlineExceeded) as error:
-                    delay = str(error)  # the leader may be changing; the next one continues
-                    reached = False
+                    delay = str(error)  # an election may be under way, and the new leader will continue the change
+                    is_reachable = False
                 else:
-                    reached = True
+                    is_reachable = True
                     member = next((each for each in members if each.id == member_id), None)
                     if joins and member is None:
                         note("It was removed again meanwhile.")
                         raise typer.Exit(Exit.REFUSED)
                     if member is None or (joins and member.role is MemberRole.VOTER):
                         return
-                    begins = f"{member_id} {doing}: "
-                    delay = next((each for each in status.warnings if each.startswith(begins)), printed)
+                    warning_prefix = f"{member_id} {doing}: "
+                    delay = next((each for each in status.warnings if each.startswith(warning_prefix)), printed)
                 if delay != printed:
                     printed = delay
                     note(delay)
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
-        ends = f"{member_id} {undone}" if reached else f"Nobody answers: it is not known whether {member_id} {undone}"
+        ends = (
+            f"{member_id} {undone}" if is_reachable else f"Nobody answers: it is not known whether {member_id} {undone}"
+        )
         note(
-            completed(invocation, f"{ends}. The cluster goes on with it; `member list` and `status` show the progress.")
+            expand_commands(
+                invocation, f"{ends}. The cluster goes on with it; `member list` and `status` show the progress."
+            )
         )
         raise typer.Exit(Exit.UNKNOWN) from error
 
@@ -170,11 +181,11 @@ leader_app = typer.Typer(name="leader", help="Show the leader, or transfer leade
 
 
 @command(leader_app, "get", examples=["garbagetruck leader", "garbagetruck leader get -o name"])
-def get(invocation: Invocation) -> None:
+def get_leader(invocation: Invocation) -> None:
     """Show which node leads. `leader` alone does the same."""
     status = call(invocation, lambda truck: truck.status())
     if not status.leader_id:
-        fail(f"there is no leader; {advised(invocation, 'status')} shows which nodes are up", Exit.UNREACHABLE)
+        fail(f"there is no leader; {inline_command(invocation, 'status')} shows which nodes are up", Exit.UNREACHABLE)
     api = next((each.api for each in status.nodes if each.id == status.leader_id), None)
     fields = {"leader": status.leader_id, "api": api, "term": status.term}
     print_one(invocation.output, fields, (Column("LEADER"), Column("API"), Column("TERM")), "leader")
@@ -183,7 +194,7 @@ def get(invocation: Invocation) -> None:
 @command(
     leader_app, "transfer", MUTATION, examples=["garbagetruck leader transfer", "garbagetruck leader transfer --to n2"]
 )
-def transfer(
+def transfer_leadership(
     invocation: Invocation,
     to: Annotated[
         str, typer.Option("--to", metavar="NODE", help="The new leader. Default: the most up-to-date node.")

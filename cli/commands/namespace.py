@@ -1,4 +1,4 @@
-"""`garbagetruck namespace ...`: a tenant's quotas, cleanup settings and brake."""
+"""`garbagetruck namespace`: show and change a namespace's quotas, cleanup settings and brake."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -9,40 +9,50 @@ import typer
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MIB
-from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, PAGING, Invocation, can_ask, command, duration
+from garbagetruck.cli.arguments.flags import (
+    CONFIRMATION,
+    MUTATION,
+    PAGING,
+    Invocation,
+    can_ask,
+    command,
+    duration_option,
+)
 from garbagetruck.cli.calling import call, print_listing
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import advised
+from garbagetruck.cli.output.advice import inline_command
 from garbagetruck.cli.output.render import Column, Fields, note, print_done, print_one
 from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
 
 app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
 
 
-def _used(limit: str, used: str) -> Column:
+def _usage_column(limit: str, used: str) -> Column:
+    """Return a table column that shows a namespace's usage and its limit, as in `12/100`."""
     return Column(used.upper(), lambda row: f"{row['usage'][used]}/{row['limits'][limit]}")
 
 
-def _count(text: str) -> object:
+def _count_option(text: str) -> object:
     return typer.Option(metavar="N", help=text)
 
 
-def _brake(row: Fields) -> object:
+def _format_brake_state(row: Fields) -> object:
     if not row["brake"]["enabled"]:
         return "off"
     return "engaged" if row["brake_state"]["engaged"] else "ready"
 
 
-def _scratch_grace(row: Fields) -> str:
-    return "" if (grace_ms := row["cleanup"]["scratch_grace_ms"]) is None else format_duration(grace_ms)
+def _format_scratch_grace(row: Fields) -> str:
+    grace_ms = row["cleanup"]["scratch_grace_ms"]
+    return "" if grace_ms is None else format_duration(grace_ms)
 
 
 COLUMNS = (
     Column("NAMESPACE"),
-    _used("leases_max", "leases"),
-    _used("sessions_max", "sessions"),
-    _used("resources_max", "resources"),
-    Column("BRAKE", _brake),
+    _usage_column("leases_max", "leases"),
+    _usage_column("sessions_max", "sessions"),
+    _usage_column("resources_max", "resources"),
+    Column("BRAKE", _format_brake_state),
     Column("PAUSED", "cleanups_paused"),
     Column("DUE", lambda row: row["usage"]["due"]),
     Column("DEAD LETTERS", lambda row: row["usage"]["dead_letters"]),
@@ -52,7 +62,7 @@ COLUMNS = (
     Column("REVISION", wide=True),
     Column("WHY", lambda row: row["pause_reason"] or row["brake_state"]["reason"], wide=True),
     Column("SILENCE WAIT", lambda row: format_duration(row["cleanup"]["silence_wait_ms"] or 0), wide=True),
-    Column("SCRATCH GRACE", _scratch_grace, wide=True),
+    Column("SCRATCH GRACE", _format_scratch_grace, wide=True),
 )
 Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
 Revision = Annotated[
@@ -65,10 +75,10 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Defaul
 def list_(invocation: Invocation) -> None:
     """List namespaces, with their usage and limits."""
 
-    def listing(truck: Truck, size: int) -> Listing[Namespace]:
+    def list_namespaces(truck: Truck, size: int) -> Listing[Namespace]:
         return truck.namespaces.list(page_size=size)
 
-    print_listing(invocation, "namespaces", listing, shapes.to_json, COLUMNS, "namespace")
+    print_listing(invocation, "namespaces", list_namespaces, shapes.to_json, COLUMNS, "namespace")
 
 
 @command(app, "get", examples=["garbagetruck namespace get default -o yaml"])
@@ -92,23 +102,29 @@ def get(invocation: Invocation, name: Name = "") -> None:
 def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     name: Name = "",
-    leases_max: Annotated[int | None, _count("The most leases in the namespace.")] = None,
-    leases_per_holder_max: Annotated[int | None, _count("The most leases of one holder.")] = None,
-    resources_max: Annotated[int | None, _count("The most resources in the namespace.")] = None,
-    sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
-    grace_min: Annotated[int | None, duration(help="The shortest grace, also for things that already wait.")] = None,
-    silence_wait: Annotated[int | None, duration(help="How long a silent holder is waited for. 0: not at all.")] = None,
-    scratch_grace: Annotated[int | None, duration(help="The grace of finished, unshared temporary files.")] = None,
-    attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
-    retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
-    retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,
+    leases_max: Annotated[int | None, _count_option("The most leases in the namespace.")] = None,
+    leases_per_holder_max: Annotated[int | None, _count_option("The most leases of one holder.")] = None,
+    resources_max: Annotated[int | None, _count_option("The most resources in the namespace.")] = None,
+    sessions_max: Annotated[int | None, _count_option("The most sessions in the namespace.")] = None,
+    grace_min: Annotated[
+        int | None, duration_option(help="The shortest grace, also for things that already wait.")
+    ] = None,
+    silence_wait: Annotated[
+        int | None, duration_option(help="How long a silent holder is waited for. 0: not at all.")
+    ] = None,
+    scratch_grace: Annotated[
+        int | None, duration_option(help="The grace of finished, unshared temporary files.")
+    ] = None,
+    attempts_max: Annotated[int | None, _count_option("Failed attempts before a cleanup is given up.")] = None,
+    retry_delay_min: Annotated[int | None, duration_option(help="Delay before the second attempt; it doubles.")] = None,
+    retry_delay_max: Annotated[int | None, duration_option(help="Longest delay between attempts.")] = None,
     brake: Annotated[
         bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
     ] = None,
-    brake_holders_min: Annotated[int | None, _count("At least this many holders must be silent.")] = None,
+    brake_holders_min: Annotated[int | None, _count_option("At least this many holders must be silent.")] = None,
     brake_share: Share = None,
-    brake_window: Annotated[int | None, duration(help="The holders must go silent within this time.")] = None,
-    brake_wait_max: Annotated[int | None, duration(help="How long the brake waits for the holders.")] = None,
+    brake_window: Annotated[int | None, duration_option(help="The holders must go silent within this time.")] = None,
+    brake_wait_max: Annotated[int | None, duration_option(help="How long the brake waits for the holders.")] = None,
     revision: Revision = 0,
 ) -> None:
     """Create a namespace, or change its settings.
@@ -118,7 +134,9 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     name = name or invocation.namespace
     if brake is False:
         invocation.confirm(f"Without its brake, {name} deletes what is in use after a network cut.")
-    effects = [] if (grace_min, scratch_grace) == (None, None) else _effects(invocation, name, grace_min, scratch_grace)
+    effects = []
+    if grace_min is not None or scratch_grace is not None:
+        effects = _review_grace_change(invocation, name, grace_min, scratch_grace)
     limits = Limits(
         leases_max=leases_max,
         leases_per_holder_max=leases_per_holder_max,
@@ -140,26 +158,33 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         window_ms=brake_window,
         wait_ms_max=brake_wait_max,
     )
-    now_at = call(
+    new_revision = call(
         invocation,
         lambda truck: truck.namespaces.set(name, limits=limits, cleanup=cleanup, brake=braking, revision=revision),
     )
-    fields = {"namespace": name, "revision": now_at}
-    print_done(invocation.output, fields, "namespace", f"{name} is at revision {now_at}")
+    fields = {"namespace": name, "revision": new_revision}
+    print_done(invocation.output, fields, "namespace", f"{name} is at revision {new_revision}")
     for each in effects:
         note(each)
 
 
-def _effects(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms: int | None) -> list[str]:
-    """What these graces change, in sentences. At a terminal, it asks before one of them deletes what is waiting."""
-    if (known := call(invocation, lambda truck: _if_there(truck, name))) is None:
+def _review_grace_change(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms: int | None) -> list[str]:
+    """Return sentences that describe the effects of setting this grace and scratch grace.
+
+    If a grace gets shorter while orphans are waiting, first ask for confirmation, but only at a terminal.
+    """
+    known = call(invocation, lambda truck: _get_namespace_or_none(truck, name))
+    if known is None:
         return []
     old_ms = known.cleanup.grace_ms_min or 0
     old_scratch_ms = known.cleanup.scratch_grace_ms
     new_ms = old_ms if grace_ms is None else grace_ms
-    was_ms = old_ms if old_scratch_ms is None else min(old_scratch_ms, old_ms)
-    scratch = ("scratch grace", was_ms, scratch_ms and min(scratch_ms, new_ms))
-    changes = [(what, old, new) for what, old, new in (("grace", old_ms, grace_ms), scratch) if new is not None]
+    effective_old_scratch_ms = old_ms if old_scratch_ms is None else min(old_scratch_ms, old_ms)
+    changes = []
+    if grace_ms is not None:
+        changes.append(("grace", old_ms, grace_ms))
+    if scratch_ms is not None:
+        changes.append(("scratch grace", effective_old_scratch_ms, scratch_ms and min(scratch_ms, new_ms)))
     effects = [
         f"The {what} of {known.name} changes from {format_duration(old)} to {format_duration(new)}."
         for what, old, new in changes
@@ -172,14 +197,16 @@ def _effects(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms
     if (scratch_ms or 0) > new_ms:
         effects.append(f"A scratch grace only shortens the grace, which is {format_duration(new_ms)}.")
     if old_scratch_ms is not None and scratch_ms is None and new_ms > old_ms:
-        again = advised(invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name)
+        again = inline_command(
+            invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name
+        )
         effects.append(
             f"This unsets the scratch grace, so scratch now waits for the full grace. {again} sets it again."
         )
     return effects
 
 
-async def _if_there(truck: Truck, name: str) -> Namespace | None:
+async def _get_namespace_or_none(truck: Truck, name: str) -> Namespace | None:
     with suppress(NotFound):
         return await truck.namespaces.get(name)
     return None
@@ -202,13 +229,13 @@ def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="
     CONFIRMATION,
     examples=["garbagetruck namespace limits", "garbagetruck namespace limits --leases-per-resource-max 5000"],
 )
-def limits_(
+def show_or_set_cluster_limits(
     invocation: Invocation,
-    namespaces_max: Annotated[int | None, _count("Default 1,000; at most 10,000.")] = None,
-    leases_per_resource_max: Annotated[int | None, _count("Default 1,000; at most 10,000.")] = None,
-    holds_per_resource_max: Annotated[int | None, _count("Default 16; at most 1,000.")] = None,
+    namespaces_max: Annotated[int | None, _count_option("Default 1,000; at most 10,000.")] = None,
+    leases_per_resource_max: Annotated[int | None, _count_option("Default 1,000; at most 10,000.")] = None,
+    holds_per_resource_max: Annotated[int | None, _count_option("Default 16; at most 1,000.")] = None,
     history_mib_max: Annotated[
-        int | None, _count("MiB of each node's memory for history. Default 64; at most 4,096.")
+        int | None, _count_option("MiB of each node's memory for history. Default 64; at most 4,096.")
     ] = None,
     keeps_mib_max: Annotated[
         int | None,

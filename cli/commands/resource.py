@@ -13,7 +13,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment, printable
 from garbagetruck.base.waits import IN_USE_RISK, Wait
-from garbagetruck.cli.arguments.cleanups import about, kept_cleanups
+from garbagetruck.cli.arguments.cleanups import cleanups_blocked_by_keep, with_resource_context
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
     EVERYWHERE,
@@ -22,27 +22,27 @@ from garbagetruck.cli.arguments.flags import (
     SELECTION,
     Invocation,
     Output,
-    choices,
-    chooser,
+    choice_option,
     command,
-    duration,
-    positive_duration,
-    read_choices,
+    duration_option,
+    filter_option,
+    positive_duration_option,
+    validate_choices,
 )
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
-    across_namespaces,
     call,
-    is_over,
-    locate,
-    pointer_to,
+    describe_location,
+    is_cleaned_or_untracked,
+    list_across_namespaces,
+    locate_resource,
     print_listing,
     together,
 )
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import ERASING, advised, command_text, completed
+from garbagetruck.cli.output.advice import ERASING, command_text, expand_commands, inline_command
 from garbagetruck.cli.output.render import Column, fail, local_time, note, print_done, print_one, say
 from garbagetruck.client import (
     LeaseSummary,
@@ -59,12 +59,15 @@ from garbagetruck.client.errors import GarbageTruckError, PermissionDenied
 app = typer.Typer(name="resource", help="Show, explain, hold, forget and import resources.", no_args_is_help=True)
 app.add_typer(resource_import.app)
 
-UNHOLDS_AT_ONCE_MAX = 32
+CONCURRENT_UNHOLDS_MAX = 32
 NAMES_SHOWN_MAX = 20
 STATES = [state.value for state in ResourceState if state not in (ResourceState.UNKNOWN, ResourceState.CLEANED)]
-"""The states that can be listed. A cleaned resource can only be read by name."""
+"""The states that `resource list --state` accepts. A cleaned resource cannot be listed, but only read by its name."""
 IN_DOUBT = "in_doubt"
-"""It is chosen like a state, although a resource in any state can be in doubt."""
+"""A pseudo-state for --state, which selects the resources whose keep may have been lost in a restore.
+
+Such a resource can be in any real state.
+"""
 
 COLUMNS = (
     Column("RESOURCE"),
@@ -72,19 +75,21 @@ COLUMNS = (
     Column("LEASES", "lease_count"),
     Column("HOLDS", lambda row: ",".join(each["id"] for each in row["holds"])),
     Column(
-        "CLEANUP", lambda row: row["cleanup"] and (shapes.of_each_step(row, "handler") or row["cleanup"]["handler"])
+        "CLEANUP", lambda row: row["cleanup"] and (shapes.format_steps(row, "handler") or row["cleanup"]["handler"])
     ),
     Column("ATTEMPTS"),
-    Column("OUTCOME", lambda row: row["outcome"] if "steps" in row else shapes.in_trash(row) or row["outcome"]),
-    Column("ENDS", shapes.ends),
+    Column(
+        "OUTCOME", lambda row: row["outcome"] if "steps" in row else shapes.describe_trash_status(row) or row["outcome"]
+    ),
+    Column("ENDS", shapes.describe_expected_end),
     Column("TOKEN", "fencing_token", wide=True),
     Column("GRACE", lambda row: format_duration(row["grace_ms"]), wide=True),
     Column("KEPT BY", wide=True),
-    Column("TARGET", lambda row: shapes.of_each_step(row, "target") or row["target"], wide=True),
+    Column("TARGET", lambda row: shapes.format_steps(row, "target") or row["target"], wide=True),
     Column("LABELS", wide=True),
     Column("LAST ERROR", wide=True),
 )
-Prefix = Annotated[str, chooser(help="Only resources whose names have this prefix.")]
+Prefix = Annotated[str, filter_option(help="Only resources whose names have this prefix.")]
 Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
 
 
@@ -103,30 +108,34 @@ Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resou
 )
 def list_(
     invocation: Invocation,
-    state: Annotated[list[str] | None, choices("state", [*STATES, IN_DOUBT], "in this")] = None,
+    state: Annotated[list[str] | None, choice_option("state", [*STATES, IN_DOUBT], "in this")] = None,
     prefix: Prefix = "",
-    hold: Annotated[str, chooser(metavar="ID", help="Only resources that have this hold.")] = "",
+    hold: Annotated[str, filter_option(metavar="ID", help="Only resources that have this hold.")] = "",
     search: Annotated[
         str,
-        chooser(metavar="TEXT", help="Only resources with this text in their name, a label or a holder, in any case."),
+        filter_option(
+            metavar="TEXT", help="Only resources with this text in their name, a label or a holder, in any case."
+        ),
     ] = "",
 ) -> None:
     """List the tracked resources.
 
     `cleanup list --state done` lists the cleaned ones.
     """
-    chosen = read_choices(state, [*STATES, IN_DOUBT], "state")
+    chosen = validate_choices(state, [*STATES, IN_DOUBT], "state")
     states = [] if IN_DOUBT in chosen else [ResourceState(each) for each in chosen]
 
-    def listing(truck: Truck, size: int) -> Listing[Resource]:
+    def list_resources(truck: Truck, size: int) -> Listing[Resource]:
         found = truck.resources.list(
             states=states, name_prefix=prefix, labels=invocation.labels, search=search, page_size=size
         )
         if IN_DOUBT in chosen:
-            found = _only(found, lambda each: each.in_doubt or each.state in chosen)
-        return _with_hold(found, hold)
+            found = _filter_listing(found, lambda each: each.in_doubt or each.state in chosen)
+        return _filter_by_hold(found, hold)
 
-    print_listing(invocation, "resources", across_namespaces(invocation, listing), shapes.to_json, COLUMNS, "resource")
+    print_listing(
+        invocation, "resources", list_across_namespaces(invocation, list_resources), shapes.to_json, COLUMNS, "resource"
+    )
 
 
 @command(app, "get", examples=["garbagetruck resource get uploads/42 -o yaml"])
@@ -158,7 +167,7 @@ def hold(
     ] = "",
     duration_ms: Annotated[
         int | None,
-        positive_duration(
+        positive_duration_option(
             "--for",
             envvar="GARBAGETRUCK_RESOURCE_HOLD_FOR",
             help="End the hold after this time. The resource's grace follows.",
@@ -170,25 +179,27 @@ def hold(
     It prints the hold's id. A hold is refused while a cleanup attempt runs, unless that deletes rows in batches.
     """
 
-    async def work(truck: Truck) -> tuple[str, Story | None]:
+    async def place_hold(truck: Truck) -> tuple[str, Story | None]:
         seconds = duration_ms and duration_ms / 1_000
-        made = await truck.resources.hold(resource, reason=reason, hold_id=hold_id, duration=seconds)
+        placed_id = await truck.resources.hold(resource, reason=reason, hold_id=hold_id, duration=seconds)
         with suppress(GarbageTruckError):  # the hold is placed even if this read fails
-            return made, await truck.resources.explain(resource)
-        return made, None
+            return placed_id, await truck.resources.explain(resource)
+        return placed_id, None
 
-    made, story = call(invocation, work)
+    placed_id, story = call(invocation, place_hold)
     for each in story.obstacles if story else ():
         if each.kind == Wait.STRAGGLER:
-            note(f"Warning: {each.description} ({advised(invocation, 'resource explain', resource)} shows until when)")
-    fields: shapes.Fields = {"resource": resource, "hold_id": made, "reason": reason}
+            note(
+                f"Warning: {each.description} ({inline_command(invocation, 'resource explain', resource)} shows until when)"
+            )
+    fields: shapes.Fields = {"resource": resource, "hold_id": placed_id, "reason": reason}
     until = ""
     if duration_ms and story and story.resource:
-        placed = next((each for each in story.resource.holds if each.id == made), None)
-        fields["until_at"] = placed and shapes.moment(placed.until_wall_ms)
+        placed = next((each for each in story.resource.holds if each.id == placed_id), None)
+        fields["until_at"] = placed and shapes.format_utc_or_none(placed.until_wall_ms)
         until = f" until {local_time(fields['until_at'])}" if fields["until_at"] else ""
-        until += f"; it ends {_expected(story.resource)}"
-    undo = command_text(invocation, "resource unhold", resource, made)
+        until += f"; it ends {_describe_expected_end(story.resource)}"
+    undo = command_text(invocation, "resource unhold", resource, placed_id)
     print_done(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
 
 
@@ -207,7 +218,7 @@ def unhold(
     resource: Name = "",
     hold_id: Annotated[str, typer.Argument(metavar="HOLD_ID", help="The hold's id, as `resource get` shows it.")] = "",
     hold: Annotated[
-        str, chooser(metavar="ID", help="Remove the hold with this id from every resource that has it.")
+        str, filter_option(metavar="ID", help="Remove the hold with this id from every resource that has it.")
     ] = "",
     prefix: Prefix = "",
 ) -> None:
@@ -228,26 +239,28 @@ def unhold(
 
 
 def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
-    async def find(truck: Truck) -> list[Resource]:
-        listing = truck.resources.list(name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
-        return [each async for each in _with_hold(listing, hold_id)]
+    """Remove the hold with this id from all resources whose names have the prefix, after asking for confirmation."""
 
-    held = call(invocation, find)
+    async def find_held_resources(truck: Truck) -> list[Resource]:
+        listing = truck.resources.list(name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
+        return [each async for each in _filter_by_hold(listing, hold_id)]
+
+    held = call(invocation, find_held_resources)
     names = [each.name for each in held]
     if not names:
         fail(f"no such resource of namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
     chosen = counted(len(names), "resource")
     left = iter(names)
-    _warn_of_unprotected(held)
+    _warn_about_unprotected_resources(held)
     invocation.confirm(f"Without hold {hold_id} the cleanup of {chosen} may begin at once.")
 
-    async def remove(truck: Truck) -> None:
+    async def remove_remaining_holds(truck: Truck) -> None:
         for name in left:
-            with suppress(NotFound):  # somebody else was faster
+            with suppress(NotFound):  # the hold or the resource was removed concurrently
                 await truck.resources.unhold(name, hold_id)
 
     try:
-        call(invocation, lambda truck: together(remove(truck) for _ in range(UNHOLDS_AT_ONCE_MAX)))
+        call(invocation, lambda truck: together(remove_remaining_holds(truck) for _ in range(CONCURRENT_UNHOLDS_MAX)))
     except typer.Exit:
         note("The command did not finish. Run it again, and it skips what is already done.")
         raise
@@ -255,25 +268,28 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
     print_done(invocation.output, fields, "hold_id", f"took {hold_id} off {chosen}")
 
 
-def _warn_of_unprotected(held: list[Resource]) -> None:
-    """Name the resources that only this hold protects. A holder that was refused may still be running."""
-    doomed = [each for each in held if each.cleanup and not (each.lease_count or each.kept_by or each.holds[1:])]
-    for each in doomed[:NAMES_SHOWN_MAX]:
+def _warn_about_unprotected_resources(held: list[Resource]) -> None:
+    """Warn about each resource that will be deleted when its only hold is removed.
+
+    The resource may still be in use by a running holder whose renewals were denied.
+    """
+    unprotected = [each for each in held if each.cleanup and not (each.lease_count or each.kept_by or each.holds[1:])]
+    for each in unprotected[:NAMES_SHOWN_MAX]:
         note(f"Warning: {printable(each.name)} has no lease, so it will be deleted, {IN_USE_RISK}")
-    if len(doomed) > NAMES_SHOWN_MAX:
-        note(f"Warning: the same goes for {len(doomed) - NAMES_SHOWN_MAX:,} more")
+    if len(unprotected) > NAMES_SHOWN_MAX:
+        note(f"Warning: the same goes for {len(unprotected) - NAMES_SHOWN_MAX:,} more")
 
 
-def _with_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
-    return _only(listing, lambda each: any(hold.id == hold_id for hold in each.holds)) if hold_id else listing
+def _filter_by_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
+    return _filter_listing(listing, lambda each: any(hold.id == hold_id for hold in each.holds)) if hold_id else listing
 
 
-def _only(listing: Listing[Resource], matches: Callable[[Resource], bool]) -> Listing[Resource]:
-    async def read(_size: int, token: str) -> Page[Resource]:
+def _filter_listing(listing: Listing[Resource], matches: Callable[[Resource], bool]) -> Listing[Resource]:
+    async def read_filtered_page(_size: int, token: str) -> Page[Resource]:
         page = await listing.page(token)
         return Page(tuple(filter(matches, page.items)), page.next_page_token)
 
-    return Listing(read, 0)
+    return Listing(read_filtered_page, 0)
 
 
 @command(
@@ -287,35 +303,40 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
     It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup. Unless you
     name a namespace, a path or an s3:// URL is also looked up in the others that you may see.
     """
-    is_named = getattr(context.get_parameter_source("namespace"), "name", "") != "DEFAULT"
+    has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") != "DEFAULT"
     is_text = invocation.output in {Output.TABLE, Output.WIDE}
 
-    async def work(truck: Truck) -> tuple[Invocation, Story]:
+    async def fetch_story(truck: Truck) -> tuple[Invocation, Story]:
         try:
             story = await truck.resources.explain(resource)
         except (NotFound, PermissionDenied):
-            if is_named or (found := await locate(invocation, truck)) is None:
+            if has_explicit_namespace or (found := await locate_resource(invocation, truck)) is None:
                 raise
             note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
             return found
-        if is_over(story) and (found := await locate(invocation, truck)) and not is_over(found[1]):
-            (say if is_text else note)(pointer_to(found[0], "still has"))
+        if (
+            is_cleaned_or_untracked(story)
+            and (found := await locate_resource(invocation, truck))
+            and not is_cleaned_or_untracked(found[1])
+        ):
+            print_message = say if is_text else note
+            print_message(describe_location(found[0], "still has"))
         return invocation, story
 
     try:
-        invocation, story = call(invocation, work, locates=is_named)
+        invocation, story = call(invocation, fetch_story, locates=has_explicit_namespace)
     except typer.Exit as ended:
         path = Path(resource)
-        is_here = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
-        if ended.exit_code == Exit.NOT_FOUND and is_here:
+        exists_locally = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
+        if ended.exit_code == Exit.NOT_FOUND and exists_locally:
             note(f"A temporary thing is named after its absolute path: {os.path.realpath(path)}")
         raise
     resource = invocation.resource
     if is_text:
-        invocation = about(invocation, resource, kept_cleanups(story))
+        invocation = with_resource_context(invocation, resource, cleanups_blocked_by_keep(story))
         for line in story_lines(resource, story):
             advice = next((each.advice for each in story.obstacles if each.description in line), ())
-            say(printable(completed(invocation, line, *advice)))
+            say(printable(expand_commands(invocation, line, *advice)))
     else:
         print_one(invocation.output, story_fields(resource, story), (), "name")
 
@@ -348,7 +369,7 @@ def forget(
 
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
 def stories(
-    invocation: Invocation, keep: Annotated[int, duration(help="How far back, from a minute to ten years.")]
+    invocation: Invocation, keep: Annotated[int, duration_option(help="How far back, from a minute to ten years.")]
 ) -> None:
     """Set how far back `resource explain` can look.
 
@@ -369,27 +390,28 @@ TRASH_MAY_DIFFER = (
 
 
 def story_fields(name: str, story: Story) -> shapes.Fields:
+    """Return the JSON output of `resource explain`."""
     fields: shapes.Fields = {"name": name} | shapes.to_json(story)
     if story.resource is not None:
-        fields["resource"]["leases"] = [_held(each, story.clock_ms) for each in story.resource.leases]
-    return fields | {"ended_leases": [_ended(each, story.clock_ms) for each in story.ended_leases]}
+        fields["resource"]["leases"] = [_active_lease_to_json(each, story.clock_ms) for each in story.resource.leases]
+    return fields | {"ended_leases": [_ended_lease_to_json(each, story.clock_ms) for each in story.ended_leases]}
 
 
-def _held(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
-    """The renewal times are null if an older cluster does not report them."""
+def _active_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
+    """Convert an active lease into JSON values. The renewal times are null if an older cluster does not report them."""
     known = lease.renewed_ms > 0
     return shapes.to_json(lease) | {
-        "created_at": shapes.moment(lease.created_wall_ms),
+        "created_at": shapes.format_utc_or_none(lease.created_wall_ms),
         "renewed_ago_ms": clock_ms - lease.renewed_ms if known else None,
         "ends_ms": lease.renewed_ms + lease.ttl_ms if known else None,
     }
 
 
-def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
+def _ended_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
     return shapes.to_json(lease) | {
-        "created_at": shapes.moment(lease.created_wall_ms),
-        "ended_ms": lease.ended_ms,  # never null here, like `end_reason`
-        "ended_at": shapes.moment(lease.ended_wall_ms),
+        "created_at": shapes.format_utc_or_none(lease.created_wall_ms),
+        "ended_ms": lease.ended_ms,  # this and `end_reason` are never null for an ended lease
+        "ended_at": shapes.format_utc_or_none(lease.ended_wall_ms),
         "ended_ago_ms": clock_ms - lease.ended_ms,
         "end_reason": lease.end_reason,
         "lived_ms": lease.ended_ms - lease.created_ms if lease.created_ms else None,
@@ -397,82 +419,102 @@ def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
 
 
 def story_lines(name: str, story: Story) -> list[str]:
+    """Return the text output of `resource explain`, line by line."""
     summary = story.summary
     trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}
-    for until_ms in trash_times:  # the summary has them in UTC, and all other lines have local times
-        here = shapes.in_trash({"trash_until_at": shapes.moment(until_ms)})
+    for until_ms in trash_times:  # convert the summary's UTC times to local time, to match the other lines
+        here = shapes.describe_trash_status({"trash_until_at": shapes.format_utc_or_none(until_ms)})
         summary = summary.replace(f"in the trash until {format_moment(until_ms)}", here)
-    lines = [f"{name}: {summary}", *([TRASH_MAY_DIFFER] if trash_times else [])]
+    lines = [f"{name}: {summary}"]
+    if trash_times:
+        lines.append(TRASH_MAY_DIFFER)
     if story.kept:
-        when = story.kept_wall_ms and f" on {shapes.local(story.kept_wall_ms)}"
-        lines += ["", f"A thing of this name was kept{when or ''}, and is not cleaned. {ERASING}"]
+        when = f" on {shapes.format_local(story.kept_wall_ms)}" if story.kept_wall_ms else ""
+        lines += ["", f"A thing of this name was kept{when}, and is not cleaned. {ERASING}"]
     resource = story.resource
     if resource is not None:
-        is_cleaned = resource.state is ResourceState.CLEANED  # a tombstone has fewer fields
-        cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
-        steps = [
-            f"  cleanup {number} {each['handler']} on {each['target']}{shapes.step_end(each)}"
-            for number, each in enumerate(shapes.to_json(resource).get("steps", ()), 1)
-        ]
-        lines += [
-            "",
-            *(steps or [f"  cleanup   {cleanup}"]),
-            f"  token     {resource.fencing_token} (this generation began with {resource.generation})",
-            *([] if is_cleaned else [f"  grace     {format_duration(resource.grace_ms)}"]),
-            *([f"  ends      {_expected(resource)}"] if resource.expected_end else []),
-            f"  attempts  {resource.attempts}" + (f", last: {resource.last_error}" if resource.last_error else ""),
-        ]
+        lines += ["", *_resource_detail_lines(resource)]
     if story.obstacles:
         lines += ["", "Not cleaned, because:"]
         lines += [f"  {each.kind}: {each.description}" for each in story.obstacles]
     held = resource.leases if resource is not None else ()
     if held or story.ended_leases:
         lines += ["", "Leases:"]
-        lines += [f"  {_named(each)}  {_describe_end(each, story.clock_ms)}" for each in story.ended_leases]
-        lines += [f"  {_named(each)}  {_describe_renewal(each, story.clock_ms)}" for each in held]
+        lines += [
+            f"  {_format_lease_identity(each)}  {_describe_ended_lease(each, story.clock_ms)}"
+            for each in story.ended_leases
+        ]
+        lines += [f"  {_format_lease_identity(each)}  {_describe_active_lease(each, story.clock_ms)}" for each in held]
     if story.history:
         lines += ["", "History:"]
         for event in story.history:
-            parts = (events.time_of(event), event.type, shapes.outcomes(event), event.holder, events.detail_of(event))
+            parts = (
+                events.format_event_time(event),
+                event.type,
+                shapes.format_outcomes(event),
+                event.holder,
+                events.detail_of(event),
+            )
             lines.append("  " + "  ".join(filter(None, parts)))
     return lines
 
 
-def _expected(resource: Resource) -> str:
+def _resource_detail_lines(resource: Resource) -> list[str]:
+    """Return the lines of `resource explain` that show the cleanup, token, grace, expected end and attempts."""
+    cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
+    steps = [
+        f"  cleanup {number} {each['handler']} on {each['target']}{shapes.format_step_outcome(each)}"
+        for number, each in enumerate(shapes.to_json(resource).get("steps", ()), 1)
+    ]
+    lines = steps or [f"  cleanup   {cleanup}"]
+    lines.append(f"  token     {resource.fencing_token} (this generation began with {resource.generation})")
+    if resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace
+        lines.append(f"  grace     {format_duration(resource.grace_ms)}")
+    if resource.expected_end:
+        lines.append(f"  ends      {_describe_expected_end(resource)}")
+    last_error = f", last: {resource.last_error}" if resource.last_error else ""
+    lines.append(f"  attempts  {resource.attempts}{last_error}")
+    return lines
+
+
+def _describe_expected_end(resource: Resource) -> str:
+    """Describe when and why the resource is expected to be deleted, as a phrase that follows the word "ends"."""
     end = resource.expected_end
     if end is not None and end.kind == Wait.NOT_YET and not end.at_ms:
         return f"when its handler stops waiting ({end.description})"
     if end is None or not end.at_ms:
-        return f"not by itself{f' ({end.description})' if end else ''}"
+        reason = f" ({end.description})" if end else ""
+        return f"not by itself{reason}"
     if end.kind == Wait.LEASE:
         return f"after its use ({end.description})"
-    day = f", on {shapes.local(end.at_wall_ms)}" if end.at_wall_ms else ""
+    day = f", on {shapes.format_local(end.at_wall_ms)}" if end.at_wall_ms else ""
     return f"in {format_remaining(end.in_ms)}{day} ({end.description})" if end.in_ms else f"now ({end.description})"
 
 
-def _named(lease: LeaseSummary) -> str:
+def _format_lease_identity(lease: LeaseSummary) -> str:
     return f"{lease.holder}  {lease.id}  token {lease.fencing_token}"
 
 
-def _describe_end(lease: LeaseSummary, clock_ms: int) -> str:
+def _describe_ended_lease(lease: LeaseSummary, clock_ms: int) -> str:
     lived_ms = lease.created_wall_ms and lease.ended_wall_ms - lease.created_wall_ms
     lived_ms = lived_ms or lease.ended_ms - lease.created_ms
-    lived = f", {_about(lived_ms)} after it was acquired" if lease.created_ms else ""
-    when = shapes.local(lease.ended_wall_ms) or f"{_about(clock_ms - lease.ended_ms)} ago"
+    lived = f", {_format_whole_seconds(lived_ms)} after it was acquired" if lease.created_ms else ""
+    when = shapes.format_local(lease.ended_wall_ms) or f"{_format_whole_seconds(clock_ms - lease.ended_ms)} ago"
     return f"{lease.end_reason} {when}{lived}"
 
 
-def _describe_renewal(lease: LeaseSummary, clock_ms: int) -> str:
+def _describe_active_lease(lease: LeaseSummary, clock_ms: int) -> str:
     if lease.kind == LeaseKind.TICKET:
-        return f"ends in {_about(lease.remaining_ms)}, or when a take_over block completes"
-    ends = f"ends in {_about(lease.remaining_ms)} unless it is renewed"
+        return f"ends in {_format_whole_seconds(lease.remaining_ms)}, or when a take_over block completes"
+    ends = f"ends in {_format_whole_seconds(lease.remaining_ms)} unless it is renewed"
     if lease.kind == LeaseKind.TIMER:
         return f"a timer, {ends}"
     if not lease.renewed_ms:
         return ends
     what = f"session {lease.session_id} renewed" if lease.session_id else "renewed"
-    return f"{what} {_about(clock_ms - lease.renewed_ms)} ago, {ends}"
+    return f"{what} {_format_whole_seconds(clock_ms - lease.renewed_ms)} ago, {ends}"
 
 
-def _about(span_ms: int) -> str:
+def _format_whole_seconds(span_ms: int) -> str:
+    """Format a duration, rounded down to whole seconds. A negative duration is shown as zero."""
     return format_remaining(max(0, span_ms) // 1_000 * 1_000)

@@ -1,4 +1,7 @@
-"""`garbagetruck resource import`: register existing things, each under a trial lease."""
+"""`garbagetruck resource import`: makes the cluster track files and objects that already exist.
+
+Each of them gets a *trial lease*, which protects it until a program has had time to take a lease of its own.
+"""
 
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
@@ -10,7 +13,7 @@ import typer
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.arguments.flags import Invocation, Root, command, duration
+from garbagetruck.cli.arguments.flags import Invocation, Root, command, duration_option
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import as_sign_of_life, call
 from garbagetruck.cli.exits import Exit
@@ -18,7 +21,7 @@ from garbagetruck.cli.importing.importer import Importer, ImportReport
 from garbagetruck.cli.importing.lines import Templates, read_lines
 from garbagetruck.cli.listings import Format
 from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, opened
-from garbagetruck.cli.output.errors import describe_field, with_commands
+from garbagetruck.cli.output.errors import describe_invalid_field, expand_error_commands
 from garbagetruck.cli.output.render import Column, fail, note, print_one
 from garbagetruck.client import Truck
 from garbagetruck.client.errors import GarbageTruckError
@@ -26,7 +29,7 @@ from garbagetruck.client.errors import GarbageTruckError
 app = typer.Typer()
 
 CAUSES_SHOWN_MAX = 10
-"""Different problems that people are shown if nothing was sent."""
+"""The maximum number of distinct errors that are printed when the input is rejected before anything is imported."""
 
 IMPORT_COLUMNS = (
     Column("LINES"),
@@ -68,55 +71,60 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     ],
     cleanup: CleanupTemplates = None,
     name: NameTemplate = None,
-    format: FormatFlag = None,  # noqa: A002  # it names the flag's variable
+    format: FormatFlag = None,  # noqa: A002  # typer derives the flag and its variable from this name
     column: ColumnFlag = None,
-    ttl: Annotated[int, duration(help="How long each trial lease lasts. Nothing is cleaned before that.")] = "1d",  # type: ignore[assignment]  # typer parses it
+    ttl: Annotated[
+        int, duration_option(help="How long each trial lease lasts. Nothing is cleaned before that.")
+    ] = "1d",  # type: ignore[assignment]  # typer parses it
     holder: Annotated[str, typer.Option(help="Who holds the trial leases. Default: as for `lease acquire`.")] = "",
-    grace: Annotated[int | None, duration(help="Time between the last lease and the cleanup.")] = None,
+    grace: Annotated[int | None, duration_option(help="Time between the last lease and the cleanup.")] = None,
     from_line: Annotated[int, typer.Option(metavar="N", min=1, help="Begin with this line. The first line is 1.")] = 1,
     skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Skip bad lines, and import the others.")] = False,
     root: Root = "",
 ) -> None:
     """Track existing things, each under a trial lease. It is safe to run again."""
-    report = ImportReport(describe=partial(_describe, invocation))
+    report = ImportReport(describe=partial(_describe_line_error, invocation))
     templates = Templates.of(cleanup, name, format, column)
-    hosting = Hosting.of(root)
+    hosting = Hosting.from_root(root)
     if root:
         hosting = call(as_sign_of_life(invocation), hosting.asked)
     with ExitStack() as stack:
         try:
-            spool, is_cut = stack.enter_context(opened(file, templates.as_lines if templates else None))
+            spool, is_truncated = stack.enter_context(opened(file, templates.as_lines if templates else None))
         except OSError as error:
             raise typer.BadParameter(f"{file}: {error.strerror or error}", param_hint="FILE") from error
         except TextError as error:
-            _refuse_input(invocation, file, error)
-        if is_cut and not skip_bad:
-            _refuse_input(invocation, file, TextError(f"has more than {LINES_MAX:,} lines", SPLIT))
+            _reject_whole_input(invocation, file, error)
+        if is_truncated and not skip_bad:
+            _reject_whole_input(invocation, file, TextError(f"has more than {LINES_MAX:,} lines", SPLIT))
         importer = Importer(partial(read_lines, spool, ttl, grace), hosting, from_line, holder, report)
         importer.check()
         if not skip_bad and not report.bad:
-            _run(invocation, importer, importer.check_with_node)
+            _run_import_phase(invocation, importer, importer.check_with_node)
         if not skip_bad and (report.bad or report.refused):
             report.next_line = from_line
             _print_report(invocation, report, was_sent=False)
             note("Nothing was sent: correct these lines, or add --skip-bad.")
             raise typer.Exit(Exit.REFUSED)
-        _run(invocation, importer, importer.send)
+        _run_import_phase(invocation, importer, importer.send)
     _print_report(invocation, report)
     if any(each["reason"] == "PERMISSION_DENIED" for each in report.refusals):
         raise typer.Exit(Exit.PERMISSION)
     raise typer.Exit(Exit.REFUSED if report.refused or report.bad else Exit.DONE)
 
 
-def _describe(invocation: Invocation, error: GarbageTruckError) -> str:
-    """A line's keys are named like the flags."""
-    problems = [describe_field(each, error.metadata).removeprefix("--") for each in error.violations] or [error.message]
-    return with_commands("; ".join(problems), error, invocation)
+def _describe_line_error(invocation: Invocation, error: GarbageTruckError) -> str:
+    """Describe why the cluster rejected an input line. Fields are named like the line's keys: as flags without `--`."""
+    problems = [describe_invalid_field(each, error.metadata).removeprefix("--") for each in error.violations] or [
+        error.message
+    ]
+    return expand_error_commands("; ".join(problems), error, invocation)
 
 
-def _refuse_input(invocation: Invocation, file: str, error: TextError) -> NoReturn:
-    """Scripts get a report, in which the whole input counts as one bad line."""
-    problem = f"{'the input' if file == '-' else file} {error.problem}, so nothing was sent; {error.remedy}"
+def _reject_whole_input(invocation: Invocation, file: str, error: TextError) -> NoReturn:
+    """Report that the whole input is unusable, and exit. JSON and YAML output count the input as one bad line."""
+    subject = "the input" if file == "-" else file
+    problem = f"{subject} {error.problem}, so nothing was sent; {error.remedy}"
     if invocation.output.is_structured:
         report = ImportReport(lines=1, bad=1, next_line=1)
         report.refuse(1, None, "BAD_LINE", problem)
@@ -124,8 +132,8 @@ def _refuse_input(invocation: Invocation, file: str, error: TextError) -> NoRetu
     fail(problem)
 
 
-def _run(invocation: Invocation, importer: Importer, work: Callable[[Truck], Awaitable[None]]) -> None:
-    """If the work fails, print the report and where to go on."""
+def _run_import_phase(invocation: Invocation, importer: Importer, work: Callable[[Truck], Awaitable[None]]) -> None:
+    """Run one phase of the import. If it fails, print the report so far and the line from which to resume."""
     try:
         call(as_sign_of_life(invocation), work)
     except typer.Exit:
@@ -141,7 +149,8 @@ def _print_report(invocation: Invocation, report: ImportReport, *, was_sent: boo
     del fields["remarks"], fields["causes"], fields["describe"]
     print_one(invocation.output, fields, IMPORT_COLUMNS, "imported")
     for key, example in report.remarks.items():
-        note(f"{'Note' if key == 'kept' else 'Warning'}: {counted(fields[key], 'line')}, for example: {example}")
+        level = "Note" if key == "kept" else "Warning"
+        note(f"{level}: {counted(fields[key], 'line')}, for example: {example}")
     if invocation.output.is_structured:
         return
     left = report.bad + report.refused

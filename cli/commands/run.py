@@ -7,7 +7,7 @@ import typer
 
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.cli.arguments import lists
-from garbagetruck.cli.arguments.flags import Invocation, command, duration, read_labels
+from garbagetruck.cli.arguments.flags import Invocation, command, duration_option, read_labels
 from garbagetruck.cli.commands.lease import Grace, Labels
 
 app = typer.Typer()
@@ -23,10 +23,10 @@ def run(  # typer reads flags from parameters
     invocation: Invocation,
     argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments.")],
     *,
-    dir: Annotated[  # noqa: A002  # as in `temp_dir`
+    dir: Annotated[  # noqa: A002  # the client's `temp_dir` uses the same name
         str | None, typer.Option(help="Where to make the folder. Default: GARBAGETRUCK_DIR, or the default root.")
     ] = None,
-    ttl: Annotated[int, duration(help="After a crash, the folder's lease ends within this time.")] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
+    ttl: Annotated[int, duration_option(help="After a crash, the folder's lease ends within this time.")] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
     grace: Grace = None,
     label: Labels = None,
     fallback: Annotated[
@@ -44,7 +44,9 @@ def run(  # typer reads flags from parameters
     from garbagetruck.cli.processes.run import run_in_folder
     from garbagetruck.client.world import program_labels
 
-    parent = (os.environ.get("GARBAGETRUCK_DIR") or None) if dir is None else dir
+    parent = dir
+    if parent is None:
+        parent = os.environ.get("GARBAGETRUCK_DIR") or None
     if parent and not parent.startswith(BUCKET_SCHEME) and lists.is_list_of_folders(parent):
         lists.warn_of_list(parent, "--dir", "folder", "choose one of them")
     grace_s = None if grace is None else grace / 1_000

@@ -1,4 +1,4 @@
-"""`garbagetruck serve` runs one node, and `garbagetruck up` a whole cluster on this machine."""
+"""`garbagetruck serve`, which runs one node, and `garbagetruck up`, which runs a whole cluster on this machine."""
 
 import os
 import secrets
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.cli.arguments.flags import duration, examples_text
+from garbagetruck.cli.arguments.flags import duration_option, format_examples
 from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
 from garbagetruck.cli.commands.config import TAKES_SETTINGS, ConfigFile, check_grants_file, ensure_certificates, load
 from garbagetruck.cli.output.render import fail, note
@@ -18,7 +18,7 @@ app = typer.Typer()
 @app.command(
     "serve",
     context_settings=TAKES_SETTINGS,
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck serve --config n1.toml --bootstrap",
         "garbagetruck serve --config n4.toml --join",
         "garbagetruck serve --config n1.toml --log-level debug",
@@ -86,14 +86,14 @@ up_app = typer.Typer()
 
 @up_app.command(
     "up",
-    epilog=examples_text(
+    epilog=format_examples(
         "garbagetruck up",
         "garbagetruck up --data-dir /tmp/truck --base-port 9100 --fresh",
         "garbagetruck up --storage postgres",
         "garbagetruck up --grants grants.toml --tls",
     ),
 )
-def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
+def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     data_dir: Annotated[Path, typer.Option(help="Folder of the cluster.")] = Path("garbagetruck-data"),
     nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
     base_port: BasePort = 7_100,
@@ -101,7 +101,9 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     postgres: Postgres = "",
     fresh: Annotated[bool, typer.Option("--fresh", help="Begin with an empty cluster. DIR/files stays.")] = False,
     restart: Annotated[bool, typer.Option("--restart", help="Restart a node that exits.")] = False,
-    ready_timeout: Annotated[int, duration("--ready-timeout", help="How long the nodes may take to start.")] = "10m",  # type: ignore[assignment]
+    ready_timeout: Annotated[
+        int, duration_option("--ready-timeout", help="How long the nodes may take to start.")
+    ] = "10m",  # type: ignore[assignment]
     file_root: FileRoots = None,
     handlers: Handlers = None,
     grants: Annotated[
@@ -128,7 +130,7 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     options = UpOptions(
         data_dir=data_dir,
         nodes=nodes,
-        base_port=base_port or _free_base_port(nodes),
+        base_port=base_port or _find_free_base_port(nodes),
         storage=storage,
         postgres=postgres,
         fresh=fresh,
@@ -149,11 +151,11 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     raise typer.Exit(run(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))
 
 
-def _free_base_port(nodes: int) -> int:
+def _find_free_base_port(nodes: int) -> int:
     from garbagetruck.cluster.config.tables import MEMBERS_MAX
     from garbagetruck.cluster.local.ports import NoFreePorts, free_base_port
 
     try:
-        return free_base_port(min(max(nodes, 1), MEMBERS_MAX))  # `up` itself refuses a wrong --nodes
+        return free_base_port(min(max(nodes, 1), MEMBERS_MAX))  # an invalid --nodes is rejected later
     except NoFreePorts as error:
         fail(f"--base-port 0: {error}")

@@ -1,4 +1,4 @@
-"""`garbagetruck snapshot ...`: snapshots outside the nodes and on their disks, and a cluster restored from them."""
+"""`garbagetruck snapshot`: create, list and verify snapshots, and restore a cluster from them."""
 
 import asyncio
 import os
@@ -22,10 +22,10 @@ from garbagetruck.cli.arguments.flags import (
     PAGING,
     Invocation,
     command,
-    duration,
+    duration_option,
     read_moment,
 )
-from garbagetruck.cli.calling import call, fetch
+from garbagetruck.cli.calling import call, fetch_rows
 from garbagetruck.cli.commands.config import load
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import command_text, quoted
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from garbagetruck.cluster.config.settings import NodeSettings
 
 PROGRESS_S = 2.0
-"""How often progress is printed."""
+"""The interval between progress messages, in seconds."""
 SNAPSHOT_ID = re.compile(r"[0-9a-f]{32}")
-"""The ids that nodes give to snapshots."""
+"""Matches a snapshot id, as the nodes generate it."""
 VERIFIED_SO_FAR = "{snapshot_id}: {chunks_verified} of {chunks} chunks, {bytes_verified:,} of {size_bytes:,} bytes"
 
 app = typer.Typer(
@@ -51,7 +51,7 @@ app = typer.Typer(
 )
 
 
-def _from(verb: str) -> object:
+def _from_option(verb: str) -> object:
     return typer.Option(
         "--from",
         envvar=f"GARBAGETRUCK_SNAPSHOT_{verb}_FROM",
@@ -89,12 +89,12 @@ def create(
     invocation: Invocation,
     node: Annotated[str, typer.Option(metavar="ID", help="The node. Default: the node that answers first.")] = "",
     wait_timeout: Annotated[
-        int, duration("--wait-timeout", help="How long to wait at most. The snapshot continues after that.")
+        int, duration_option("--wait-timeout", help="How long to wait at most. The snapshot continues after that.")
     ] = "10m",  # type: ignore[assignment]  # typer parses defaults, too
 ) -> None:
     """Take a snapshot now, and copy it to the storage."""
 
-    async def work(truck: Truck) -> Snapshot:
+    async def create_with_progress(truck: Truck) -> Snapshot:
         taking = asyncio.ensure_future(truck.snapshots.create(node, patience=wait_timeout / 1_000))
         waited_s = 0.0
         while not taking.done():
@@ -104,7 +104,7 @@ def create(
                 note(f"{node or 'the node'} takes a snapshot and copies it ({waited_s:.0f} s so far)")
         return taking.result()
 
-    taken = call(invocation, work)
+    taken = call(invocation, create_with_progress)
     sentence = f"snapshot {taken.id} of {taken.node_id}, up to entry {taken.applied_index}: {taken.size_bytes:,} bytes"
     print_done(invocation.output, to_json(taken), "snapshot_id", f"{sentence} in {taken.location}")
 
@@ -122,14 +122,14 @@ def save(
     """
     from garbagetruck.cluster.backup.recovery.snapshots import read_header, saving
 
-    async def work(truck: Truck) -> None:
+    async def download_snapshot(truck: Truck) -> None:
         async with aclosing(truck.snapshots.save()) as chunks:
             async for chunk in chunks:
                 unfinished.write(chunk)
 
     with _exit_on_error(), saving(file) as unfinished:
-        call(invocation, work)
-    (row,) = map(_disk_row, _on_disk(file, read_header))
+        call(invocation, download_snapshot)
+    (row,) = map(_local_snapshot_row, _read_local_snapshots(file, read_header))
     sentence = "saved cluster {cluster_id} up to entry {index}: {size_bytes:,} bytes in {file}".format_map(row)
     print_done(invocation.output, row, "file", sentence)
 
@@ -146,27 +146,27 @@ def save(
 )
 def list_(
     invocation: Invocation,
-    source: Annotated[str, _from("LIST")] = "",
+    source: Annotated[str, _from_option("LIST")] = "",
     data_dir: DataDir = None,
     config: Config = None,
     cluster: Cluster = "",
 ) -> None:
     """List the snapshots in the storage or on a disk. The latest comes first."""
-    place = _place(source, data_dir, config, cluster)
+    place = _resolve_snapshot_source(source, data_dir, config, cluster)
     more = ""
     if place is None:
-        found, more = fetch(invocation, lambda truck, size: truck.snapshots.list(page_size=size), to_json)
+        found, more = fetch_rows(invocation, lambda truck, size: truck.snapshots.list(page_size=size), to_json)
     elif isinstance(place, Path):
         from garbagetruck.cluster.backup.recovery.snapshots import read_header
 
-        local = [_disk_row(each) for each in _on_disk(place, read_header)]
+        local = [_local_snapshot_row(each) for each in _read_local_snapshots(place, read_header)]
         print_list(invocation.output, "snapshots", local[: invocation.rows_max], DISK_COLUMNS, "file")
         return
     else:
         from garbagetruck.cluster.backup.recovery.snapshots import list_stored
 
         with _exit_on_error():
-            found = [_storage_row(each) for each in list_stored(place)][: invocation.rows_max]
+            found = [_stored_snapshot_row(each) for each in list_stored(place)][: invocation.rows_max]
     print_list(invocation.output, "snapshots", found, STORAGE_COLUMNS, "snapshot_id", more)
 
 
@@ -190,7 +190,7 @@ def verify(
             help="Files of `snapshot save`, or ids of snapshots in the storage. Default: all in the storage.",
         ),
     ] = None,
-    source: Annotated[str, _from("VERIFY")] = "",
+    source: Annotated[str, _from_option("VERIFY")] = "",
     data_dir: Annotated[
         Path | None,
         typer.Option("--data-dir", metavar="DIR|FILE", help="Read a node's data folder, or one snapshot file."),
@@ -203,16 +203,16 @@ def verify(
     For a file, --from or --data-dir, this command checks the checksums and the digest of the state, and needs no
     cluster. Otherwise a node reads the storage, and checks only the checksums.
     """
-    place = _place(source, data_dir, config, cluster)
+    place = _resolve_snapshot_source(source, data_dir, config, cluster)
     names = list(snapshot_ids or [])
-    if paths := _paths(names, place):
+    if paths := _paths_to_verify(names, place):
         from garbagetruck.cluster.backup.recovery.snapshots import verify as read_all
 
-        found = [_disk_row(each) for path in paths for each in _on_disk(path, read_all)]
+        found = [_local_snapshot_row(each) for path in paths for each in _read_local_snapshots(path, read_all)]
         print_list(invocation.output, "snapshots", found, DISK_VERIFIED_COLUMNS, "file")
     else:
         assert not isinstance(place, Path)
-        found = _verified_by_a_node(invocation, names) if place is None else _verified_here(place, names)
+        found = _verify_through_node(invocation, names) if place is None else _verify_storage_directly(place, names)
         print_list(invocation.output, "snapshots", found, STORAGE_VERIFIED_COLUMNS, "snapshot_id")
     if not found:
         note("There is no snapshot yet, so nothing was verified.")
@@ -256,8 +256,11 @@ def migrate(
     print_done(invocation.output, fields, "schema", f"schema {schema} in {location} is up to date")
 
 
-def _paths(names: list[str], place: "StorageLocation | Path | None") -> list[Path]:
-    """The files and data folders to verify. None are meant if `names` are ids of snapshots in a storage."""
+def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -> list[Path]:
+    """Return the files or data folders that `snapshot verify` should read.
+
+    The list is empty if the command is to verify snapshots in a storage instead.
+    """
     if isinstance(place, Path):
         if names:
             raise typer.BadParameter("ID names a snapshot in the storage; on a node's disk, name the file alone")
@@ -279,14 +282,19 @@ def _paths(names: list[str], place: "StorageLocation | Path | None") -> list[Pat
 
 
 def _is_path(name: str) -> bool:
-    """A name with a dot or a slash is a path even if it is missing. A file that is named like an id needs `./`."""
+    """Return True if an argument is a path, and False if it is a snapshot id.
+
+    A name with a dot or a slash counts as a path even if no such file exists. A file whose name looks like an id must
+    be written with `./`.
+    """
     return not SNAPSHOT_ID.fullmatch(name) and ("." in name or "/" in name or os.path.lexists(name))
 
 
-def _verified_by_a_node(invocation: Invocation, ids: list[str]) -> list[Fields]:
+def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]:
+    """Have a node verify these snapshots in the storage, or all of them if `ids` is empty. Return a row for each."""
     progress = Progress(PROGRESS_S)
 
-    async def check(truck: Truck, snapshot_id: str) -> Fields:
+    async def verify_one(truck: Truck, snapshot_id: str) -> Fields:
         row: Fields = {}
         async for step in truck.snapshots.verify(snapshot_id):
             row = to_json(step) | {"leases": None, "resources": None}  # a node does not decode the snapshot
@@ -294,26 +302,32 @@ def _verified_by_a_node(invocation: Invocation, ids: list[str]) -> list[Fields]:
         assert row, "a node always sends the final step"
         return row
 
-    async def work(truck: Truck) -> list[Fields]:
+    async def verify_all(truck: Truck) -> list[Fields]:
         wanted = ids or [each.id async for each in truck.snapshots.list()]
-        return [await check(truck, each) for each in wanted]
+        return [await verify_one(truck, each) for each in wanted]
 
-    return call(invocation, work)
+    return call(invocation, verify_all)
 
 
-def _verified_here(place: "StorageLocation", ids: list[str]) -> list[Fields]:
+def _verify_storage_directly(place: "StorageLocation", ids: list[str]) -> list[Fields]:
+    """Verify snapshots by reading the storage directly, without a cluster. Return a row for each."""
     from garbagetruck.cluster.backup.recovery.snapshots import verify_stored as read_all
 
-    def row(step: "OutsideSnapshot") -> Fields:
-        return {**_storage_row(step), **to_json(step, VERIFIED)}
+    def to_row(step: "OutsideSnapshot") -> Fields:
+        return {**_stored_snapshot_row(step), **to_json(step, VERIFIED)}
+
+    def print_progress(step: "OutsideSnapshot") -> None:
+        progress.note(VERIFIED_SO_FAR.format_map(to_row(step)))
 
     progress = Progress(PROGRESS_S)
     with _exit_on_error():
-        return list(map(row, read_all(place, ids, lambda step: progress.note(VERIFIED_SO_FAR.format_map(row(step))))))
+        return list(map(to_row, read_all(place, ids, print_progress)))
 
 
-def _place(source: str, data_dir: Path | None, config: Path | None, cluster: str) -> "StorageLocation | Path | None":
-    """Return the storage or data folder that the flags name; None means to ask a cluster."""
+def _resolve_snapshot_source(
+    source: str, data_dir: Path | None, config: Path | None, cluster: str
+) -> "StorageLocation | Path | None":
+    """Return the storage, data folder or file that the flags name, or None if the command should query the cluster."""
     if source and data_dir is not None:
         raise typer.BadParameter("--from and --data-dir are two places; name one")
     if (config is not None or cluster) and not source:
@@ -329,11 +343,13 @@ def _place(source: str, data_dir: Path | None, config: Path | None, cluster: str
         return Path(source)
     settings = None if config is None else load(config, []).settings
     section = None if settings is None else settings.storage
+    configured_cluster = "" if settings is None else settings.cluster.id
     with _exit_on_error():
-        return locate(source, section, cluster or ("" if settings is None else settings.cluster.id))
+        return locate(source, section, cluster or configured_cluster)
 
 
-def _on_disk(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "list[LocalSnapshot]":
+def _read_local_snapshots(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "list[LocalSnapshot]":
+    """Apply `read` to each snapshot file at this path, which is a file or a data folder, and return the results."""
     from garbagetruck.cluster.backup.recovery.snapshots import find
 
     with _exit_on_error():
@@ -342,7 +358,7 @@ def _on_disk(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "li
 
 @contextmanager
 def _exit_on_error() -> Iterator[None]:
-    """Turn an error of a disk or a storage into a message and an exit code."""
+    """Print a message and exit with the matching code if accessing a disk or a storage fails."""
     from garbagetruck.cluster.backup.recovery import errors
 
     try:
@@ -407,13 +423,13 @@ IN_STORAGE = Shape(computed={"incarnation": attrgetter("incarnation.number")}, l
 VERIFIED = Shape(left_out="stored cluster_id")
 
 
-def _disk_row(snapshot: "LocalSnapshot") -> Fields:
+def _local_snapshot_row(snapshot: "LocalSnapshot") -> Fields:
     header = {key: snapshot.header and getattr(snapshot.header, key) for key in HEADER_KEYS}
     return header | to_json(snapshot, ON_DISK) | {"written_at": time_of(int(snapshot.written_s * 1_000))}
 
 
-def _storage_row(snapshot: "OutsideSnapshot") -> Fields:
-    """It has the keys of the client's `Snapshot`."""
+def _stored_snapshot_row(snapshot: "OutsideSnapshot") -> Fields:
+    """Convert a snapshot in the storage into an output row with the same keys as for the client's `Snapshot`."""
     stored = snapshot.stored
     more = {"size_bytes": stored.size_bytes, "chunks": stored.chunks, "location": snapshot.location}
     return to_json(stored.header, IN_STORAGE) | {"taken_at": time_of(stored.header.taken_at_ms)} | more
@@ -497,7 +513,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
         raise typer.BadParameter(
             "--at and --old-cluster-is-dead are for a storage, and --from is a data folder or file"
         )
-    wanted = RestoreRequest(source, _point(at), old_cluster_is_dead, incarnation)
+    wanted = RestoreRequest(source, _parse_restore_point(at), old_cluster_is_dead, incarnation)
     if incarnation is None and not is_storage(source):
         note("If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones.")
     invocation.confirm(
@@ -507,11 +523,11 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     with _exit_on_error():
         restored = restore_from(settings, wanted, data_dir)
     fields = report(restored, settings.node.feature_level)
-    _print_restored(invocation, fields | {"next": _next(fields, config, settings)})
+    _print_restore_report(invocation, fields | {"next": _commands_after_restore(fields, config, settings)})
 
 
-def _point(at: str | None) -> "Point":
-    """An index, or a moment; a moment without a zone is that of this machine."""
+def _parse_restore_point(at: str | None) -> "Point":
+    """Parse the value of --at, which is a log index or a time. A time without a zone is in this machine's time zone."""
     from garbagetruck.cluster.backup.recovery.sources import Point
 
     if at is None:
@@ -531,28 +547,31 @@ NEEDS_CREDENTIALS = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set"
 NOT_IN_REPORT = ("source", "wait_ms", "may_be_missing", "doubt", "next")
 UNIT = Path("/etc/systemd/system/garbagetruck.service")
 CHART_FILE = "found.py"
-"""The Helm chart mounts this file beside a node's configuration."""
+"""The file that the Helm chart mounts beside a node's configuration. Its presence shows that this is a Helm release."""
 
 
-def _print_restored(invocation: Invocation, fields: Fields) -> None:
+def _print_restore_report(invocation: Invocation, fields: Fields) -> None:
     if invocation.output in {"table", "wide"}:
         flat = {f"from_{key}": value for key, value in fields["source"].items()}
         flat |= {key: value for key, value in fields.items() if key not in NOT_IN_REPORT}
         flat["wait"] = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in flat.items() if value is not None]
         print_rows(invocation.output, rows, REPORT, "what")
-        note(*_advice(fields))
+        note(*_advice_after_restore(fields))
     else:
         print_done(invocation.output, fields, "data_dir", "")
 
 
-def _advice(restored: Fields) -> list[str]:
-    """What may be missing, and the numbered steps in the order of the page on disaster recovery."""
+def _advice_after_restore(restored: Fields) -> list[str]:
+    """Return the lines to print after a restore: which data may be missing, and the numbered next steps.
+
+    The steps are in the same order as on the manual's page about disaster recovery.
+    """
     from garbagetruck.cluster.backup.recovery import report
 
     missing = restored["may_be_missing"]
-    serve, look, resume, join = restored["next"]
-    steps = [serve, look, join, resume]
+    serve, check_step, resume, join = restored["next"]
+    steps = [serve, check_step, join, resume]
     if restored["doubt"] == report.IN_DOUBT:
         missing = report.missing_under_doubt(missing)
         command_only = resume.rpartition("  # ")[0]
@@ -560,21 +579,24 @@ def _advice(restored: Fields) -> list[str]:
             serve,
             join,
             f"{command_only}  # tonight, as soon as your programs can reach the cluster",
-            f"{look.partition('; ')[0]}  # tomorrow: it shows how to settle what is in doubt",
+            f"{check_step.partition('; ')[0]}  # tomorrow: it shows how to settle what is in doubt",
         ]
-        if NEEDS_CREDENTIALS in look:
+        if NEEDS_CREDENTIALS in check_step:
             steps[2] += f", {NEEDS_CREDENTIALS}"
     return [missing, restored["doubt"], *(f"{number}. {each}" for number, each in enumerate(steps, start=1))]
 
 
-def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
-    """The steps that follow, as lines for a shell."""
+def _commands_after_restore(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
+    """Return the shell commands that the operator should run after a restore.
+
+    They start the node, check its state, resume cleanups and add the other nodes.
+    """
     data_dir = quoted(restored["data_dir"])
     wait_ms = restored["wait_ms"]
     credentials: Fields = {name: os.environ.get(f"{ENV_PREFIX}_{name.upper()}", "") for name in CREDENTIALS}
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
     is_in_chart = config.with_name(CHART_FILE).exists()
-    if is_in_chart:  # the operator's workstation has an address of its own, so the commands name none
+    if is_in_chart:  # the operator reaches the pods at another address, so the commands omit --endpoints
         there = replace(there, endpoints=os.environ.get(f"{ENV_PREFIX}_ENDPOINTS") or Invocation.endpoints)
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
     first = f"{NEEDS_CREDENTIALS}, " if has_tls else ""
@@ -582,7 +604,7 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
     last = f"garbagetruck member add --help  # for each other node: {join}, then add it"
-    with suppress(OSError):  # without that unit, `serve` is right
+    with suppress(OSError):  # if there is no systemd unit, suggest running `serve` directly
         if f"--config {config.absolute()}" in UNIT.read_text():
             is_moved = Path(restored["data_dir"]).resolve() != settings.node.data_dir.resolve()
             move = f"first move {data_dir} to {quoted(str(settings.node.data_dir))}; " if is_moved else ""
@@ -599,10 +621,10 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
             f"`garbagetruck snapshot verify --data-dir {data_dir}` previews the result"
         )
     resume = command_text(there, "cleanup resume --all-namespaces")
-    looks = "; ".join(command_text(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
+    check_commands = "; ".join(command_text(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
     return [
         serve,
-        f"{looks}  # {first}check that it is what you expect",
+        f"{check_commands}  # {first}check that it is what you expect",
         f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
         last,
     ]

@@ -1,4 +1,6 @@
-"""`garbagetruck worker`: runs a handler's cleanups here, by a command or by removing files below a root."""
+"""`garbagetruck worker`: runs a handler's cleanups on this machine, by calling a program or by deleting files
+itself.
+"""
 
 import logging
 import re
@@ -11,7 +13,7 @@ import typer
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.hosts import HostError
-from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration
+from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration_option
 from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
 from garbagetruck.cli.calling import Notes, call
 from garbagetruck.cli.output import shapes
@@ -24,8 +26,8 @@ from garbagetruck.v1 import worker_pb2
 
 app = typer.Typer()
 
-FILES_AT_ONCE = CONCURRENCY_MAX
-"""The default concurrency without a command. These cleanups share a few threads."""
+FILE_CONCURRENCY_DEFAULT = CONCURRENCY_MAX
+"""The default concurrency of a worker that deletes files itself. These cleanups share a few threads."""
 OUTCOMES = {
     worker_pb2.TASK_OUTCOME_DONE: "deleted",
     worker_pb2.TASK_OUTCOME_ALREADY_GONE: "already_gone",
@@ -34,7 +36,7 @@ OUTCOMES = {
     worker_pb2.TASK_OUTCOME_NOT_YET: "not_yet",
     worker_pb2.TASK_OUTCOME_KEEP: "kept",
 }
-"""As `cleanup list` calls them. Every other answer is a failure."""
+"""The name of each task outcome, as `cleanup list` shows it. Any other outcome is printed as "failed"."""
 OUTCOME_WIDTH = 12
 Concurrency = Annotated[
     int | None,
@@ -42,7 +44,7 @@ Concurrency = Annotated[
         min=1,
         max=CONCURRENCY_MAX,
         metavar="N",
-        help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT}, and {FILES_AT_ONCE} without COMMAND.",
+        help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT}, and {FILE_CONCURRENCY_DEFAULT} without COMMAND.",
     ),
 ]
 
@@ -68,13 +70,14 @@ def worker(  # typer reads flags from parameters
     *,
     root: Annotated[str | None, typer.Option(metavar="DIR", help="For a per_host handler: this host's folder.")] = None,
     trash: Annotated[
-        int | None, duration(help="Without COMMAND: keep what is removed in the root's trash for this long.")
+        int | None, duration_option(help="Without COMMAND: keep what is removed in the root's trash for this long.")
     ] = None,
     free_space_min: Annotated[
         str, typer.Option(metavar="SIZE", help="With less free space, as in 20GiB or 5%, purge the oldest trash early.")
     ] = "",
     kill_after: Annotated[
-        int | None, duration(help="Time between SIGTERM and SIGKILL for COMMAND. It is a part of attempt_timeout.")
+        int | None,
+        duration_option(help="Time between SIGTERM and SIGKILL for COMMAND. It is a part of attempt_timeout."),
     ] = None,
     concurrency: Concurrency = None,
 ) -> None:
@@ -97,21 +100,21 @@ def worker(  # typer reads flags from parameters
     if kill_after is not None and not argv:
         raise typer.BadParameter("needs a COMMAND to stop; leave it out", param_hint="--kill-after")
     if trash:
-        _check_trash(trash, has_command=bool(argv))
+        _check_trash_duration(trash, has_command=bool(argv))
     if free_space_min:
-        _check_floor(free_space_min, has_trash=bool(trash))
+        _check_free_space_min(free_space_min, has_trash=bool(trash))
     if getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE":
         remedy = "a worker serves every namespace that its grant covers; limit the grant, and leave this flag out"
         raise typer.BadParameter(remedy, param_hint="--namespace")
-    _check_arguments(argv or [])
+    _check_command_arguments(argv or [])
     argv = [find_program(argv[0]), *argv[1:]] if argv else []
-    concurrency = concurrency or (CONCURRENCY_DEFAULT if argv else FILES_AT_ONCE)
+    concurrency = concurrency or (CONCURRENCY_DEFAULT if argv else FILE_CONCURRENCY_DEFAULT)
     logger = logging.getLogger("garbagetruck.client.worker")
     notes = Notes()
     logger.addHandler(notes)
     try:
         opened = None if root is None else open_root(root, name)
-        on_answer = partial(_print, invocation.output)
+        on_answer = partial(_print_task_result, invocation.output)
         running = RunningWorker(name, argv, opened, concurrency, on_answer, trash or 0, kill_after, free_space_min)
         raise typer.Exit(call(invocation, running.until_signal))
     except HostError as error:
@@ -127,8 +130,11 @@ def _check_root(root: str) -> None:
         fail(f"--root: {list_problem(root, 'start one worker for each folder')}")
 
 
-def _check_arguments(argv: list[str]) -> None:
-    """Such a command would delete nothing, and its success would be called a deletion."""
+def _check_command_arguments(argv: list[str]) -> None:
+    """Reject a command that passes `$CLEANUP_PATH` without a shell to expand it, and warn about an empty last argument.
+
+    Such a command would delete nothing, but its success would be recorded as a deletion.
+    """
     remedy = "give the path by a shell, as in: -- sh -c 'rm -- \"$CLEANUP_PATH\"'"
     if argv and argv[-1] == "":
         note(f"The command's last argument is empty. If your own shell has replaced $CLEANUP_PATH there, {remedy}")
@@ -139,7 +145,7 @@ def _check_arguments(argv: list[str]) -> None:
             )
 
 
-def _check_trash(trash_ms: int, *, has_command: bool) -> None:
+def _check_trash_duration(trash_ms: int, *, has_command: bool) -> None:
     if has_command:
         problem = "cannot bring back what COMMAND deletes; leave COMMAND out, and the worker removes the files itself"
         raise typer.BadParameter(problem, param_hint="--trash")
@@ -150,7 +156,7 @@ def _check_trash(trash_ms: int, *, has_command: bool) -> None:
         raise typer.BadParameter(f"is out of bounds; write a duration from {bounds}", param_hint="--trash")
 
 
-def _check_floor(written: str, *, has_trash: bool) -> None:
+def _check_free_space_min(written: str, *, has_trash: bool) -> None:
     if not has_trash:
         raise typer.BadParameter("purges only the trash; add --trash, or leave it out", param_hint="--free-space-min")
     from garbagetruck.cluster.handlers.file.floor import parse_floor
@@ -161,7 +167,7 @@ def _check_floor(written: str, *, has_trash: bool) -> None:
         raise typer.BadParameter(str(error), param_hint="--free-space-min") from None
 
 
-def _print(output: Output, task: Task) -> None:
+def _print_task_result(output: Output, task: Task) -> None:
     outcome = "deleted" if task.answer is None else OUTCOMES.get(task.answer.outcome, "failed")
     reason = "" if task.answer is None else task.answer.reason
     fields: dict[str, object] = {
@@ -173,9 +179,9 @@ def _print(output: Output, task: Task) -> None:
         "reason": reason or None,
     }
     if task.answer is not None and task.answer.trash_until_wall_ms:
-        fields["trash_until_at"] = shapes.moment(task.answer.trash_until_wall_ms)
+        fields["trash_until_at"] = shapes.format_utc_or_none(task.answer.trash_until_wall_ms)
         outcome = "trashed"
-        reason = shapes.in_trash(fields)
+        reason = shapes.describe_trash_status(fields)
     line = f"{outcome:<{OUTCOME_WIDTH}}  {task.path}  ({task.namespace}: {task.resource})  {reason}".rstrip()
-    with suppress(typer.Exit):  # cleanups go on when nobody reads this
+    with suppress(typer.Exit):  # the worker keeps running even if stdout cannot be written
         print_line(output, fields, line, "resource")

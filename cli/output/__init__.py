@@ -1,1 +1,1 @@
-"""What commands print: tables, JSON, errors, and the commands that they advise."""
+"""Formats the output of commands: tables, JSON, error messages and suggested commands."""

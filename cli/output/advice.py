@@ -1,7 +1,7 @@
-"""Writes the commands that messages advise, so that they work as printed.
+"""Formats the commands that messages suggest, so that users can copy and run them unchanged.
 
-A command carries the namespace, endpoints and credentials of the one that printed it, and is quoted for a shell.
-Without a terminal, one that would ask carries --yes.
+A suggested command gets the namespace, endpoints and credentials of the current command, and is quoted for a shell. If
+stdin is not a terminal, commands that would ask for confirmation also get --yes.
 """
 
 import os
@@ -13,12 +13,12 @@ from garbagetruck.base import wording
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_ask
 
 TO_ERASE = "`garbagetruck docs erasing` shows how to erase what was kept."
-"""For a message about many resources."""
+"""The advice on erasing kept resources, for messages about many resources."""
 ERASING = "To erase what was kept, delete it yourself, or run `lease acquire --unkeep`."
-"""For a message about one resource, which `completed` fills in."""
+"""The advice on erasing a single kept resource. `expand_commands` adds the arguments to its command."""
 UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
-"""The cluster remembers a keep, but not the cleanup of what was kept."""
-ASKING = (
+"""The placeholder for an unknown value of --cleanup. The cluster does not remember a kept resource's cleanup."""
+NEEDS_CONFIRMATION = (
     "resource forget",
     "resource unhold",
     "session close",
@@ -29,8 +29,9 @@ ASKING = (
     "cleanup close-breaker",
     "handler accept",
 )
-"""The advised commands that may ask first."""
+"""The suggested commands that may ask for confirmation."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
+"""The commands that act within one namespace, and so may need -n."""
 NEEDS_RESOURCE = (
     "lease acquire --unkeep",
     "resource forget",
@@ -39,42 +40,50 @@ NEEDS_RESOURCE = (
     "cleanup history",
     "cleanup now",
 )
-"""These can be completed only in a message about one resource."""
+"""The suggested commands that take a resource name. They are expanded only if the invocation has a resource."""
 
 
 def command_text(invocation: Invocation, words: str, *arguments: str) -> str:
-    """`words`: the command and its flags, quoted already. `arguments`: the names that it acts on."""
-    flags = " ".join(["garbagetruck", words, *_context(invocation, words)])
+    """Return a full command line, with the current invocation's namespace, endpoints and credentials.
+
+    `words` is the subcommand with its flags, already quoted. `arguments` are positional arguments, which are quoted
+    here.
+    """
+    flags = " ".join(["garbagetruck", words, *_inherited_flags(invocation, words)])
     dashes = ["--"] if any(each.startswith("-") for each in arguments) else []
     return " ".join([flags, *dashes, *map(quoted, arguments)])
 
 
-def advised(invocation: Invocation, words: str, *arguments: str) -> str:
-    """The same, for use within a sentence."""
+def inline_command(invocation: Invocation, words: str, *arguments: str) -> str:
+    """Return a full command line like `command_text`, but in backticks, for use in a sentence."""
     return f"`{command_text(invocation, words, *arguments)}`"
 
 
-def completed(invocation: Invocation, text: str, *advice: str) -> str:
-    """Complete the commands in a text of the cluster, which does not know how its reader reaches it.
+def expand_commands(invocation: Invocation, text: str, *advice: str) -> str:
+    """Expand the short commands in a message, such as `status`, into full command lines.
 
-    `advice`: the commands that came with the text as fields. One that the text does not name is added to it.
+    The cluster cannot do this, because it does not know the user's endpoints and credentials. `advice` lists the
+    commands that the cluster sent in separate fields. Any of them that the message does not mention is appended to it.
     """
     text += "".join(f"; see `{words}`" for words in advice if words and f"{words}`" not in text)
-    if commands := "|".join(re.escape(words) for words in (*advice, *re.findall(wording.COMMAND, text)) if words):
-        return re.sub(f"`(?:garbagetruck )?({commands})`", lambda found: _with_arguments(invocation, found[1]), text)
+    mentioned = (*advice, *re.findall(wording.COMMAND, text))
+    commands = "|".join(re.escape(words) for words in mentioned if words)
+    if commands:
+        return re.sub(f"`(?:garbagetruck )?({commands})`", lambda found: _expand_command(invocation, found[1]), text)
     return text
 
 
-def completed_pipe(invocation: Invocation, pipe: str) -> str:
-    """Complete each of our commands in a pipe that names no resource."""
+def expand_pipeline_commands(invocation: Invocation, pipe: str) -> str:
+    """Add the current namespace, endpoints and credentials to each `garbagetruck` command in a shell pipeline."""
     return re.sub(r"garbagetruck (.*?)(?= -- | \||;|$)", lambda found: command_text(invocation, found[1]), pipe)
 
 
-def _with_arguments(invocation: Invocation, words: str) -> str:
+def _expand_command(invocation: Invocation, words: str) -> str:
+    """Expand one short command into a full command line, including the arguments and flags that it requires."""
     if words == "namespace set":
-        return advised(invocation, words, invocation.namespace)
+        return inline_command(invocation, words, invocation.namespace)
     if words not in NEEDS_RESOURCE:
-        return advised(invocation, words)
+        return inline_command(invocation, words)
     if not invocation.resource:
         return f"`{words}`"
     if words == "resource forget":
@@ -84,35 +93,37 @@ def _with_arguments(invocation: Invocation, words: str) -> str:
     elif words == "lease acquire --unkeep":
         words += " --ttl 1s" + "".join(f" --cleanup {quoted(each)}" for each in invocation.cleanups)
         if not invocation.cleanups:
-            with_blank = advised(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
+            with_blank = inline_command(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
             return f"{with_blank} (fill in the cleanup that it had)"
-    return advised(invocation, words, invocation.resource)
+    return inline_command(invocation, words, invocation.resource)
 
 
 def quoted(word: str) -> str:
-    """Quote for a shell. What a terminal must not get is escaped within `$'…'`."""
+    """Quote a word for a shell. A word with unprintable characters is escaped in the form `$'…'`."""
     if word.isprintable():
         return shlex.quote(word)
-    return "$'" + "".join(map(_escaped, word)) + "'"
+    return "$'" + "".join(map(_escape_character, word)) + "'"
 
 
-def _escaped(character: str) -> str:
+def _escape_character(character: str) -> str:
     if character.isprintable() and character not in "\\'":
         return character
     return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
 
 
-def _context(invocation: Invocation, words: str) -> Iterator[str]:
-    names_its_scope = {"-n", "-A", "--all-namespaces"}.intersection(words.split())
-    is_obvious = invocation.namespace == Invocation.namespace == _implied("namespace")
-    if words.startswith(NAMESPACED) and not names_its_scope and not is_obvious:
+def _inherited_flags(invocation: Invocation, words: str) -> Iterator[str]:
+    """Yield the flags that a suggested command needs to reach the same cluster and namespace, and --yes if needed."""
+    has_namespace_flag = {"-n", "-A", "--all-namespaces"}.intersection(words.split())
+    is_default_namespace = invocation.namespace == Invocation.namespace == _value_if_omitted("namespace")
+    if words.startswith(NAMESPACED) and not has_namespace_flag and not is_default_namespace:
         yield f"-n {quoted(invocation.namespace)}"
     for name in ("endpoints", *CREDENTIALS):
-        if (value := getattr(invocation, name)) != _implied(name):
+        if (value := getattr(invocation, name)) != _value_if_omitted(name):
             yield f"--{name.replace('_', '-')} {quoted(value)}"
-    if words.startswith(ASKING) and not can_ask():
+    if words.startswith(NEEDS_CONFIRMATION) and not can_ask():
         yield "--yes"
 
 
-def _implied(name: str) -> str:
+def _value_if_omitted(name: str) -> str:
+    """Return the value that a shared flag has when it is omitted: its environment variable, or else its default."""
     return os.environ.get(f"{ENV_PREFIX}_{name.upper()}") or getattr(Invocation, name)

@@ -1,6 +1,6 @@
-"""Turns a failed call into a message and an exit code.
+"""Turns a failed API call into an error message and an exit code.
 
-A message names the flag in place of the API's field, the problem, and the remedy.
+A message states the problem and the remedy. It refers to command-line flags instead of the API's field names.
 """
 
 import dataclasses
@@ -11,12 +11,12 @@ from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli.arguments.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import advised, completed, quoted
+from garbagetruck.cli.output.advice import expand_commands, inline_command, quoted
 from garbagetruck.client import errors
 
 # -- Exit codes --------------------------------------------------------------------------------------------------------
 
-_BY_ERROR: tuple[tuple[type[errors.GarbageTruckError], Exit], ...] = (
+_EXIT_CODES: tuple[tuple[type[errors.GarbageTruckError], Exit], ...] = (
     (errors.NotFound, Exit.NOT_FOUND),
     (errors.PermissionDenied, Exit.PERMISSION),
     (errors.Unauthenticated, Exit.PERMISSION),
@@ -31,8 +31,11 @@ _BY_ERROR: tuple[tuple[type[errors.GarbageTruckError], Exit], ...] = (
 
 
 def exit_code(error: errors.GarbageTruckError) -> Exit:
-    """Use the first matching row; the last row matches every error."""
-    return next(code for kind, code in _BY_ERROR if isinstance(error, kind))
+    """Return the exit code for an error.
+
+    The first matching entry of `_EXIT_CODES` wins, and the last matches any error.
+    """
+    return next(code for kind, code in _EXIT_CODES if isinstance(error, kind))
 
 
 # -- Error messages ----------------------------------------------------------------------------------------------------
@@ -101,6 +104,7 @@ FLAG_OF_FIELD = {
     "unkeep": "--unkeep",
     "within_ms": "--within",
 }
+"""Maps the API's field names to the flags or arguments that error messages show instead."""
 
 REMEDY_OF_REASON = {
     "LEASE_NOT_FOUND": "`lease list` shows the existing ones",
@@ -115,55 +119,66 @@ REMEDY_OF_REASON = {
     "SNAPSHOT_NOT_FOUND": "`snapshot list` shows the existing ones",
     "STORAGE_ABSENT": "name a storage in its configuration, or try it with `garbagetruck up --storage postgres`",
 }
-"""The commands are completed as those of the cluster are."""
+"""The advice that is appended to an error message, by the error's reason. Its commands are expanded before printing."""
 REMEDY_OF_RESOURCE = {"CLEANUP_NOT_FOUND": "shows who holds it", "HOLD_NOT_FOUND": "shows its holds"}
-"""What `resource get` shows."""
+"""The end of a sentence that suggests `resource get`, by the error's reason."""
 
 
 def describe_error(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> list[str]:
-    """Describe a failed call, in one line for each problem.
+    """Return the lines of the error message for a failed call, one line for each problem.
 
-    `request_id`: the one that the call was made with; empty when it changed nothing.
+    `request_id` is the id with which the call can safely be repeated, or "" if there is no single such id.
     """
-    remedy = _remedy(error, invocation, request_id)
-    end = (f"; {remedy}" if remedy else "") + (f" [{error.reason}]" if error.reason else "")
-    problems = [describe_field(each, error.metadata) for each in error.violations] or [error.message]
-    problems = [with_commands(wording.reword_refusal(error.reason, each), error, invocation) for each in problems]
+    remedy = _suggest_remedy(error, invocation, request_id)
+    suffix = f"; {remedy}" if remedy else ""
+    if error.reason:
+        suffix += f" [{error.reason}]"
+    problems = [describe_invalid_field(each, error.metadata) for each in error.violations] or [error.message]
+    problems = [
+        expand_error_commands(wording.reword_refusal(error.reason, each), error, invocation) for each in problems
+    ]
     if isinstance(error, errors.Unavailable) and not error.reason:
         where = "`garbagetruck up` starts a cluster on this machine, and --endpoints names another one."
         hint = [where] if invocation.endpoints == DEFAULT_ENDPOINTS else []
         return [f"Error: no node answered at {invocation.endpoints}: {error.message}", *hint]
-    problems[-1] += end
+    problems[-1] += suffix
     return [f"Error: {each}" for each in problems]
 
 
-def with_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
-    """Give the commands in an error's message the arguments that the cluster leaves out."""
-    if isinstance(error, errors.QuotaExceeded) and (raising := _raise_limit(error, invocation)):
+def expand_error_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
+    """Expand the commands that an error message suggests into full command lines."""
+    if isinstance(error, errors.QuotaExceeded) and (raise_command := _command_to_raise_limit(error, invocation)):
         named = f"`{error.advice or ''.join(re.findall(wording.COMMAND, message))}`"
-        return message.replace(named, raising) if named in message else f"{message}; {raising} raises the limit"
+        return (
+            message.replace(named, raise_command)
+            if named in message
+            else f"{message}; {raise_command} raises the limit"
+        )
     there = dataclasses.replace(invocation, namespace=error.metadata.get("namespace", invocation.namespace))
-    return completed(there, message, error.advice)
+    return expand_commands(there, message, error.advice)
 
 
-def describe_field(violation: errors.FieldViolation, metadata: Mapping[str, str]) -> str:
+def describe_invalid_field(violation: errors.FieldViolation, metadata: Mapping[str, str]) -> str:
+    """Describe an invalid request field in terms of its flag, with milliseconds formatted as durations."""
     description = violation.description.removeprefix(f"{violation.field}: ")
     if found := re.fullmatch(r"cleanups?(?:\[(\d+)\])?(?:\.handler|\.parameters\[(.*)\])?", violation.field, re.DOTALL):
         which = f" number {int(found[1]) + 1}" if found[1] else ""
-        return f"--cleanup{which}: {f'parameter {found[2]}: ' if found[2] else ''}{description}"
+        parameter = f"parameter {found[2]}: " if found[2] else ""
+        return f"--cleanup{which}: {parameter}{description}"
     field, bracket, key = violation.field.partition("[")
     if field.endswith(("_ms", "_ms_min", "_ms_max")):
         for number in filter(str.isdecimal, (metadata.get(key, "") for key in ("value", "minimum", "maximum"))):
             description = re.sub(rf"(?<= ){number}\b", format_duration(int(number)), description)
-        description = description if "value" in metadata else wording.reword_bounds(description)
+        if "value" not in metadata:
+            description = wording.reword_bounds(description)
     flag = f"{FLAG_OF_FIELD.get(field, field)}{bracket}{key}"
     return f"{flag}: {description}" if flag else description
 
 
-def _remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> str:
-    """What to do in the command line's terms, unless the cluster's message already says it."""
-    passes = error.reason in {"RESOURCE_BEING_CLEANED", "OVERLOADED"}
-    if passes and error.retry_after_s and wording.SAYS_WHEN not in error.message:
+def _suggest_remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> str:
+    """Return advice on what to do about an error, or "" if there is none or the cluster's message already has it."""
+    is_transient = error.reason in {"RESOURCE_BEING_CLEANED", "OVERLOADED"}
+    if is_transient and error.retry_after_s and wording.SAYS_WHEN not in error.message:
         return f"try again in {format_remaining(max(1, round(error.retry_after_s)) * 1_000)}"
     match error:
         case errors.OutcomeUnknown():
@@ -174,29 +189,34 @@ def _remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id:
             )
         case errors.EventsLost():
             oldest = error.metadata.get("oldest_index", "")
-            goes_on = f"--from {oldest}, the oldest one available, or " if oldest else ""
-            return f"events were missed: read the state again, then watch {goes_on}without --from"
+            resume_option = f"--from {oldest}, the oldest one available, or " if oldest else ""
+            return f"events were missed: read the state again, then watch {resume_option}without --from"
         case errors.DeadlineExceeded():
             return f"are the nodes at {invocation.endpoints} up? Otherwise raise --timeout"
-        case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.proves_identity:
+        case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.has_credentials:
             return f"use --token-file, {TOKEN_VARIABLE} or --tls-certificate"
-    return "" if wording.SAYS_HOW in error.message else _where_to_look(error, invocation)
+    return "" if wording.SAYS_HOW in error.message else _suggest_diagnostic_command(error, invocation)
 
 
-def _where_to_look(error: errors.GarbageTruckError, invocation: Invocation) -> str:
+def _suggest_diagnostic_command(error: errors.GarbageTruckError, invocation: Invocation) -> str:
+    """Suggest a command that helps to investigate the error, or return "" if there is none."""
     if error.reason == "NAMESPACE_CHANGED":
         namespace = error.metadata.get("namespace", invocation.namespace)
-        return f"read it again with {advised(invocation, 'namespace get', namespace)}, and decide again"
+        return f"read it again with {inline_command(invocation, 'namespace get', namespace)}, and decide again"
     if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
-        return f"{advised(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
-    return completed(invocation, REMEDY_OF_REASON.get(error.reason, ""))
+        return f"{inline_command(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
+    return expand_commands(invocation, REMEDY_OF_REASON.get(error.reason, ""))
 
 
-def _raise_limit(error: errors.GarbageTruckError, invocation: Invocation) -> str:
-    """The command that raises the limit by half."""
+def _command_to_raise_limit(error: errors.GarbageTruckError, invocation: Invocation) -> str:
+    """Return the command that raises the exceeded limit by 50%, or "" if no flag sets that limit."""
     limit = error.metadata.get("limit", "")
     value = error.metadata.get("value", "")
     higher = int(value) + 1 + int(value) // 2 if value.isdecimal() else "N"
     if flag := FLAG_OF_FIELD.get(f"limits.{limit}"):
-        return advised(invocation, f"namespace set {flag} {higher}", invocation.namespace)
-    return advised(invocation, f"namespace limits {FLAG_OF_FIELD[limit]} {higher}") if limit in FLAG_OF_FIELD else ""
+        return inline_command(invocation, f"namespace set {flag} {higher}", invocation.namespace)
+    return (
+        inline_command(invocation, f"namespace limits {FLAG_OF_FIELD[limit]} {higher}")
+        if limit in FLAG_OF_FIELD
+        else ""
+    )

@@ -1,7 +1,7 @@
-"""Prints tables for people, and JSON, YAML or names for scripts. Data goes to stdout, all else to stderr.
+"""Prints tables for people, and JSON, YAML or names for scripts. Data goes to stdout, and messages go to stderr.
 
-Table cells are never truncated. Control characters in the cluster's data never reach a terminal. A broken pipe ends the
-process silently.
+Table cells are never truncated. Control characters in the cluster's data are escaped before they reach a terminal. If
+stdout is a broken pipe, the process exits without a message.
 """
 
 import datetime as dt
@@ -24,15 +24,18 @@ from garbagetruck.cli.output.advice import quoted
 Fields = Mapping[str, Any]
 GAP = "  "
 BOLD = "\x1b[1m"
-PLAIN = "\x1b[0m"
+RESET_STYLE = "\x1b[0m"
 
 
 class Column(NamedTuple):
-    """A column of a table. Only `-o wide` shows the `wide` ones."""
+    """A column of a table. Columns with `wide` set are shown only with `-o wide`."""
 
     title: str
     source: str | Callable[[Fields], object] = ""
-    """The row's key, or a function of the row. By default `LAST ERROR` shows `last_error`."""
+    """The key of the cell's value in a row, or a function that computes the value from the row.
+
+    By default the key is derived from the title, so the column `LAST ERROR` shows `last_error`.
+    """
     wide: bool = False
 
     def value(self, row: Fields) -> object:
@@ -40,7 +43,10 @@ class Column(NamedTuple):
 
 
 class Progress:
-    """Prints at most one message in each interval, so quick work prints none."""
+    """A rate-limited printer of progress messages.
+
+    It prints at most one per interval, and none in the first interval.
+    """
 
     def __init__(self, interval_s: float = 1.0) -> None:
         self._interval_s = interval_s
@@ -53,43 +59,44 @@ class Progress:
 
 
 def fail(problem: object, code: Exit = Exit.REFUSED) -> NoReturn:
+    """Print an error message to stderr, and exit with this code."""
     note(f"Error: {problem}")
     raise typer.Exit(code)
 
 
 def note(*lines: str) -> None:
-    """Print to stderr, and ignore a failure to do so. A newline within a line is escaped, and a ticket is hidden."""
-    if sys.stderr is not None:  # it was closed, and `print` would take standard output
+    """Print messages to stderr, and ignore write errors. Control characters are escaped, and tickets are hidden."""
+    if sys.stderr is not None:  # if stderr is closed, `print` would fall back to stdout
         with suppress(OSError):
             text = with_tickets_hidden("\n".join(map(printable, lines)))
-            print(text, file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
+            print(text, file=sys.stderr, flush=True)  # noqa: T201  # this is the command's output
 
 
 def say(text: str, end: str = "\n") -> None:
-    """Print data, at once. Ends the process when that is not possible: quietly when its reader has gone."""
+    """Write text to stdout and flush it. Exit if the write fails, with an error message unless the pipe is broken."""
     try:
         if sys.stdout is None:
-            _give_up("it is closed")
+            _exit_on_stdout_error("it is closed")
         sys.stdout.write(text + end)
         sys.stdout.flush()
     except BrokenPipeError:
-        _give_up("")
+        _exit_on_stdout_error("")
     except OSError as error:
-        _give_up(error.strerror or str(error))
+        _exit_on_stdout_error(error.strerror or str(error))
 
 
 def print_one(output: Output, fields: Fields, columns: Sequence[Column], name: str) -> None:
-    """One record: the JSON object itself, or a table of one row."""
+    """Print one record, as a JSON or YAML object, as a table with one row, or as its name."""
     if output.is_structured:
-        _say_data(output, fields)
+        _print_json_or_yaml(output, fields)
     else:
         print_rows(output, [fields], columns, name)
 
 
 class ListPrinter:
-    """Prints a list part by part: as `{key: [...], "next_page_token": ...}`, as a table, or as names.
+    """Prints a list incrementally: as `{key: [...], "next_page_token": ...}`, as a table, or as names.
 
-    JSON is not valid before `finish`, so that no script takes a part for the whole.
+    The JSON becomes valid only with `finish`, so that a script cannot mistake an interrupted list for a complete one.
     """
 
     def __init__(self, output: Output, key: str, columns: Sequence[Column], name: str) -> None:
@@ -108,7 +115,7 @@ class ListPrinter:
                 before = ", " if self.printed else f'{{"{self._key}": ['
                 say(before + json.dumps(rows, ensure_ascii=False)[1:-1], end="")
             case Output.YAML:
-                _say_data(self._output, rows if self.printed else {self._key: rows})
+                _print_json_or_yaml(self._output, rows if self.printed else {self._key: rows})
             case Output.NAME:
                 escape = printable if prints_to_terminal() else str
                 say("\n".join(escape(str(row[self._name])) for row in rows))
@@ -117,21 +124,28 @@ class ListPrinter:
         self.printed += len(rows)
 
     def _add_to_table(self, rows: Sequence[Fields]) -> None:
-        cells = [[_cell(column.value(row)) for column in self._columns] for row in rows]
-        self._widths = [max(width, *map(_width, column)) for width, *column in zip(self._widths, *cells, strict=True)]
+        cells = [[_format_cell(column.value(row)) for column in self._columns] for row in rows]
+        self._widths = [
+            max(width, *map(_display_width, column)) for width, *column in zip(self._widths, *cells, strict=True)
+        ]
         if not self.printed:
-            titles = _line([column.title for column in self._columns], self._widths)
-            plain = os.environ.get("NO_COLOR") or os.environ.get("TERM", "") in {"", "dumb"}
-            say(f"{BOLD}{titles}{PLAIN}" if prints_to_terminal() and not plain else titles)
-        say("\n".join(_line(row, self._widths) for row in cells))
+            titles = _format_table_line([column.title for column in self._columns], self._widths)
+            no_color = os.environ.get("NO_COLOR") or os.environ.get("TERM", "") in {"", "dumb"}
+            if prints_to_terminal() and not no_color:
+                titles = f"{BOLD}{titles}{RESET_STYLE}"
+            say(titles)
+        say("\n".join(_format_table_line(row, self._widths) for row in cells))
 
     def finish(self, more: str = "", **fields: object) -> None:
-        """`more` is the token of the next page, or empty. `fields` follow it in JSON and YAML."""
+        """Print the end of the list.
+
+        `more` is the next page's token, or "" if this was the last page. `fields` are appended to JSON and YAML output.
+        """
         last = {"next_page_token": more, **fields}
         if self._output is Output.JSON and self.printed:
             say(f"], {json.dumps(last)[1:]}")
         elif self._output.is_structured:
-            _say_data(self._output, last if self.printed else {self._key: [], **last})
+            _print_json_or_yaml(self._output, last if self.printed else {self._key: [], **last})
         elif more:
             note(f"There is more: raise --limit, use --all, or go on with --page-token {quoted(more)}")
         elif not self.printed and self._output is not Output.NAME:
@@ -141,7 +155,7 @@ class ListPrinter:
 def print_list(
     output: Output, key: str, rows: Sequence[Fields], columns: Sequence[Column], name: str, more: str = ""
 ) -> None:
-    """Print a list that is in memory."""
+    """Print a list whose rows have all been fetched. `more` is the next page's token, if there is one."""
     printer = ListPrinter(output, key, columns, name)
     printer.add(rows)
     printer.finish(more)
@@ -166,16 +180,16 @@ def print_line(output: Output, fields: Fields, line: str, name: str) -> None:
 
 
 def print_rows(output: Output, rows: Sequence[Fields], columns: Sequence[Column], name: str) -> None:
-    """Print a table, or only the names."""
+    """Print rows as a table, or with `-o name` print only their names."""
     ListPrinter(output, "", columns, name).add(rows)
 
 
 def local_time(moment: str | None) -> str:
-    """Convert a time from the JSON output to the local zone: `2026-12-23 02:00:11+01:00`. Empty for None."""
+    """Format an ISO timestamp in the local time zone, as in `2026-12-23 02:00:11+01:00`. Return "" for None."""
     return dt.datetime.fromisoformat(moment).astimezone().isoformat(" ", "seconds") if moment else ""
 
 
-def _width(cell: str) -> int:
+def _display_width(cell: str) -> int:
     if cell.isascii():
         return len(cell)
     from rich.cells import cell_len
@@ -183,12 +197,12 @@ def _width(cell: str) -> int:
     return cell_len(cell)
 
 
-def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
-    padded = (cell + " " * (width - _width(cell)) for cell, width in zip(cells, widths, strict=True))
+def _format_table_line(cells: Sequence[str], widths: Sequence[int]) -> str:
+    padded = (cell + " " * (width - _display_width(cell)) for cell, width in zip(cells, widths, strict=True))
     return GAP.join(padded).rstrip()
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     match value:
         case None | "":
             return "-"
@@ -200,20 +214,21 @@ def _cell(value: object) -> str:
             return printable(str(value))
 
 
-def _say_data(output: Output, value: object) -> None:
+def _print_json_or_yaml(output: Output, value: object) -> None:
     if output is Output.JSON:
         say(json.dumps(value, ensure_ascii=False))
     else:
         plain = json.loads(json.dumps(value))
-        import yaml  # costs a tenth of a short command
+        import yaml  # imported late, because the import takes a tenth of a short command's run time
 
         say(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True).removesuffix("\n"))
 
 
-def _give_up(why: str) -> NoReturn:
+def _exit_on_stdout_error(why: str) -> NoReturn:
+    """Exit because stdout cannot be written. Print `why` as an error message, unless it is empty."""
     if why:
         note(f"Error: nothing can be written to standard output: {why}")
     if sys.stdout is not None:
-        # What is still buffered goes nowhere, so that the interpreter does not complain at its end.
+        # Redirect stdout to /dev/null, so that Python's final flush does not report another error.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     raise typer.Exit(Exit.REFUSED)
