@@ -1,1 +1,1 @@
-"""The work behind `resource import`: checks the lines of a listing, and registers them with the cluster."""
+"""Implements `resource import`, which takes a lease on each existing file or object that a listing names."""

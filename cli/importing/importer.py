@@ -94,9 +94,9 @@ class ImportReport:
             self.already_there += 1
         else:
             self.imported += 1
-            self._count_remarks(outcome)
+            self._count_lease_warnings(outcome)
 
-    def _count_remarks(self, lease: Lease) -> None:
+    def _count_lease_warnings(self, lease: Lease) -> None:
         if lease.kept:
             self.kept += 1
             self.remarks.setdefault("kept", f"{leases.kept_note(lease)}. {TO_ERASE}")
@@ -194,7 +194,7 @@ class Importer:
             note("Warning: the node is older than 0.3, so it checks each line only when it imports it")
 
     async def send(self, truck: Truck) -> None:
-        """Import the good lines."""
+        """Send the valid lines to the cluster, and count their outcomes in the report."""
         holder = self.holder
         report = self.report
         progress = Progress()
@@ -219,9 +219,7 @@ class Importer:
             raise denials[0]
 
     async def _process_in_batches(self, process: Callable[[list[ImportLine]], Awaitable[None]]) -> None:
-        """Call `process` for each batch of valid lines from --from-line onwards, with several batches running
-        concurrently.
-        """
+        """Call `process` for each batch of valid lines from --from-line onwards. Batches run concurrently."""
         wanted = (each for each in self._read_lines() if isinstance(each, ImportLine) and each.line >= self.from_line)
 
         async def process_remaining_batches() -> None:

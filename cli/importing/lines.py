@@ -1,4 +1,6 @@
-"""What each line of an import asks for, or why it is bad. Memory grows by one number a line.
+"""Parses each line of an import into an `ImportLine`, or into a `BadLine` that explains the problem.
+
+Only a hash and a line number for each name stay in memory, to detect duplicates.
 
 Must not know: the input's format and encoding (`listings`), or the cluster.
 """
@@ -23,54 +25,54 @@ from garbagetruck.client import Cleanup, ResourceState
 
 RESOURCE_BYTES_MAX = 1_024
 RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}
-"""Only the cluster may place a hold under these ids."""
+"""The replacement ids for imported holds whose original ids are reserved for the cluster."""
 DOUBT_HOLD = {"id": "imported-in-doubt", "reason": "a restore may have lost its keep"}
 FIELDS = ("resource", "cleanup", "ttl", "grace", "labels")
-OWN_TERMS = ("cleanup", "ttl", "grace", "holds")
-"""A template would override these columns, and the thing could be cleaned earlier than its row says."""
+FORBIDDEN_COLUMNS = ("cleanup", "ttl", "grace", "holds")
+"""Columns that a listing must not have. --cleanup would ignore them, so a file could be deleted too early."""
 
 
 class ImportLine(NamedTuple):
-    """What one line asks for."""
+    """A valid line of an import: the resource to lease, and its settings."""
 
     line: int
-    """From 1."""
+    """The line number, counted from 1."""
     resource: str
     cleanups: tuple[Cleanup, ...]
     ttl_ms: int
     grace_ms: int | None
     labels: Mapping[str, str]
     holds: tuple[tuple[str, str], ...] = ()
-    """Id and reason of each."""
+    """The holds to place on the resource, as (id, reason)."""
     namespace: str = ""
-    """Where it was listed."""
+    """The resource's original namespace, if the line comes from `resource list`."""
 
 
 @dataclass(frozen=True, slots=True)
 class BadLine:
-    """An invalid line."""
+    """A line that cannot be imported, with its line number and the problem to report."""
 
     line: int
     problem: str
 
 
 class InvalidLine(Exception):
-    """The message gives the problem and the remedy."""
+    """Raised for a line that cannot be imported. The message gives the problem and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Templates:
-    """The flags that make the lines of an import from a listing."""
+    """The flags that convert the rows of a listing into import lines: --cleanup, --name, --format and --column."""
 
     cleanups: Sequence[Template]
     name: Pattern | None
-    """None: the resource has the row's name."""
+    """The template for the resource's name, or None to use the row's name unchanged."""
     format: Format | None
     column: str | None
 
     @classmethod
     def of(cls, cleanups: list[str] | None, name: str | None, form: Format | None, column: str | None) -> Self | None:
-        """None without --cleanup. Raises `UsageError`."""
+        """Parse the flags, or return None if --cleanup is not given. Raise `UsageError` if a flag is invalid."""
         if not cleanups:
             for flag, value in {"--name": name, "--format": form, "--column": column}.items():
                 if value is not None:
@@ -81,21 +83,27 @@ class Templates:
         return cls(Template.parse_all(cleanups), pattern, form, column)
 
     def as_lines(self, file: IO[bytes]) -> Iterator[bytes]:
-        """Each row as JSON, in the line that it has in the listing. Raises `TextError`."""
+        """Convert each row of a listing into a JSON line. Raise `TextError` if the listing cannot be converted.
+
+        Empty lines are inserted so that each row keeps the line number that it has in the listing.
+        """
         words = NAME_WORDS & {word for each in [self.name, *self.cleanups] if each for word in each.words}
         last = 0
         for row in read_rows(file, format=self.format, column=self.column):
             _check_columns(row, words)
-            if not last and not self.column and row.column and len(row.fields) > 1:
+            is_column_guessed = not self.column and row.column and len(row.fields) > 1
+            if not last and is_column_guessed:
                 note(f"Note: the names are from the column {row.column!r}, such as {row.name!r}; --column changes that")
-            cleanups = [{"handler": each.handler, "parameters": each.values(row)} for each in self.cleanups]
-            line = json.dumps({"resource": self.name.fill(row) if self.name else row.name, "cleanup": cleanups})
+            cleanups = [{"handler": each.handler, "parameters": each.fill_parameters(row)} for each in self.cleanups]
+            resource = self.name.fill(row) if self.name else row.name
+            line = json.dumps({"resource": resource, "cleanup": cleanups})
             yield b"\n" * (row.line - last - 1) + f"{line}\n".encode()
             last = row.line
 
 
 def _check_columns(row: Row, name_words: frozenset[str]) -> None:
-    for title in OWN_TERMS:
+    """Raise `TextError` if the row has a column that the templates would silently ignore."""
+    for title in FORBIDDEN_COLUMNS:
         if title in row.fields:
             remedy = f"remove that column, or leave --cleanup out and write lines as in {EXAMPLE}"
             raise TextError(f"has a {title!r} of its own in line {row.line}, which --cleanup would ignore", remedy)
@@ -106,11 +114,11 @@ def _check_columns(row: Row, name_words: frozenset[str]) -> None:
 
 
 def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[ImportLine | BadLine]:
-    """Every line that is not empty, from the beginning of the file, in its order."""
+    """Parse every non-empty line, in order, from the start of the file. `ttl_ms` and `grace_ms` are the defaults."""
     file.seek(0)
     seen: dict[int, int] = {}
     namespace = ""
-    for number, raw in enumerate(_raw_lines(file), 1):
+    for number, raw in enumerate(_read_raw_lines(file), 1):
         if number > LINES_MAX:
             yield BadLine(number, f"is one too many; {SPLIT}")
             return
@@ -132,7 +140,7 @@ def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[I
             yield BadLine(number, f"names {wanted.resource!r}, as line {earlier} does; name each resource once")
 
 
-def _raw_lines(file: IO[bytes]) -> Iterator[bytes]:
+def _read_raw_lines(file: IO[bytes]) -> Iterator[bytes]:
     """Yield each line. An overlong line is cut to one byte beyond the limit."""
     while raw := file.readline(LINE_BYTES_MAX + 1):
         rest = raw
@@ -171,20 +179,23 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
     )
     if b"\\u" in raw and SURROGATE.search(json.dumps(fields, ensure_ascii=False)):
         raise InvalidLine("is not valid Unicode; remove the lone surrogates")
-    return _as_listed(line, fields) if is_listed else line
+    return _complete_listed_resource(line, fields) if is_listed else line
 
 
-def _as_listed(line: ImportLine, fields: Fields) -> ImportLine:
-    """Complete a line from what `resource list` and `get` print. The resource keeps its grace and its holds."""
+def _complete_listed_resource(line: ImportLine, fields: Fields) -> ImportLine:
+    """Complete a line that was printed by `resource list` or `resource get`, preserving its grace and its holds."""
     if fields["state"] == ResourceState.CLEANED:
         raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")
     try:
         cleanup = fields.get("cleanup")
-        if fields.get("steps"):  # the target of a step that is done may be somebody else's, too
+        if fields.get("steps"):  # finished steps are dropped, because their targets may have been reused
             cleanup = [each for each in fields["steps"] if not each["done"]]
-        if (grace_ms := index(fields.get("grace_ms", 0))) > DURATION_MS_MAX:
+        grace_ms = index(fields.get("grace_ms", 0))
+        if grace_ms > DURATION_MS_MAX:
             raise InvalidLine(f"grace_ms is {grace_ms}; write at most {DURATION_MS_MAX}")
-        holds = [*fields.get("holds", ()), *([DOUBT_HOLD] if fields.get("in_doubt") else [])]
+        holds = list(fields.get("holds", ()))
+        if fields.get("in_doubt"):
+            holds.append(DOUBT_HOLD)
         return line._replace(
             cleanups=() if cleanup is None or fields.get("kept_by") else _parse_cleanups(cleanup),
             grace_ms=max(grace_ms, line.grace_ms or 0),

@@ -1,7 +1,9 @@
-"""Reads the listings that people have, for `scan` and `resource import`. See docs/reference/listings.md.
+"""Reads listings (files of names, such as a CSV export) for `scan` and `resource import`.
 
-A misread reference makes a used file look like garbage. So a file that can be read in two ways is refused, with the
-flag that decides it.
+See docs/reference/listings.md.
+
+A misread name can make a file that is in use look like garbage. An ambiguous listing is therefore rejected, and the
+error names the flag that resolves the ambiguity.
 
 Must not know: the cluster, or what a listing is used for.
 """

@@ -1,4 +1,4 @@
-"""Reads JSON in any layout, one entry at a time: values by line, arrays, and the lists that commands print."""
+"""Reads JSON listings one entry at a time: JSON lines, arrays, and the lists that `resource list` and `aws` print."""
 
 import json
 import re
@@ -9,13 +9,13 @@ from pathlib import Path
 from garbagetruck.base.reading import DEPTH_MAX, TextError
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON
 from garbagetruck.cli.listings import s3
-from garbagetruck.cli.listings.columns import Columns, holds_names, shown
+from garbagetruck.cli.listings.columns import Columns, format_titles, is_name_column
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
 
 JSON_START = re.compile(r'\s*(null\s*$|\{\s*["}]|\[\s*(["{\[]|(\d+|null)\s*,|\d*\s*\]\s*$|$))')
 SHORT_LINE_MAX = 4_096
-"""An object on a shorter line is parsed in one step."""
+"""The line length up to which an object on a single line is parsed in one step, and not key by key."""
 
 _LISTS = frozenset({"resources", "Contents"})
 """The keys under which `resource list` and `aws s3api list-objects-v2` print their entries."""
@@ -26,17 +26,17 @@ _PARTIAL = {
     "IsTruncated": "list the bucket without --no-paginate and --max-keys",
     "CommonPrefixes": "list the bucket without --delimiter",
 }
-"""The keys that mark a part of a list, each with its remedy."""
+"""The keys which show that a list is incomplete, each with advice on how to get the whole list."""
 _NOT_BLANK = re.compile(r"\S")
 
 
 def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row]:
-    """`path` is where the text is from, if it is a file."""
+    """Yield the rows of a JSON listing. `path` is the listing's file, or None if it comes from a pipe."""
     column = column and column.removeprefix("fields.")
     document = Document(text, "correct that line", column)
     keys: tuple[str, ...] | None = None
     columns = None
-    entries = enumerate(_without_models(document.entries(), column), 1)
+    entries = enumerate(_unwrap_django_models(document.entries(), column), 1)
     for number, entry in entries:
         if isinstance(entry, dict) and number == 1 and "fileSchema" in entry:
             yield from s3.read_manifest(entry, path)
@@ -45,14 +45,14 @@ def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row
         elif isinstance(entry, dict):
             if columns is None or keys != tuple(entry):
                 keys = tuple(entry)
-                columns = _columns(entry, column, number)
-                column = columns.titles[columns.name]  # one key holds the names of all entries
-            row = columns.row(number, [_text(each) for each in entry.values()])
+                columns = _find_columns(entry, column, number)
+                column = columns.titles[columns.name]  # later entries must have their name under the same key
+            row = columns.make_row(number, [_scalar_text(each) for each in entry.values()])
             if not row.name:
                 _check_empty(entry[keys[columns.name]], number)
-            elif not (row.name.endswith("/") and keys[columns.name] == "Key"):  # a folder marker of S3
+            elif not (row.name.endswith("/") and keys[columns.name] == "Key"):  # S3's folder markers are skipped
                 yield row
-        elif name := _text(entry):
+        elif name := _scalar_text(entry):
             yield Row(number, name)
         else:
             _check_empty(entry, number)
@@ -60,8 +60,11 @@ def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row
         raise TextError("is only a part of a list", document.partial)
 
 
-def _without_models(entries: Iterator[object], column: str | None) -> Iterator[object]:
-    """Django's `dumpdata` wraps the fields of each row. Models without the column are left out."""
+def _unwrap_django_models(entries: Iterator[object], column: str | None) -> Iterator[object]:
+    """Unwrap the `fields` of each entry from Django's `dumpdata`, and pass other entries through.
+
+    Entries of a model that has no name column are skipped.
+    """
     models: set[str] = set()
     titles: dict[str, None] = {}
     for entry in entries:
@@ -70,18 +73,21 @@ def _without_models(entries: Iterator[object], column: str | None) -> Iterator[o
             continue
         fields = {"pk": entry.get("pk"), **entry["fields"]}
         titles |= dict.fromkeys(fields)
-        if any(holds_names(each, column) for each in fields):
+        if any(is_name_column(each, column) for each in fields):
             models.add(str(entry["model"]))
             if len(models) > 1 and not column:
-                raise TextError(f"has names in several models: {shown(sorted(models))}", "choose a field with --column")
+                raise TextError(
+                    f"has names in several models: {format_titles(sorted(models))}", "choose a field with --column"
+                )
             yield fields
     if titles and not models:
-        Columns.of(list(titles), column)  # raises the error that lists them
+        Columns.from_header(list(titles), column)  # no model has a name column, so this raises an error
 
 
-def _columns(entry: dict[str, object], column: str | None, number: int) -> Columns:
+def _find_columns(entry: dict[str, object], column: str | None, number: int) -> Columns:
+    """Find the name, size and time among an entry's keys. `number` is the entry's position, counted from 1."""
     try:
-        return Columns.of(list(entry), column)
+        return Columns.from_header(list(entry), column)
     except TextError as error:
         if number > 1:
             raise TextError(f"has other keys in entry {number}", f"give each entry one key {column!r}") from None
@@ -91,58 +97,68 @@ def _columns(entry: dict[str, object], column: str | None, number: int) -> Colum
         raise
 
 
-def _text(value: object) -> str:
+def _scalar_text(value: object) -> str:
+    """Return a JSON string or number as text, and an empty string for any other value."""
     if isinstance(value, str):
         return value
     return str(value) if isinstance(value, int | float) and not isinstance(value, bool) else ""
 
 
 def _check_empty(value: object, number: int) -> None:
-    if value not in ("", None):  # a list has no hash
+    """Raise `TextError` if an entry's name is neither text nor empty, for example if it is a list."""
+    if value not in ("", None):  # this is not a set, because `value` may be an unhashable list
         raise TextError(f"has no text as the name in entry {number}", "give each name an entry of its own")
 
 
 class Document:
-    """The entries of a text. `remedy` is what its errors advise, and `column` the key of an entry's name."""
+    """A streaming JSON parser that yields the entries of a listing.
+
+    `remedy` is the advice to put into its errors, and `column` is the key that holds an entry's name.
+    """
 
     def __init__(self, text: Text, remedy: str, column: str | None = None) -> None:
         self.partial = ""
-        """After the last entry: how to get the whole list, if this is only a part."""
-        self._pieces = text.valid_pieces()
+        """Advice on how to get the whole list, if the document is only a part of one. Read it after the last entry."""
+        self._pieces = text.validated_chunks()
         self._remedy = remedy
         self._column = column
-        self._text = ""
-        self._at = 0
+        self._buffer = ""
+        self._position = 0
         self._lines_dropped = 0
         self._has_ended = False
 
     def entries(self) -> Iterator[object]:
         while first := self._peek():
-            yield from self._object() if first == "{" else self._array()
+            yield from self._parse_object() if first == "{" else self._parse_array()
 
-    def _array(self) -> Iterator[object]:
+    def _parse_array(self) -> Iterator[object]:
+        """Yield the elements of the array at the current position, or the value itself if it is not an array."""
         if self._peek() != "[":
-            yield self._value()
+            yield self._parse_value()
             return
-        for _ in self._parts("]"):
-            yield self._value()
+        for _ in self._iterate_members("]"):
+            yield self._parse_value()
 
-    def _object(self) -> Iterator[object]:
-        fields = self._short_object()
+    def _parse_object(self) -> Iterator[object]:
+        """Yield the next object or, if it wraps a list such as S3's `Contents`, the entries of that list."""
+        fields = self._parse_one_line_object()
         has_list = False
         if fields is None:
             fields = {}
             size = 0
-            for _ in self._parts("}"):
-                key = self._key(fields)
-                if is_list := key in _LISTS and self._peek() in "[n" and not self._has_name(fields):  # or null
+            for _ in self._iterate_members("}"):
+                key = self._parse_key(fields)
+                # The list's value begins with "[", or with "n" if it is null.
+                is_list = key in _LISTS and self._peek() in "[n" and not self._has_name_key(fields)
+                if is_list:
                     has_list = True
-                    yield from self._array()
-                fields[key] = None if is_list else self._value()
-                if (size := size + len(key) + len(str(fields[key]))) > LINE_BYTES_MAX:
-                    raise self._too_long()
-        if has_list and self._has_name(fields):
-            problem = f"has an object with both a list and a name in line {self._line()}"
+                    yield from self._parse_array()
+                fields[key] = None if is_list else self._parse_value()
+                size += len(key) + len(str(fields[key]))
+                if size > LINE_BYTES_MAX:
+                    raise self._too_long_error()
+        if has_list and self._has_name_key(fields):
+            problem = f"has an object with both a list and a name in line {self._line_number()}"
             raise TextError(problem, "if it is one entry, put all entries into an array, as with `jq -s .`")
         is_empty_bucket = ("RequestCharged" in fields or "KeyCount" in fields) and fields.keys() <= _EMPTY_BUCKET
         if not has_list and "CommonPrefixes" not in fields and not is_empty_bucket:
@@ -150,83 +166,98 @@ class Document:
         else:
             self.partial = next((remedy for key, remedy in _PARTIAL.items() if fields.get(key)), self.partial)
 
-    def _short_object(self) -> dict[str, object] | None:
-        """Take an object that is on one short line and has no list of entries."""
-        start = self._at
-        end = self._text.find("\n", start, start + SHORT_LINE_MAX)
-        if end > 0 and self._text.endswith(("}", "}\r"), start, end):
-            fields = self._value()
-            if isinstance(fields, dict) and (_LISTS.isdisjoint(fields) or self._has_name(fields)):
+    def _parse_one_line_object(self) -> dict[str, object] | None:
+        """Parse an object in one step if it is on one short line and wraps no list of entries.
+
+        Otherwise return None.
+        """
+        start = self._position
+        end = self._buffer.find("\n", start, start + SHORT_LINE_MAX)
+        if end > 0 and self._buffer.endswith(("}", "}\r"), start, end):
+            fields = self._parse_value()
+            if isinstance(fields, dict) and (_LISTS.isdisjoint(fields) or self._has_name_key(fields)):
                 return fields
-            self._at = start
+            self._position = start
         return None
 
-    def _has_name(self, keys: Iterable[str]) -> bool:
-        """Then it is an entry, whatever else it has. `Name` is the bucket of S3's list."""
-        return any(holds_names(each, self._column) for each in keys if each != "Name")
+    def _has_name_key(self, keys: Iterable[str]) -> bool:
+        """Return True if one of an object's keys holds a name, which makes the object an entry and not a wrapper.
 
-    def _key(self, earlier: dict[str, object]) -> str:
-        key = self._value()
+        The key `Name` is ignored, because S3's list response uses it for the bucket.
+        """
+        return any(is_name_column(each, self._column) for each in keys if each != "Name")
+
+    def _parse_key(self, earlier: dict[str, object]) -> str:
+        key = self._parse_value()
         if not isinstance(key, str):
-            raise self._not_json("Expecting a key in double quotes")
+            raise self._syntax_error("Expecting a key in double quotes")
         if key in earlier:
-            raise self._not_json(f"{key[:50]!r} is given twice")
-        self._take(":")
+            raise self._syntax_error(f"{key[:50]!r} is given twice")
+        self._expect_character(":")
         return key
 
-    def _parts(self, closing: str) -> Iterator[None]:
-        """Step into an array or object, stop before each of its parts, and step out."""
-        self._at += 1
+    def _iterate_members(self, closing: str) -> Iterator[None]:
+        """Consume the brackets and commas of an array or object, and yield each time the caller must parse a member."""
+        self._position += 1
         if self._peek() == closing:
-            self._at += 1
+            self._position += 1
             return
         yield
-        while self._take("," + closing) == ",":
+        while self._expect_character("," + closing) == ",":
             yield
 
-    def _take(self, expected: str) -> str:
-        if not (found := self._peek()) or found not in expected:
-            raise self._not_json("Expecting " + " or ".join(map(repr, expected)))
-        self._at += 1
+    def _expect_character(self, expected: str) -> str:
+        """Consume and return the next non-blank character, which must be one of those in `expected`."""
+        found = self._peek()
+        if not found or found not in expected:
+            raise self._syntax_error("Expecting " + " or ".join(map(repr, expected)))
+        self._position += 1
         return found
 
-    def _value(self) -> object:
+    def _parse_value(self) -> object:
         self._peek()
         try:
-            value, self._at = STRICT_JSON.raw_decode(self._text, self._at)
+            value, self._position = STRICT_JSON.raw_decode(self._buffer, self._position)
         except json.JSONDecodeError as error:
-            is_cut = error.pos - self._at > LINE_BYTES_MAX // 2 or error.msg.startswith("Unterminated")
+            is_cut = error.pos - self._position > LINE_BYTES_MAX // 2 or error.msg.startswith("Unterminated")
             if is_cut and not self._has_ended:
-                raise self._too_long() from None
-            self._at = error.pos
-            raise self._not_json(error.msg.removesuffix(" at")) from None
+                raise self._too_long_error() from None
+            self._position = error.pos
+            raise self._syntax_error(error.msg.removesuffix(" at")) from None
         except ValueError as error:
-            raise self._not_json(str(error)) from None
+            raise self._syntax_error(str(error)) from None
         except RecursionError:
             raise TextError(f"is nested more than {DEPTH_MAX} levels deep", self._remedy) from None
         return value
 
     def _peek(self) -> str:
-        """The next character that is not blank, or nothing at the end. The longest entry fits behind it."""
-        self._fill()
-        found = _NOT_BLANK.search(self._text, self._at)
+        """Skip whitespace and return the next character without consuming it, or "" at the end of the text.
+
+        The buffer is refilled, so that the longest allowed entry fits after that character.
+        """
+        self._fill_buffer()
+        found = _NOT_BLANK.search(self._buffer, self._position)
         if found is None and not self._has_ended:
-            raise self._too_long()
-        self._at = found.start() if found else len(self._text)
-        self._fill()
+            raise self._too_long_error()
+        self._position = found.start() if found else len(self._buffer)
+        self._fill_buffer()
         return found[0] if found else ""
 
-    def _fill(self) -> None:
-        while len(self._text) - self._at <= LINE_BYTES_MAX and not self._has_ended:
+    def _fill_buffer(self) -> None:
+        while len(self._buffer) - self._position <= LINE_BYTES_MAX and not self._has_ended:
             piece = next(filter(None, self._pieces), "")
-            self._lines_dropped += self._text.count("\n", 0, self._at)
-            self._text, self._at, self._has_ended = self._text[self._at :] + piece, 0, not piece
+            self._lines_dropped += self._buffer.count("\n", 0, self._position)
+            self._buffer = self._buffer[self._position :] + piece
+            self._position = 0
+            self._has_ended = not piece
 
-    def _line(self) -> int:
-        return self._lines_dropped + self._text.count("\n", 0, self._at) + 1
+    def _line_number(self) -> int:
+        return self._lines_dropped + self._buffer.count("\n", 0, self._position) + 1
 
-    def _not_json(self, why: str) -> TextError:
-        return TextError(f"is not JSON in line {self._line()} ({why})", self._remedy)
+    def _syntax_error(self, why: str) -> TextError:
+        return TextError(f"is not JSON in line {self._line_number()} ({why})", self._remedy)
 
-    def _too_long(self) -> TextError:
-        return TextError(f"has an entry of more than {LINE_BYTES_MAX >> 20} MiB in line {self._line()}", self._remedy)
+    def _too_long_error(self) -> TextError:
+        return TextError(
+            f"has an entry of more than {LINE_BYTES_MAX >> 20} MiB in line {self._line_number()}", self._remedy
+        )

@@ -1,4 +1,4 @@
-"""Finds out the format of a listing, and reads it."""
+"""Detects the format of a listing, and passes the listing to the reader for that format."""
 
 import re
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from typing import IO, assert_never
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import documents, s3, tables
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.listings.text import Text, split
+from garbagetruck.cli.listings.text import Text, split_chunks
 
 
 class Format(StrEnum):
@@ -24,7 +24,7 @@ class Format(StrEnum):
 
 
 _ONE_A_LINE = "write one name a line"
-_UNREAD = (
+_UNSUPPORTED_FORMATS = (
     (r"PK\x03\x04|\udcd0\udccf\x11", "is a spreadsheet or an archive", "save it as CSV, or unpack it"),
     (r"PAR1[\0-\x1f]|ORC[\0-\x08\n\x11].*[\0-\x08]", "is Parquet or ORC", "export it as CSV"),
     (r"BZh\d1AY|\udcfd7zXZ|\(\udcb5/\udcfd", "is compressed, but not with gzip", "unpack it"),
@@ -35,9 +35,9 @@ _UNREAD = (
     (r"(.*\n){0,2}(-\[ RECORD |[+|][ :]?--|.{0,2}───)", "is a drawn table", "export it as CSV"),
     (r"RESOURCE  +[A-Z]", "is a table for people", "print it with `-o name`"),
 )
-"""How other formats begin, each with its problem and remedy."""
-_UNREAD_START_MAX = 2_000
-_DOUBTS = (
+"""Patterns that match the start of unsupported formats, each with the problem and the remedy to report."""
+_DETECTION_CHARACTERS_MAX = 2_000
+_MANGLED_NAMES = (
     (r"\s.*|.*\s", "begins or ends with a space", "remove the spaces (psql adds none with -At)"),
     (r"""".*"|'.*'""", "is in quotes", "add --format json, or --format csv --column 1, to drop double quotes"),
     (r"\\N|.*\\[\\nrt0-3].*", "has an escape", "write it without escapes (COPY needs the option csv)"),
@@ -47,32 +47,35 @@ _DOUBTS = (
     (r".*:", "is a folder's heading, as from `ls -R`, whose names lack their folder", "use `find FOLDER -type f`"),
     (r"\(\d+ rows?\)", "is psql's count of rows", "use `psql -At`, or add --column with the first line's title"),
 )
-"""Names that were probably changed on their way into the file, each with its problem and remedy."""
-_DOUBT = re.compile("|".join(form for form, _, _ in _DOUBTS), re.DOTALL)
+"""Patterns for names that were probably mangled when they were exported, each with the problem and remedy to report."""
+_ANY_MANGLED_NAME = re.compile("|".join(form for form, _, _ in _MANGLED_NAMES), re.DOTALL)
 _PLAIN = re.compile(r"[\w./-]*")
 
 
 def read_rows(file: IO[bytes], *, format: Format | None = None, column: str | None = None) -> Iterator[Row]:  # noqa: A002  # the flag's name
-    """Each row that names something, in bounded memory.
+    """Yield each row of a listing that has a name, using bounded memory.
 
-    Raises `OSError` and `TextError`, also after some rows: act on none of them before the last.
+    `OSError` or `TextError` may be raised after some rows were yielded, so do not act on any row before the last is
+    read.
     """
     yield from open_rows(file, format, column)[1]
 
 
-def open_rows(file: IO[bytes], format: Format | None, column: str | None) -> tuple[Format, Iterator[Row]]:  # noqa: A002  # as above
-    """The same, with the format that was found."""
-    text = Text.of(file, is_utf8=format == Format.NUL)
-    found = Format(format) if format else _detect(text, column)
+def open_rows(file: IO[bytes], format: Format | None, column: str | None) -> tuple[Format, Iterator[Row]]:  # noqa: A002  # the flag's name
+    """Return a listing's format, detecting it if necessary, and an iterator over its rows (see `read_rows`)."""
+    text = Text.from_file(file, is_utf8=format == Format.NUL)
+    found = Format(format) if format else _detect_format(text, column)
     if column and found not in {Format.CSV, Format.PSQL, Format.JSON} and column.lower() != "key":
         raise TextError(f"has the format {found}, which has no column {column!r}", "leave --column out")
-    rows = _read(text, found, column, file)
-    return found, _undoubted(rows, found) if not format and found in {Format.LINES, Format.CSV} else rows
+    rows = _read_in_format(text, found, column, file)
+    if not format and found in {Format.LINES, Format.CSV}:
+        rows = _reject_mangled_names(rows, found)
+    return found, rows
 
 
-def _detect(text: Text, column: str | None) -> Format:
-    for form, problem, remedy in _UNREAD:
-        if re.match(form, text.start[:_UNREAD_START_MAX]):
+def _detect_format(text: Text, column: str | None) -> Format:
+    for form, problem, remedy in _UNSUPPORTED_FORMATS:
+        if re.match(form, text.start[:_DETECTION_CHARACTERS_MAX]):
             raise TextError(problem, f"{remedy}; or name its format with --format if this is a mistake")
     if "\0" in text.start:
         return Format.NUL
@@ -80,23 +83,25 @@ def _detect(text: Text, column: str | None) -> Format:
         return Format.JSON
     if s3.LS_START.match(text.start.lstrip("\r\n")):
         return Format.S3_LS
-    head = text.head()
-    if tables.is_psql(head):
+    head = text.first_lines()
+    if tables.is_psql_table(head):
         return Format.PSQL
     if tables.find_header(head, column):
         return Format.CSV
     if s3.is_inventory(text):
         return Format.S3_INVENTORY
-    return Format.CSV if column or tables.common_delimiters(head) else Format.LINES
+    if column or tables.common_delimiters(head):
+        return Format.CSV
+    return Format.LINES
 
 
-def _read(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Iterator[Row]:
+def _read_in_format(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Iterator[Row]:
     match found:
         case Format.LINES:
             names = (each.removesuffix("\r") for each in text.lines())
             return (Row(line, name) for line, name in enumerate(names, 1) if name.strip())
         case Format.NUL:
-            return _read_nul(text)
+            return _read_nul_separated(text)
         case Format.CSV:
             return tables.read_csv(text, column)
         case Format.PSQL:
@@ -106,32 +111,37 @@ def _read(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Ite
             path = Path(name) if isinstance(name, str) and Path(name).is_file() else None
             return documents.read_json(text, column, path)
         case Format.S3_LS:
-            return s3.read_ls(text)
+            return s3.read_ls_output(text)
         case Format.S3_INVENTORY:
             return s3.read_inventory(text)
         case _:
             assert_never(found)
 
 
-def _read_nul(text: Text) -> Iterator[Row]:
-    """A line end after the last NUL is no name. After other text, it shows that lines and NULs are mixed."""
+def _read_nul_separated(text: Text) -> Iterator[Row]:
+    """Yield the rows of a listing whose names end with NUL, as from `find -print0`.
+
+    A newline after the last NUL is ignored. A newline after other text is an error, because it shows that the file
+    mixes lines and NULs.
+    """
     line = 0
     name = ""
-    for line, following in enumerate(split(chain(text.pieces, ["."]), "\0")):
+    for line, following in enumerate(split_chunks(chain(text.pieces, ["."]), "\0")):
         if name:
             yield Row(line, name)
         name = following
-    name = name[:-1]  # the dot makes a last part in any case
+    name = name[:-1]  # this removes the dot, which was appended so that there always is a last part
     if name.endswith("\n") and name.strip():
         raise TextError("ends with a line end instead of NUL", "end each name with NUL, or each with a line end")
     if name.strip():
         yield Row(line + 1, name)
 
 
-def _undoubted(rows: Iterator[Row], found: Format) -> Iterator[Row]:
+def _reject_mangled_names(rows: Iterator[Row], found: Format) -> Iterator[Row]:
+    """Pass the rows through, but raise `TextError` at a name that looks mangled by the export."""
     for row in rows:
-        if not _PLAIN.fullmatch(row.name) and _DOUBT.fullmatch(row.name):
-            _, problem, remedy = next(each for each in _DOUBTS if re.fullmatch(each[0], row.name, re.DOTALL))
+        if not _PLAIN.fullmatch(row.name) and _ANY_MANGLED_NAME.fullmatch(row.name):
+            _, problem, remedy = next(each for each in _MANGLED_NAMES if re.fullmatch(each[0], row.name, re.DOTALL))
             raise TextError(
                 f"has {row.name[:80]!r} in line {row.line}, which {problem}",
                 f"{remedy}; or add --format {found} if that is the exact name",

@@ -1,4 +1,4 @@
-"""What every format is read into."""
+"""Defines `Row`, the common result of the readers for all listing formats."""
 
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -6,16 +6,19 @@ from typing import NamedTuple
 
 
 class Row(NamedTuple):
-    """One thing of a listing."""
+    """One entry of a listing, such as a file or an object."""
 
     line: int
-    """From 1, and rising. Entries of JSON, and names that end with NUL, count as lines."""
+    """The line number, counted from 1 and increasing. Each JSON entry or NUL-terminated name counts as one line."""
     name: str
-    """Never empty. Only in a list with NULs, or by an escape of JSON, it may have surrogates, as from `os.fsdecode`."""
+    """The listed name, such as a path or a key, which is never empty.
+
+    It can contain surrogates (as from `os.fsdecode`) only if it comes from a NUL-separated list or a JSON escape.
+    """
     size: int | None = None
     modified_s: float | None = None
-    """Seconds since 1970. None if the listing has no time, or one that can be read in two ways."""
+    """The modification time as a Unix timestamp, or None if the listing has no time or an ambiguous one."""
     fields: Mapping[str, str] = MappingProxyType({})
-    """All columns, by their names in lower case."""
+    """The values of all columns, keyed by the column's title in lower case."""
     column: str = ""
     """The title or number of the column that the name is from."""

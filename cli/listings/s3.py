@@ -1,6 +1,7 @@
-"""Reads what S3's tools list: `aws s3 ls`, and S3 Inventory with or without its manifest.
+"""Reads S3 listings: the output of `aws s3 ls`, and S3 Inventory reports with or without their manifest.
 
-Only current objects are rows. A folder marker is none: as a name it would stand for everything within it.
+Only the current version of an object becomes a row. Folder markers are skipped, because a folder's name would refer to
+everything inside it.
 """
 
 import hashlib
@@ -12,9 +13,9 @@ from typing import Any
 from urllib.parse import unquote_plus
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.listings.columns import size_of, time_of
+from garbagetruck.cli.listings.columns import parse_size, time_of
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.listings.tables import Layout, records
+from garbagetruck.cli.listings.tables import Layout, read_records
 from garbagetruck.cli.listings.text import Text
 
 LS_START = re.compile(
@@ -29,14 +30,15 @@ _INVENTORY_TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z")
 _FLAGS = {"true", "false"}
 
 
-def read_ls(text: Text) -> Iterator[Row]:
+def read_ls_output(text: Text) -> Iterator[Row]:
+    """Yield the objects in the output of `aws s3 ls --recursive`."""
     count = 0
     for number, raw in enumerate(text.lines(), 1):
         line = raw.removesuffix("\r")
         if found := _LS_LINE.fullmatch(line):
             count += 1
             time, size, unit, key = found.groups()
-            if unit and found.start(3) == _LS_KEY_AT:  # a key that begins like a unit
+            if unit and found.start(3) == _LS_KEY_AT:  # the supposed unit is really the start of the key
                 unit = None
                 key = line[_LS_KEY_AT:]
             if not key.endswith("/"):
@@ -55,23 +57,30 @@ def read_ls(text: Text) -> Iterator[Row]:
 
 
 def is_inventory(text: Text) -> bool:
-    """Other CSV has no encoded keys, so this takes one bucket in all lines, and most of the other signs."""
-    lines = [each for each in text.head() if each]
+    """Return True if the text looks like a data file of S3 Inventory.
+
+    An inventory's keys are URL-encoded, and other CSV must not be decoded by mistake. So every line must begin with the
+    same bucket name, and two of three signs must be present: gzip, quoted cells, and a time in the inventory's format.
+    """
+    lines = [each for each in text.first_lines() if each]
     cells = [each.strip('"') for each in lines[0].split(",")] if lines else []
     if not cells[1:] or not _BUCKET.fullmatch(cells[0]) or cells[0].isdecimal():
         return False
     if not all(each.lstrip('"').startswith((f'{cells[0]}",', f"{cells[0]},")) for each in lines):
         return False
-    signs = [text.was_packed, lines[0].startswith('"'), any(map(_INVENTORY_TIME.fullmatch, cells[2:]))]
+    signs = [text.was_gzipped, lines[0].startswith('"'), any(map(_INVENTORY_TIME.fullmatch, cells[2:]))]
     return signs.count(True) > signs.count(False)
 
 
 def read_inventory(text: Text, schema: Sequence[str] = (), lines_before: int = 0) -> Iterator[Row]:
-    """Without a manifest's `schema`, the first line shows which of the optional columns there are."""
-    for line, cells in records(text, Layout(",", None)):
+    """Yield the current objects of one S3 Inventory data file.
+
+    `schema` lists the columns, as the manifest gives them. Without it, the columns are inferred from the first line.
+    """
+    for line, cells in read_records(text, Layout(",", None)):
         if not cells:
             continue
-        schema = schema or _schema_of(cells)
+        schema = schema or _infer_schema(cells)
         if len(cells) != len(schema):
             raise TextError(f"has {len(cells)} columns in line {line}, not {len(schema)}", "check that it is complete")
         fields = dict(zip(schema, cells, strict=True))
@@ -79,20 +88,23 @@ def read_inventory(text: Text, schema: Sequence[str] = (), lines_before: int = 0
             continue
         key = fields["key"] = unquote_plus(fields["key"], errors="surrogateescape")
         if key and not key.endswith("/"):
-            size = size_of(fields.get("size", ""))
+            size = parse_size(fields.get("size", ""))
             time = time_of(fields.get("lastmodifieddate", ""))
             yield Row(lines_before + line, key, size, time, fields)
 
 
 def read_manifest(manifest: Mapping[str, Any], path: Path | None) -> Iterator[Row]:
-    """Read all data files of an inventory. Their lines are counted through."""
+    """Yield the rows of all data files that an S3 Inventory manifest names. Line numbers continue across the files."""
     if (kind := manifest.get("fileFormat", "CSV")) != "CSV":
         raise TextError(f"is the manifest of an inventory in {kind}", "set the inventory's format to CSV")
     if path is None:
         raise TextError("is a manifest, whose data files cannot be found from a pipe", "name the file itself")
     try:
         schema = [each.strip().lower() for each in manifest["fileSchema"].split(",")]
-        files = [(_find(path, each["key"].rpartition("/")[2]), each.get("MD5checksum")) for each in manifest["files"]]
+        files = [
+            (_find_data_file(path, each["key"].rpartition("/")[2]), each.get("MD5checksum"))
+            for each in manifest["files"]
+        ]
         schema.index("key")
     except TextError:
         raise
@@ -101,7 +113,7 @@ def read_manifest(manifest: Mapping[str, Any], path: Path | None) -> Iterator[Ro
     line = 0
     for part, checksum in files:
         try:
-            for row in _read_part(part, checksum, schema, line):
+            for row in _read_data_file(part, checksum, schema, line):
                 line = row.line
                 yield row
         except TextError as error:
@@ -110,16 +122,16 @@ def read_manifest(manifest: Mapping[str, Any], path: Path | None) -> Iterator[Ro
             raise TextError(f"names {part}, which cannot be read: {error.strerror}", "check its permissions") from None
 
 
-def _read_part(path: Path, checksum: object, schema: Sequence[str], lines_before: int) -> Iterator[Row]:
+def _read_data_file(path: Path, checksum: object, schema: Sequence[str], lines_before: int) -> Iterator[Row]:
     with path.open("rb") as file:
         if checksum and hashlib.file_digest(file, partial(hashlib.md5, usedforsecurity=False)).hexdigest() != checksum:
             raise TextError("does not have the manifest's checksum", "fetch it again, and leave it packed")
         file.seek(0)
-        yield from read_inventory(Text.of(file), schema, lines_before)
+        yield from read_inventory(Text.from_file(file), schema, lines_before)
 
 
-def _find(manifest: Path, name: str) -> Path:
-    """S3 puts the folder `data` beside the manifest's folder."""
+def _find_data_file(manifest: Path, name: str) -> Path:
+    """Return the path of a data file that the manifest names. S3 puts it in `data`, beside the manifest's folder."""
     folder = manifest.resolve().parent
     for each in (folder.parent / "data", folder / "data", folder):
         if (each / name).is_file():
@@ -127,8 +139,8 @@ def _find(manifest: Path, name: str) -> Path:
     raise TextError(f"names the data file {name!r}, which is missing", f"put it in {folder.parent / 'data'}")
 
 
-def _schema_of(cells: Sequence[str]) -> list[str]:
-    """The optional columns have a fixed order."""
+def _infer_schema(cells: Sequence[str]) -> list[str]:
+    """Infer an inventory's column names from one line, using the fixed order of the optional columns."""
     if not cells[1:] or cells[1] == "Key":
         raise TextError("is not an S3 Inventory, which has a bucket and a key, and no header", "leave --format out")
     schema = ["bucket", "key"]

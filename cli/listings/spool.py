@@ -1,7 +1,7 @@
-"""Turns the input of `resource import` into JSON lines that can be read twice, in bounded time and memory.
+"""Copies the input of `resource import` to a temporary file of JSON lines, so that it can be read twice.
 
-The input is read in pieces, and copied to a temporary file. The entries of an array or of a list count as lines. An
-input that is wrong as a whole is refused with one message.
+Time and memory are bounded, because the input is read in chunks and its size is limited. Each entry of a JSON array or
+list becomes one line. An input in the wrong format is rejected with one error, and not with an error for each line.
 
 Must not know: what a line means (`importing`), or the cluster.
 """
@@ -24,15 +24,15 @@ from garbagetruck.cli.listings.text import Text
 from garbagetruck.cli.output.render import note
 
 LINES_MAX = 1_000_000
-"""A larger import has to be split."""
+"""The most lines in one import. A larger import has to be split."""
 ENDLESS_LINE_BYTES = 64 << 20
-"""A line of this length ends the reading. A shorter one is only a bad line, which --skip-bad passes over."""
+"""The line length beyond which the whole input is rejected. A shorter overlong line can be skipped with --skip-bad."""
 INPUT_BYTES_MAX = 2 << 30
 MEMORY_BYTES_MAX = 256 << 20
-"""The limit where no temporary folder is writable."""
+"""The largest input that is buffered in memory when no temporary folder is writable."""
 FOREIGN_LINES_MAX = 10_000
 FOREIGN_BYTES_MAX = 8 << 20
-"""An input that names no resource within either limit is in another format."""
+"""An input with no "resource" key in this many bytes, or in `FOREIGN_LINES_MAX` lines, is not in the import format."""
 
 EXAMPLE = '{"resource": "uploads/42", "cleanup": "file:path=uploads/42"}'
 WRITE_LINES = f"write one JSON object a line, as in {EXAMPLE}"
@@ -50,30 +50,34 @@ _FORMATS = (
     (rb"(?s).{0,1000}[,;\t]", "looks like CSV, not JSON", ADD_CLEANUP),
     (rb"", "is not a list of JSON objects", ADD_CLEANUP),
 )
-"""How other formats begin, each with its problem and remedy. The first match counts."""
+"""Patterns that match the start of other formats, each with the problem and remedy to report. The first match wins."""
 
 
 class Input(NamedTuple):
     file: IO[bytes]
     is_cut: bool
-    """It has more than `LINES_MAX` lines, and was not read to its end."""
+    """True if the input has more than `LINES_MAX` lines, and so was not read to its end."""
 
 
 @contextmanager
 def opened(path: str, as_lines: Callable[[IO[bytes]], Iterator[bytes]] | None = None) -> Iterator[Input]:
-    """Read the file, or standard input for `-`. A pipe's writer is awaited. Raises `OSError` and `TextError`.
+    """Copy the file, or standard input for `-`, into a temporary file of JSON lines, and yield the copy.
 
-    `as_lines` makes pieces of JSON lines from a file in another format.
+    This blocks until the writer of a pipe has finished. `as_lines` converts a file in another format into chunks of
+    JSON lines. Raises `OSError` and `TextError`.
     """
-    with _spool() as spool:
+    with _create_spool() as spool:
         with nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as file:
-            is_cut = _copy((as_lines or _as_lines)(file), spool, is_foreign=as_lines is None)
+            is_cut = _copy_within_limits((as_lines or _to_json_lines)(file), spool, is_format_unknown=as_lines is None)
         yield Input(spool, is_cut)
 
 
-def _as_lines(file: IO[bytes]) -> Iterator[bytes]:
-    """Pieces of JSON lines in UTF-8. Bad UTF-8 in such lines is passed on, since it spoils only its own line."""
-    text = Text.of(file)
+def _to_json_lines(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the file as chunks of JSON lines in UTF-8, converting a JSON array or list into lines.
+
+    Invalid UTF-8 in JSON lines is passed through, because it only makes its own line invalid.
+    """
+    text = Text.from_file(file)
     if not _DOCUMENT.match(text.start):
         yield from (each.encode(errors="surrogateescape") for each in text.pieces)
         return
@@ -83,38 +87,43 @@ def _as_lines(file: IO[bytes]) -> Iterator[bytes]:
         note(f"Warning: this is only a part of a list; {document.partial}")
 
 
-def _copy(pieces: Iterator[bytes], spool: IO[bytes], *, is_foreign: bool) -> bool:
-    """Returns whether it stopped at `LINES_MAX`. `is_foreign`: the pieces may be in another format."""
-    lines = size = line_size = 0
+def _copy_within_limits(pieces: Iterator[bytes], spool: IO[bytes], *, is_format_unknown: bool) -> bool:
+    """Write the chunks to `spool`, enforcing the size limits. Return True if the copy stopped at `LINES_MAX`.
+
+    If `is_format_unknown` is true, the input is also rejected unless a "resource" key appears early in it.
+    """
+    lines = 0
+    size = 0
+    line_size = 0
     start = b""
     for piece in pieces:
         spool.write(piece)
-        size = size + len(piece)
+        size += len(piece)
         ends = piece.count(b"\n")
-        lines = lines + ends
+        lines += ends
         line_size = 0 if ends else line_size + len(piece)
-        if is_foreign:
+        if is_format_unknown:
             start = start or piece.strip()
-            is_foreign = not _NAMES_RESOURCE.search(piece)
-            if is_foreign and (lines > FOREIGN_LINES_MAX or size > FOREIGN_BYTES_MAX):
-                raise _other_format(start)
+            is_format_unknown = not _NAMES_RESOURCE.search(piece)
+            if is_format_unknown and (lines > FOREIGN_LINES_MAX or size > FOREIGN_BYTES_MAX):
+                raise _wrong_format_error(start)
         if line_size > ENDLESS_LINE_BYTES:
             raise TextError(f"has a line of more than {ENDLESS_LINE_BYTES >> 20} MiB", WRITE_LINES)
         if size > INPUT_BYTES_MAX:
             raise TextError(f"is larger than {INPUT_BYTES_MAX >> 30} GiB", "split the import")
         if lines > LINES_MAX:
             return True
-    if is_foreign and start:
-        raise _other_format(start)
+    if is_format_unknown and start:
+        raise _wrong_format_error(start)
     return False
 
 
-def _other_format(start: bytes) -> TextError:
+def _wrong_format_error(start: bytes) -> TextError:
     return next(TextError(problem, remedy) for form, problem, remedy in _FORMATS if re.match(form, start))
 
 
-def _spool() -> IO[bytes]:
-    """A temporary file, or memory where no temporary folder is writable, as in a container with a read-only root."""
+def _create_spool() -> IO[bytes]:
+    """Create a temporary file, or a memory buffer if no temporary folder is writable, as in a read-only container."""
     try:
         return tempfile.TemporaryFile()
     except OSError:

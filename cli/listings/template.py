@@ -1,4 +1,7 @@
-"""Makes cleanups and names from rows. A template is parsed before it is filled, so a row's text is never syntax."""
+"""Builds cleanups and resource names from the rows of a listing, using templates such as `file:path={path}`.
+
+A template is parsed before it is filled in, so special characters in a row cannot change the cleanup's structure.
+"""
 
 import re
 from collections.abc import Sequence
@@ -12,7 +15,7 @@ from garbagetruck.cli.listings.rows import Row
 from garbagetruck.client import Cleanup
 
 NAME_WORDS = frozenset({"path", "key", "name"})
-"""Each of them stands for the row's name."""
+"""The placeholders that are replaced by the row's name."""
 
 _TOKEN = re.compile(r"(\{\{|\}\}|\{[^{}]+\}|[{}])")
 
@@ -22,13 +25,13 @@ class Pattern:
     """A text with placeholders, such as `uploads/{name}`."""
 
     texts: tuple[str, ...]
-    """What stands before, between and after the placeholders."""
+    """The literal text before, between and after the placeholders."""
     words: tuple[str, ...]
-    """The placeholders, in lower case."""
+    """The names of the placeholders, in lower case."""
 
     @classmethod
     def parse(cls, text: str, flag: str) -> Self:
-        """Raises `UsageError`."""
+        """Parse a text with placeholders. Raise `UsageError`, naming `flag`, if a brace is unmatched."""
         texts = [""]
         words = []
         for part in _TOKEN.split(text):
@@ -46,15 +49,21 @@ class Pattern:
 
     @classmethod
     def parse_name(cls, text: str) -> Self:
-        if not (pattern := cls.parse(text, "--name")).words:
+        """Parse the value of --name, which must contain a placeholder."""
+        pattern = cls.parse(text, "--name")
+        if not pattern.words:
             raise UsageError("has no placeholder; write it as in 'uploads/{name}'", flag="--name")
         return pattern
 
     def fill(self, row: Row) -> str:
-        """Raises `TextError` if the row has no value for a placeholder: the rest could name a whole folder."""
+        """Return the text with its placeholders replaced by the row's values.
+
+        Raise `TextError` if a value is missing or empty, because the remaining text could name a whole folder.
+        """
         filled = self.texts[0]
         for at, word in enumerate(self.words, 1):
-            if not (value := row.name if word in NAME_WORDS else row.fields.get(word)):
+            value = row.name if word in NAME_WORDS else row.fields.get(word)
+            if not value:
                 known = ", ".join(f"{{{each}}}" for each in dict.fromkeys(["name", *row.fields]) if each != word)
                 remedy = "fill it in, or remove that line" if word in row.fields else f"use {known}"
                 raise TextError(f"has no value for {{{word}}} in line {row.line}", remedy)
@@ -71,7 +80,7 @@ class Template:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read a --cleanup that names one cleanup. Raises `UsageError`."""
+        """Parse a --cleanup value. Raise `UsageError` unless it is exactly one valid cleanup."""
         first, *others = cls.parse_all([text])
         if others:
             raise UsageError("names several cleanups; name one", flag="--cleanup")
@@ -79,7 +88,10 @@ class Template:
 
     @classmethod
     def parse_all(cls, texts: Sequence[str]) -> list[Self]:
-        """Read a repeated --cleanup, in any form that `lease acquire` takes. Raises `UsageError`."""
+        """Parse all --cleanup values, in any form that `lease acquire` accepts.
+
+        Raise `UsageError` if one is invalid.
+        """
         templates = [
             cls(each.handler, {key: Pattern.parse(value, "--cleanup") for key, value in each.parameters.items()})
             for each in read_cleanups(list(texts))
@@ -91,12 +103,17 @@ class Template:
 
     @property
     def words(self) -> set[str]:
+        """The names of all placeholders in the cleanup's parameters."""
         return {word for pattern in self.parameters.values() for word in pattern.words}
 
-    def values(self, row: Row) -> dict[str, str]:
-        """The parameters of the row's cleanup. Raises `TextError`."""
+    def fill_parameters(self, row: Row) -> dict[str, str]:
+        """Return the cleanup's parameters for a row.
+
+        Raise `TextError` if the row lacks a value or is in another bucket.
+        """
         values = {key: pattern.fill(row) for key, pattern in self.parameters.items()}
-        if "bucket" in values and (listed := row.fields.get("bucket")) and listed != values["bucket"]:
+        listed = row.fields.get("bucket")
+        if listed and "bucket" in values and listed != values["bucket"]:
             raise TextError(
                 f"names the bucket {listed!r} in line {row.line}, but --cleanup names {values['bucket']!r}",
                 "write bucket={bucket} there",
@@ -104,5 +121,5 @@ class Template:
         return values
 
     def fill(self, row: Row) -> Cleanup:
-        """Raises `TextError`."""
-        return Cleanup(self.handler, **self.values(row))
+        """Return the cleanup for a row. Raise `TextError` if the row does not fit the template."""
+        return Cleanup(self.handler, **self.fill_parameters(row))

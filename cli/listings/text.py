@@ -49,14 +49,14 @@ class Text:
     def line_end(self) -> str:
         return "\r" if "\n" not in self.start and "\r" in self.start else "\n"
 
-    def head(self) -> list[str]:
+    def first_lines(self) -> list[str]:
         """Return the first complete lines, without their line endings."""
         lines = self.start.split(self.line_end, HEAD_LINES_MAX)
         is_cut = len(lines) > HEAD_LINES_MAX or (len(lines) > 1 and not self.is_whole)
         complete = lines[:-1] if is_cut else lines
         return [each.removesuffix("\r") for each in complete]
 
-    def valid_pieces(self) -> Iterator[str]:
+    def validated_chunks(self) -> Iterator[str]:
         """Yield the chunks, and raise `TextError` at invalid UTF-8 or a NUL byte."""
         line = 1
         for piece in self.pieces:
@@ -73,10 +73,10 @@ class Text:
 
         A byte order mark is removed from the start of any line, because the input may be several concatenated files.
         """
-        return (each.removeprefix(_BOM) for each in split(self.valid_pieces(), self.line_end))
+        return (each.removeprefix(_BOM) for each in split_chunks(self.validated_chunks(), self.line_end))
 
 
-def split(pieces: Iterator[str], end: str) -> Iterator[str]:
+def split_chunks(pieces: Iterator[str], end: str) -> Iterator[str]:
     """Split a stream of chunks at the terminator `end`. A last part without the terminator is also yielded."""
     rest = ""
     blank = 0

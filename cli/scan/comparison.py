@@ -1,7 +1,15 @@
-"""The steps of a scan: the store with the cluster, then the references, the store again, and the raw references.
+"""Runs the steps of a scan, which finds the things (files or objects) in a store that nothing uses.
 
-That order makes it exact while an application works. A writer leases, writes, commits its reference, and then keeps or
-releases. So if a listed thing has no lease afterwards, its reference is in every list that is read later still.
+A *reference* is a name that the application still uses, such as a path in its database. The steps are:
+
+1. List the store, and ask the cluster which things it tracks or has kept.
+2. Read the references, and match them to the things.
+3. Check the store again for things that changed in the meantime.
+4. Search the raw text of the references for the names of the remaining things.
+
+This order gives a correct result while the application is running. A writer takes a lease, writes, commits its
+reference, and then keeps or releases. So if a listed thing has no lease in step 1, its reference is already in every
+list that is read afterwards.
 """
 
 import asyncio
@@ -19,8 +27,8 @@ from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
 from garbagetruck.cli.listings.template import NAME_WORDS
-from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, folders_above
-from garbagetruck.cli.scan.mentions import Mentions, is_no_cell
+from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, parent_folders
+from garbagetruck.cli.scan.mentions import Mentions, needs_separate_search
 from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, Store
 from garbagetruck.cli.scan.trials import Trial, find_trials
 from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
@@ -28,14 +36,18 @@ from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
 T = TypeVar("T")
 AnswerT = TypeVar("AnswerT")
 Advance = Callable[[int], None]
-"""Is told how many more rows are done."""
+"""A progress callback, which receives the number of rows that were just processed."""
 
 PAGE_ROWS_MAX = 1_000
 KINDS = {Standing.TRACKED: ThingClass.TRACKED, Standing.KEPT: ThingClass.KEPT}
 
 
 class Comparison:
-    """Its steps fill `inventory`, in their order here. They raise `ScanError`, and `TextError` from a template."""
+    """Compares a store with the cluster and with the application's references, and records the result in `inventory`.
+
+    Call the public methods in the order in which they are defined. They raise `ScanError`, or `TextError` if a row does
+    not fit a template.
+    """
 
     def __init__(self, store: Store, template: Template, name: Pattern, inventory: Inventory) -> None:
         self.store = store
@@ -44,44 +56,50 @@ class Comparison:
         self._name = name
         self._needs_fields = not NAME_WORDS.issuperset([*template.words, *name.words])
         self.base = ""
-        """How all targets of the store begin, if that can be told."""
+        """The prefix that the targets of all scanned things share, such as `file:/srv/uploads/`. Empty if unknown."""
         self.example: tuple[str, str] | None = None
-        """The first thing's name and target."""
+        """The name and target of the first scanned thing, shown to the user as an example."""
         self.keeps = Inspection()
-        """The latest answer, which says how far the memory of keeps reaches."""
+        """The latest response from the cluster, which tells how far back the cluster remembers what was kept."""
         self._refusal = ""
         self._links: list[str] = []
         self._known_links: list[str] = []
-        """The links that the cluster tracks or keeps. They count as references to what they lead to."""
+        """The symbolic links that the cluster tracks or has kept. Each counts as a reference to its destination."""
         self._unlisted: list[str] = []
-        """The references that name no listed thing. A link or an empty folder can be in doubt, too."""
+        """The references that match no listed thing.
+
+        They may name a link or an empty folder, which can still be a resource that is in doubt after a restore.
+        """
 
     async def read_store(self, truck: Truck, advance: Advance) -> None:
-        await self._name_host(truck)
+        """List the store, ask the cluster about each thing's target, and add the things to the inventory."""
+        await self._add_host_to_template(truck)
 
-        async def ask(page: list[Row | Skipped]) -> Inspection:
+        async def inspect_things(page: list[Row | Skipped]) -> Inspection:
             return await truck.inspect_targets([self._template.fill(each) for each in page if isinstance(each, Row)])
 
-        async with aclosing(_answered_pages(self.store.rows(), ask)) as pages:
+        async with aclosing(_request_pages_pipelined(self.store.rows(), inspect_things)) as pages:
             async for page, answers in pages:
-                await self._skip(truck, [each for each in page if isinstance(each, Skipped)])
+                await self._record_skipped(truck, [each for each in page if isinstance(each, Skipped)])
                 if answers and answers.keeps_since_ms >= self.keeps.keeps_since_ms:
                     self.keeps = answers
                 for row, found in zip((each for each in page if isinstance(each, Row)), answers, strict=True):
-                    self._add(row, found)
+                    self._add_thing(row, found)
                 advance(len(page))
         if self.example is None:
-            await self._probe(truck)
+            await self._probe_with_example_name(truck)
         if isinstance(self.store, ListedStore):
             self.inventory.skip_folders()
 
-    async def _name_host(self, truck: Truck) -> None:
+    async def _add_host_to_template(self, truck: Truck) -> None:
+        """Add the `host` parameter to the cleanup template, if its handler has a separate worker on each host."""
         template = self._template
         hosting = await Hosting(self.store.host).asked(truck)
         if hosting.per_host.get(template.handler):
             self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
 
-    async def _skip(self, truck: Truck, skipped: list[Skipped]) -> None:
+    async def _record_skipped(self, truck: Truck, skipped: list[Skipped]) -> None:
+        """Record entries that cannot be cleaned, and find out which symbolic links the cluster tracks or keeps."""
         for each in skipped:
             self.inventory.skip(*each)
         links = [Row(0, each.name) for each in skipped if each.why == LINK]
@@ -89,179 +107,216 @@ class Comparison:
         answers = await truck.inspect_targets(list(map(self._template.fill, links)))
         self._known_links += [row.name for row, found in zip(links, answers, strict=True) if found.standing in KINDS]
 
-    def _add(self, row: Row, found: TargetStanding) -> None:
+    def _add_thing(self, row: Row, found: TargetStanding) -> None:
         if found.standing is Standing.INVALID:
             self.inventory.skip(row.name, found.problem, row.size)
             self._refusal = self._refusal or f"{row.name!r}: {found.problem}"
             return
         if self.example is None:
             self.example = (row.name, found.target)
-            self._find_base(row, found.target)
+            self._find_target_prefix(row, found.target)
         key = self._key_of_thing(row, found.target)
-        kind = KINDS.get(found.standing, self.inventory.kind_by_age(row.modified_s))
+        kind = KINDS.get(found.standing, self.inventory.classify_by_age(row.modified_s))
         if kind is ThingClass.UNEXPLAINED and len(self._name.fill(row).encode(errors="replace")) > RESOURCE_BYTES_MAX:
             self.inventory.skip(row.name, "too long for a resource's name", row.size)
             return
-        line = self._line(row) if self._needs_fields and kind is ThingClass.UNEXPLAINED else b""
+        line = self._format_import_line(row) if self._needs_fields and kind is ThingClass.UNEXPLAINED else b""
         self.inventory.add(key, Thing(row.name, row.size, kind, import_line=line))
 
-    async def _probe(self, truck: Truck) -> None:
-        """No thing has a target. A made-up one tells an empty store from a wrong --cleanup."""
+    async def _probe_with_example_name(self, truck: Truck) -> None:
+        """Ask the cluster about a made-up name, to tell an empty store from a wrong --cleanup.
+
+        This is called when no scanned thing had a valid target.
+        """
         if not self._needs_fields:
             row = Row(0, f"{self.store.prefix}example")
             self.keeps = await truck.inspect_targets([self._template.fill(row)])
             if target := self.keeps[0].target:
-                self._find_base(row, target)
+                self._find_target_prefix(row, target)
                 return
         if self._refusal:
             raise ScanError(f"the handler refuses --cleanup for every thing, such as {self._refusal}")
 
-    def _find_base(self, row: Row, target: str) -> None:
-        if self.store.can_judge(target):
-            self.base = target.removesuffix(self.store.key_of(row.name))
-            if remedy := self.store.mismatch(self.base):
-                raise _another_thing(row, target, remedy)
+    def _find_target_prefix(self, row: Row, target: str) -> None:
+        """Derive `base` from one thing's target. Raise `ScanError` if the target points outside the scanned store."""
+        if self.store.can_verify_target(target):
+            self.base = target.removesuffix(self.store.name_to_key(row.name))
+            if remedy := self.store.describe_mismatch(self.base):
+                raise _wrong_target_error(row, target, remedy)
             self._key_of_thing(row, target)
 
     def _key_of_thing(self, row: Row, target: str) -> str:
+        """Return a thing's inventory key: its target without `base`.
+
+        Raise `ScanError` if the target names another thing.
+        """
         if self.base:
-            key = self.store.key_of(row.name)
+            key = self.store.name_to_key(row.name)
             if target != self.base + key or not self.base.endswith("/"):
-                raise _another_thing(row, target, "write nothing around the placeholder")
-            return row.name if key == row.name else key  # one string for both saves memory
+                raise _wrong_target_error(row, target, "write nothing around the placeholder")
+            return row.name if key == row.name else key  # sharing one string object saves memory
         if target.startswith("s3:") and (bucket := row.fields.get("bucket")) and target.split("/")[2] != bucket:
-            raise _another_thing(row, target, "add bucket={bucket} to --cleanup")
+            raise _wrong_target_error(row, target, "add bucket={bucket} to --cleanup")
         return target
 
     async def read_references(self, rows: Iterator[Row], truck: Truck, advance: Advance) -> None:
+        """Match one list of references to the scanned things, by the target that --cleanup gives each reference."""
         takes_folders = "prefix" in self._template.parameters
 
-        async def ask(page: list[Row]) -> Iterable[tuple[Row, TargetStanding]]:
-            rows_left = [each for each in page if not self._refer_by_spelling(each)]
-            asked = rows_left if takes_folders else map(_without_slash, rows_left)
+        async def resolve_targets(page: list[Row]) -> Iterable[tuple[Row, TargetStanding]]:
+            rows_left = [each for each in page if not self._match_by_exact_name(each)]
+            asked = rows_left if takes_folders else map(_strip_trailing_slash, rows_left)
             answers = await truck.inspect_targets(list(map(self._template.fill, asked)), names_only=True)
             return zip(rows_left, answers, strict=True)
 
-        async with aclosing(_answered_pages(rows, ask)) as pages:
+        async with aclosing(_request_pages_pipelined(rows, resolve_targets)) as pages:
             async for page, answers in pages:
                 for row, found in answers:
-                    self._refer(row, found)
+                    self._record_reference(row, found)
                 advance(len(page))
 
-    def _refer(self, row: Row, found: TargetStanding) -> None:
+    def _record_reference(self, row: Row, found: TargetStanding) -> None:
         if found.standing is not Standing.INVALID:
-            self.inventory.refer(self._key_of_reference(found.target), row.name)
+            self.inventory.add_reference(self._key_of_reference(found.target), row.name)
         elif row.name.startswith(self.store.prefix):
-            self.inventory.refuse(row.name, found.problem)
-        else:  # a handler may be limited to the scanned prefix
-            self.inventory.refer(f"{OUTSIDE}{row.name}", row.name)
+            self.inventory.add_refused_reference(row.name, found.problem)
+        else:  # this is no error, because the handler may accept only names within the scanned prefix
+            self.inventory.add_reference(f"{OUTSIDE}{row.name}", row.name)
 
-    def _refer_by_spelling(self, row: Row) -> bool:
-        """Most references are spelled exactly like a thing. They have its target, so no node need be asked."""
+    def _match_by_exact_name(self, row: Row) -> bool:
+        """Record a reference that is spelled exactly like a scanned thing's name, and return True if it was.
+
+        This is the common case. Both have the same target, so no request to the cluster is needed.
+        """
         is_plain = row.name.isprintable() and not row.name.endswith("/") and "bucket" not in row.fields
         if not (is_plain and self.base) or self._needs_fields:
             return False
-        thing = self.inventory.things.get(key := self.store.key_of(row.name))
+        key = self.store.name_to_key(row.name)
+        thing = self.inventory.things.get(key)
         if thing is None or thing.name != row.name:
             return False
-        self.inventory.refer(key, row.name)
+        self.inventory.add_reference(key, row.name)
         return True
 
     def _key_of_reference(self, target: str) -> str:
         if target.startswith(self.base):
             return target.removeprefix(self.base)
-        return EVERYTHING if self.base.startswith(f"{target}/") else f"{OUTSIDE}{target}"
+        if self.base.startswith(f"{target}/"):
+            return EVERYTHING
+        return f"{OUTSIDE}{target}"
 
     def conclude(self) -> None:
+        """Finish matching the references to the scanned things.
+
+        References to folders and links are applied to their contents, the store is checked again, and the unmatched
+        references are counted.
+        """
         inventory = self.inventory
         store = self.store
-        linked = store.behind_links(inventory.unmatched, self._known_links) if self.base else ()
-        if self.keeps.keeps_since_ms or not self.keeps.keeps_remembered:  # otherwise there was no restore
+        linked = store.follow_links(inventory.unmatched, self._known_links) if self.base else ()
+        may_have_been_restored = self.keeps.keeps_since_ms or not self.keeps.keeps_remembered
+        if may_have_been_restored:
             self._unlisted = [*inventory.unmatched, *linked]
-        inventory.cover(linked)
+        inventory.mark_folder_contents_used(linked)
         if isinstance(store, ListedStore):
-            inventory.cover_upwards()
+            inventory.mark_parent_folders_used()
         else:
-            self._look_again()
-        inventory.count_unmatched(lambda key, written: self._scanned_name(key, written) is not None)
+            self._recheck_store()
+        inventory.count_unmatched(lambda key, written: self._name_if_within_scan(key, written) is not None)
 
     def read_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
-        """`texts`: the title and the raw text of each list."""
+        """Search the raw text of the reference lists for the names of unused things, and mark those that are found.
+
+        `texts` has the title and the text of each list.
+        """
         inventory = self.inventory
         mentions = Mentions()
-        whole = list(filter(is_no_cell, chain(inventory.unmatched.values(), inventory.refused)))
-        inventory.unmatched.clear()  # makes room for the search
-        if not (names := [each.name for each in inventory.unused()]) and not self._links:
+        whole = list(filter(needs_separate_search, chain(inventory.unmatched.values(), inventory.refused)))
+        inventory.unmatched.clear()  # this frees memory for the search
+        names = [each.name for each in inventory.unused_things()]
+        if not names and not self._links:
             return
         mentions.seek(names + self._links, [each.name for each in inventory.things.values() if each.is_used])
         for title, pieces in texts:
             mentions.search(title, pieces)
         mentions.search_references("the references", whole)
-        for thing in inventory.unused():
+        for thing in inventory.unused_things():
             if place := mentions.place_of(thing.name):
-                inventory.mention(thing, place)
+                inventory.mark_mentioned(thing, place)
         links = list(filter(mentions.place_of, self._links))
-        if linked := self.store.behind_links(links, ()) if links else None:
+        linked = self.store.follow_links(links, ()) if links else None
+        if linked:
             self._unlisted += [*links, *linked]
             for key, thing in inventory.things.items():
-                if not linked.isdisjoint([key, *folders_above(key)]):
-                    inventory.mention(thing, "a list, through a symbolic link")
+                if not linked.isdisjoint([key, *parent_folders(key)]):
+                    inventory.mark_mentioned(thing, "a list, through a symbolic link")
 
     async def read_trials(self, truck: Truck, invocation: Invocation) -> list[Trial]:
+        """Return the resources that the cluster is going to delete, although the references name them."""
         things = self.inventory.things.items()
         keys = (key for key, thing in things if thing.kind is ThingClass.TRACKED and thing.is_used)
-        used = {each for key in keys for each in (key, *folders_above(key))}
+        used = {each for key in keys for each in (key, *parent_folders(key))}
         unlisted = set(self._unlisted)
-        above = {each for key in unlisted for each in folders_above(key)}
+        above = {each for key in unlisted for each in parent_folders(key)}
 
         def is_used(target: str, in_doubt: bool) -> bool:
             key = self._key_of_reference(target)
-            return key in used or (in_doubt and (key in above or not unlisted.isdisjoint((key, *folders_above(key)))))
+            if key in used:
+                return True
+            return in_doubt and (key in above or not unlisted.isdisjoint((key, *parent_folders(key))))
 
-        return await find_trials(truck, invocation, self._template.handler, is_used) if used or unlisted else []
+        if not used and not unlisted:
+            return []
+        return await find_trials(truck, invocation, self._template.handler, is_used)
 
-    def _scanned_name(self, key: str, written: str) -> str | None:
-        """The name of a reference in the store. None if it lies outside the scanned part."""
-        name = self.store.name_of(key) if self.base else written
+    def _name_if_within_scan(self, key: str, written: str) -> str | None:
+        """Return the name that a reference has in the store, or None if it is outside the scanned folder or prefix."""
+        name = self.store.key_to_name(key) if self.base else written
         is_inside = not self.base or not (key == EVERYTHING or key.startswith(OUTSIDE))
         return name if is_inside and name.startswith(self.store.prefix) else None
 
-    def _look_again(self) -> None:
-        """Since the listing, things were uploaded, written again, and cleaned."""
+    def _recheck_store(self) -> None:
+        """Check the unexplained things and unmatched references in the store again.
+
+        Things may have been uploaded, rewritten or deleted since the store was listed.
+        """
         inventory = self.inventory
         suspects = iter([*(key for key, _ in inventory.unexplained()), *inventory.unmatched])
-        for some in batched(suspects, self.store.names_per_look_max):
+        for some in batched(suspects, self.store.recheck_batch_max):
             keys = {name: key for key in some if (name := self._name_in_store(key)) is not None}
-            for name, modified_s in self.store.look_again(list(keys)):
+            for name, modified_s in self.store.fetch_change_times(list(keys)):
                 if name in keys:
-                    inventory.seen_again(keys.pop(name), modified_s)
+                    inventory.record_recheck(keys.pop(name), modified_s)
             for key in keys.values():
                 inventory.things.pop(key, None)
 
     def _name_in_store(self, key: str) -> str | None:
         thing = self.inventory.things.get(key)
-        return thing.name if thing else self._scanned_name(key, self.inventory.unmatched[key])
+        return thing.name if thing else self._name_if_within_scan(key, self.inventory.unmatched[key])
 
     def import_lines(self) -> Iterable[bytes]:
-        return (each.import_line or self._line(Row(0, each.name)) for _, each in self.inventory.unexplained())
+        return (
+            each.import_line or self._format_import_line(Row(0, each.name)) for _, each in self.inventory.unexplained()
+        )
 
-    def _line(self, row: Row) -> bytes:
-        cleanup = {"handler": self._template.handler, "parameters": self._template.values(row)}
+    def _format_import_line(self, row: Row) -> bytes:
+        cleanup = {"handler": self._template.handler, "parameters": self._template.fill_parameters(row)}
         return json.dumps({"resource": self._name.fill(row), "cleanup": cleanup}).encode() + b"\n"
 
 
-async def _answered_pages(
-    rows: Iterator[T], ask: Callable[[list[T]], Coroutine[None, None, AnswerT]]
+async def _request_pages_pipelined(
+    rows: Iterator[T], send_request: Callable[[list[T]], Coroutine[None, None, AnswerT]]
 ) -> AsyncGenerator[tuple[list[T], AnswerT], None]:
-    """Each page with its answer, in order. The next page is read and asked for meanwhile, so the node is never idle.
+    """Split the rows into pages, call `send_request` for each, and yield each page with its result, in order.
 
-    It reads on a thread, so that the client's connection is served and Ctrl-C arrives.
+    The next page's request is sent before the current result is awaited, so the node is never idle. Rows are read in a
+    thread, so that the event loop can serve the connection and handle Ctrl-C.
     """
     asked: deque[tuple[list[T], asyncio.Task[AnswerT]]] = deque()
     try:
         while (page := await asyncio.to_thread(list, islice(rows, PAGE_ROWS_MAX))) or asked:
             if page:
-                asked.append((page, asyncio.create_task(ask(page))))
+                asked.append((page, asyncio.create_task(send_request(page))))
             if len(asked) > 1 or not page:
                 earlier, answer = asked.popleft()
                 yield earlier, await answer
@@ -271,10 +326,10 @@ async def _answered_pages(
         await asyncio.gather(*(answer for _, answer in asked), return_exceptions=True)
 
 
-def _without_slash(row: Row) -> Row:
-    """`jobs/7/` refers to a folder, and most handlers spell that `jobs/7`."""
+def _strip_trailing_slash(row: Row) -> Row:
+    """Remove trailing slashes from the row's name, because most handlers spell the folder `jobs/7/` as `jobs/7`."""
     return row._replace(name=row.name.rstrip("/") or "/") if row.name.endswith("/") else row
 
 
-def _another_thing(row: Row, target: str, remedy: str) -> ScanError:
+def _wrong_target_error(row: Row, target: str, remedy: str) -> ScanError:
     return ScanError(f"--cleanup turns {row.name!r} into {target}, which is not the scanned thing; {remedy}")

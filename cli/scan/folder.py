@@ -18,7 +18,7 @@ from typing_extensions import override
 from garbagetruck.base.hosts import host_id
 from garbagetruck.cli.listings import Row
 from garbagetruck.cli.output.advice import quoted
-from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, folders_above
+from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, parent_folders
 from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
@@ -74,7 +74,7 @@ class Folder(Store):
                     raise ScanError(
                         f"--folder {self.real}: {error.strerror}; name a folder that you may read"
                     ) from error
-                if self._is_scanned(folder) and not isinstance(error, FileNotFoundError):
+                if self._is_within_scan(folder) and not isinstance(error, FileNotFoundError):
                     yield Skipped(folder, error.strerror or "unreadable")
                 # A permission error is normal: most roots have a folder such as lost+found.
                 if not isinstance(error, PermissionError):
@@ -84,14 +84,12 @@ class Folder(Store):
         if error.errno not in _LEADS_NOWHERE:
             self._unreadable = self._unreadable or f"{name!r} cannot be read ({error.strerror})"
 
-    def _is_scanned(self, name: str) -> bool:
+    def _is_within_scan(self, name: str) -> bool:
         """Return True if the name is within the scanned prefix, or is a folder on the way to it."""
         return name.startswith(self.prefix) or self.prefix.startswith(name.removesuffix("/") + "/")
 
     def _visit_entry_outside_prefix(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> None:
-        """Handle an entry outside the scanned prefix, where only symbolic links matter, because they may point into
-        it.
-        """
+        """Look for symbolic links in an entry outside the scanned prefix, because they may point into the prefix."""
         try:
             if entry.is_symlink():
                 self._outer_links.append(name)
@@ -109,7 +107,7 @@ class Folder(Store):
         """
         if entry.name.startswith(RESERVED_PREFIX):
             return None
-        if not self._is_scanned(name):
+        if not self._is_within_scan(name):
             self._visit_entry_outside_prefix(entry, name, device, folders)
             return None
         try:
@@ -203,7 +201,7 @@ class Folder(Store):
         inside = (name for name in chain(names, links, self._outer_links) if not name.startswith(OUTSIDE))
         found = {each for name in inside for each in self._trace_links(name)}
         left = set(self._links)
-        while used := {link for link in left if any(each in names or each in found for each in folders_above(link))}:
+        while used := {link for link in left if any(each in names or each in found for each in parent_folders(link))}:
             found |= {each for link in used for each in self._trace_links(link)}
             left -= used
         return found

@@ -1,4 +1,7 @@
-"""Finds the signs that things in use could pass for unexplained. Each of them prevents the import file. Pure."""
+"""Detects signs that a scan's references are incomplete or misread, so that files in use could look unused.
+
+Each sign prevents the import file from being written, unless --allow names it. This module does no I/O.
+"""
 
 from enum import StrEnum
 
@@ -10,7 +13,7 @@ UNEXPLAINED_SHARE_MAX = 0.5
 
 
 class Doubt(StrEnum):
-    """The values of --allow."""
+    """A reason to distrust a scan's result. These are the values of --allow."""
 
     EMPTY = "empty"
     UNMATCHED = "unmatched"
@@ -21,16 +24,17 @@ class Doubt(StrEnum):
 
 
 def doubts(inventory: Inventory) -> dict[Doubt, str]:
-    """What speaks against the references, with a sentence for each."""
+    """Return each reason to distrust the references, with the warning to print for it."""
     found = {}
     unexplained = sum(1 for _ in inventory.unexplained())
     things = len(inventory.things)
     if empty := [each.title for each in inventory.lists if not each.count]:
         found[Doubt.EMPTY] = f"{empty[0]} has no references; did its query fail?"
     example = next((each.name for each in inventory.things.values()), None)
-    if example and (problems := [text for each in inventory.lists if (text := _unmatched(each, example))]):
+    if example and (problems := [text for each in inventory.lists if (text := _describe_unmatched(each, example))]):
         found[Doubt.UNMATCHED] = ". And ".join(problems)
-    if mentioned := sum(each.kind is ThingClass.MENTIONED for each in inventory.things.values()):
+    mentioned = sum(1 for each in inventory.things.values() if each.kind is ThingClass.MENTIONED)
+    if mentioned:
         first = inventory.mentions[0]
         found[Doubt.LOOKALIKE] = (
             f"no reference names {counted(mentioned, 'thing')} that the lists mention, such as {first['name']!r} in "
@@ -43,8 +47,11 @@ def doubts(inventory: Inventory) -> dict[Doubt, str]:
     return found
 
 
-def _unmatched(references: ReferenceList, thing: str) -> str:
-    """Each list is judged alone, so that a long one does not hide a short one that was misread."""
+def _describe_unmatched(references: ReferenceList, example_name: str) -> str:
+    """Return a warning if too many references of one list match nothing in the store, and otherwise "".
+
+    Each list is checked separately, so that a long list cannot hide a short one that was misread.
+    """
     title = references.title
     example = references.example
     unmatched = references.missing + references.refused
@@ -55,5 +62,5 @@ def _unmatched(references: ReferenceList, thing: str) -> str:
         return ""
     return (
         f"nothing matches {unmatched:,} of {counted(compared, 'reference')} of {title}, such as {example!r}; "
-        f"spell them as the store's names, such as {thing!r}"
+        f"spell them as the store's names, such as {example_name!r}"
     )

@@ -1,7 +1,7 @@
-"""Opens the files of a scan. Everything here raises `ScanError`.
+"""Opens the input files of a scan. All errors are raised as `ScanError`.
 
-A pipe is copied to a temporary file first, so that its writer, often a database, does not wait for the scan, and so
-that it can be read twice.
+A pipe is first copied to a temporary file. This way it can be read twice, and its writer, which is often a database,
+does not have to wait for the scan.
 """
 
 import os
@@ -28,20 +28,20 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """How one input is read."""
+    """The options for parsing one input file of a scan."""
 
     title: str
-    """Its name in messages."""
+    """The input's name in messages."""
     format: Format | None
     column: str | None
     flags: str = "--"
-    """How its flags for format and column begin."""
+    """The prefix of this input's format and column flags: `--` or `--listing-`."""
     hint: str = ""
-    """Is added to a remedy that names the flag for the column."""
+    """Extra advice that is appended to any error which suggests --column."""
 
     @contextmanager
     def naming_errors(self) -> Iterator[None]:
-        """The errors of a reader or a template name a line, but not the input."""
+        """Convert a `TextError` into a `ScanError` that names this input and uses its flags."""
         try:
             yield
         except TextError as error:
@@ -50,30 +50,38 @@ class Reading:
             raise ScanError(f"{self.title} {error.problem}; {remedy}{hint}") from error
 
     def open(self, file: IO[bytes]) -> "Opened":
-        """Reads the first row at once, so that a wrong format is refused before a long scan."""
-        with self._reading():
+        """Start parsing the file.
+
+        The first row is read immediately, so that a wrong format fails before a long scan.
+        """
+        with self._converting_read_errors():
             start = file.tell()
             found, rows = open_rows(file, self.format, self.column)
             first = list(islice(rows, 1))
         summary = ReferenceList(self.title, found.value, first[0].column if first else "")
         may_be_manifest = found is Format.JSON and any("bucket" in each.fields for each in first)
-        text = self._text(file, start, with_names=may_be_manifest)
-        return Opened(summary, chain(first, self._guarded(rows)), self._guarded(text))
+        text = self._read_raw_text(file, start, with_names=may_be_manifest)
+        return Opened(
+            summary, chain(first, self._iterate_converting_errors(rows)), self._iterate_converting_errors(text)
+        )
 
-    def _text(self, file: IO[bytes], start: int, *, with_names: bool) -> Iterator[str]:
-        """The names of a manifest stand in other files."""
+    def _read_raw_text(self, file: IO[bytes], start: int, *, with_names: bool) -> Iterator[str]:
+        """Yield the input's raw text. With `with_names`, also yield the name of each row.
+
+        The names are needed for an S3 Inventory manifest, because they are stored in other files.
+        """
         file.seek(start)
-        yield from Text.of(file, is_utf8=self.format == Format.NUL).pieces
+        yield from Text.from_file(file, is_utf8=self.format == Format.NUL).pieces
         if with_names:
             file.seek(start)
             yield from (f"\n{row.name}" for row in open_rows(file, self.format, self.column)[1])
 
-    def _guarded(self, parts: Iterator[T]) -> Iterator[T]:
-        with self._reading():
+    def _iterate_converting_errors(self, parts: Iterator[T]) -> Iterator[T]:
+        with self._converting_read_errors():
             yield from parts
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
+    def _converting_read_errors(self) -> Iterator[None]:
         try:
             with self.naming_errors():
                 yield
@@ -82,26 +90,29 @@ class Reading:
 
 
 class Opened(NamedTuple):
+    """An input that is ready to be read, first as parsed rows and then as raw text."""
+
     summary: ReferenceList
     rows: Iterator[Row]
     text: Iterator[str]
-    """The same input once more, unparsed. Read it after the rows."""
+    """The raw text of the input. Read it only after `rows` is exhausted, because both use the same file."""
 
 
 class Input:
-    """A file, a pipe, or `-`, which stays open as long as `stack`."""
+    """An open input: a file, a pipe, or standard input for `-`. It is closed when `stack` exits."""
 
     def __init__(self, path: str, stack: ExitStack) -> None:
         try:
             self._given = sys.stdin.buffer if path == "-" else stack.enter_context(open(path, "rb"))  # noqa: PTH123, SIM115
         except OSError as error:
             raise ScanError(f"{path!r}: {error.strerror}; name a file that you may read") from error
-        self._path, self._status = path, self._examine()
+        self._path = path
+        self._status = self._stat_regular_file()
         self.modified_s = self._status.st_mtime if self._status else None
-        """None for a pipe."""
-        self.file: IO[bytes] = self._given if self._status else stack.enter_context(spooled(self._given))
+        """The file's modification time, or None for a pipe."""
+        self.file: IO[bytes] = self._given if self._status else stack.enter_context(copy_to_temporary_file(self._given))
 
-    def _examine(self) -> os.stat_result | None:
+    def _stat_regular_file(self) -> os.stat_result | None:
         try:
             status = os.fstat(self._given.fileno())
         except OSError:
@@ -109,16 +120,16 @@ class Input:
         return status if stat.S_ISREG(status.st_mode) else None
 
     def check_unchanged(self) -> None:
-        """An export that is still running looks like a short list."""
+        """Raise `ScanError` if the file has changed since it was opened, because it may be an unfinished export."""
         before = self._status
-        now = self._examine()
+        now = self._stat_regular_file()
         if before and now and (before.st_size, before.st_mtime_ns) != (now.st_size, now.st_mtime_ns):
             raise ScanError(f"{self._path} changed during the scan; scan again when it is complete")
 
 
 @dataclass(frozen=True, slots=True)
 class References:
-    """A file that is open, or a command that has not run yet."""
+    """One source of references: either an open file, or a command that has not run yet."""
 
     reading: Reading
     file: Input | None = None
@@ -133,8 +144,13 @@ def title_of(path: str) -> str:
 def open_references(
     paths: list[str], argv: Sequence[str], form: Format | None, columns: list[str], stack: ExitStack
 ) -> Iterator[References]:
-    """`columns`: none, one for all lists, or one for each."""
-    titles = [*map(title_of, paths), *(["the command's output"] if argv else [])]
+    """Open each file of references, and finally yield the command `argv`, if there is one.
+
+    `columns` holds the --column values: none, one for all lists, or one for each list.
+    """
+    titles = [title_of(path) for path in paths]
+    if argv:
+        titles.append("the command's output")
     hint = ". With several lists, give --column once for each, in their order; '' chooses none" if titles[1:] else ""
     chosen = cycle(columns or [""])
     readings = [Reading(title, form, next(chosen) or None, hint=hint) for title in titles]
@@ -147,7 +163,8 @@ def open_references(
         yield References(readings[-1], argv=argv)
 
 
-def spooled(pipe: IO[bytes]) -> IO[bytes]:
+def copy_to_temporary_file(pipe: IO[bytes]) -> IO[bytes]:
+    """Copy a pipe to a temporary file, and return that file, positioned at its start."""
     try:
         with ExitStack() as stack:
             file = stack.enter_context(tempfile.TemporaryFile())

@@ -1,8 +1,8 @@
-"""Gives each thing of a store its class. Pure: what was read comes in as arguments.
+"""Classifies each scanned thing (a file or object) as tracked, referenced, unexplained and so on. It does no I/O.
 
-Things and references meet under a key: their canonical target, less the beginning that the whole store shares.
+Things and references are matched by a *key*: the canonical target, without the prefix that the whole store shares.
 
-Invariant: a thing only ever moves to an earlier class, so no order of events makes a protected thing unexplained.
+Invariant: a thing only moves to an earlier `ThingClass`, so no order of events makes a protected thing unexplained.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -17,15 +17,15 @@ from garbagetruck.base.printing import printable
 SAMPLES_MAX = 5
 MENTIONS_MAX = 1_000
 RESERVED_PREFIX = ".garbagetruck-"
-"""Begins the names of GarbageTruck's own files, such as locks and the trash."""
+"""The prefix of the names of GarbageTruck's own files, such as locks and the trash."""
 EVERYTHING = ""
-"""The key of the folder that holds all things."""
+"""The key of the top folder, which contains all scanned things."""
 OUTSIDE = "/"
-"""Begins the key of a reference that lies outside the store. No thing's key begins with it."""
+"""The prefix of the key of a reference that points outside the store. No scanned thing's key begins with it."""
 
 
 class ThingClass(IntEnum):
-    """The classes. A thing gets the first that fits."""
+    """The categories of a scan's report. A scanned file or object gets the first category that applies to it."""
 
     TRACKED = 0
     KEPT = 1
@@ -36,25 +36,27 @@ class ThingClass(IntEnum):
 
 
 class Thing(msgspec.Struct, gc=False):
-    """A scan holds millions of these."""
+    """One scanned file or object. It is a compact struct, because a scan holds millions of them."""
 
     name: str
     size: int | None
     kind: ThingClass
     is_used: bool = False
-    """Whether the references name or mention it, or a folder above it."""
+    """True if the references name or mention this thing, or a folder that contains it."""
     named_by: int = 0
-    """The number of the last list that names exactly this thing, from 1."""
+    """The number (from 1) of the last reference list that named exactly this thing, or 0 if none did."""
     import_line: bytes = b""
-    """Only if it cannot be made from the name."""
+    """The thing's line for the import file. It is stored only if it cannot be rebuilt from the name alone."""
 
-    def use(self, kind: ThingClass = ThingClass.REFERENCED) -> None:
+    def mark_used(self, kind: ThingClass = ThingClass.REFERENCED) -> None:
         self.kind = min(self.kind, kind)
         self.is_used = True
 
 
 @dataclass(slots=True)
 class Tally:
+    """The count, total size and a few sample names of a group of things."""
+
     count: int = 0
     bytes: int = 0
     samples: list[str] = field(default_factory=list)
@@ -68,7 +70,7 @@ class Tally:
 
 @dataclass(slots=True)
 class ReferenceList:
-    """What one list has given. The counts but the first are of different references."""
+    """The statistics for one list of references. `count` includes duplicates, and the other counts do not."""
 
     title: str
     format: str
@@ -79,48 +81,56 @@ class ReferenceList:
     outside: int = 0
     refused: int = 0
     example: str = ""
-    """A reference that matches nothing; if possible, one within the scanned part."""
+    """An example of a reference that matches nothing, preferably one inside the scanned folder or prefix."""
 
 
-def folders_above(key: str) -> Iterator[str]:
-    """From the nearest one to `EVERYTHING`."""
+def parent_folders(key: str) -> Iterator[str]:
+    """Yield the keys of all parent folders, from the nearest one up to the top folder (`EVERYTHING`)."""
     while key:
         key = key.rpartition("/")[0]
         yield key
 
 
-def is_ours(name: str) -> bool:
+def is_internal_file(name: str) -> bool:
+    """Return True if the name is one of GarbageTruck's own files, or is inside one of its folders."""
     return f"/{RESERVED_PREFIX}" in f"/{name}"
 
 
 class Inventory:
-    """Takes all things, then the references of each list, then `cover`, then what a second look has found."""
+    """All things and references of a scan, with the class of each thing.
+
+    Add all things first, and then the references of each list. Then call `mark_folder_contents_used`, and finally
+    record what the second check of the store found.
+    """
 
     def __init__(self, young_after_s: float) -> None:
         self.young_after_s = young_after_s
         self.things: dict[str, Thing] = {}
         self.skipped = Tally()
-        """Things that no cleanup can name."""
+        """The entries that were skipped because no cleanup can delete them, such as symbolic links."""
         self.lists: list[ReferenceList] = []
         self.unmatched: dict[str, str] = {}
-        """The references that name no thing, as they were written, by key. Some lie outside the scanned part."""
+        """The original spelling of each reference that matches no thing, by key.
+
+        Some are outside the scanned prefix.
+        """
         self.refused: dict[str, None] = {}
-        """The references that have no target, in order."""
+        """The references that the handler rejected as invalid, as an ordered set."""
         self.refusal = ""
-        """Why the first of them has none."""
+        """The handler's reason for rejecting the first reference in `refused`."""
         self.missing = Tally()
         self.outside = 0
         self.mentions: list[dict[str, str]] = []
-        """The first mentioned things, each with its `name` and the `place` in a list."""
+        """The first things whose names were found in a list's raw text, each with its `name` and its `place` there."""
         self._covering: set[str] = set()
-        self._open: list[set[str]] = []
-        """For each list, its keys in `unmatched` and `refused`."""
+        self._unmatched_by_list: list[set[str]] = []
+        """For each reference list, the keys that it added to `unmatched` and `refused`."""
 
-    def kind_by_age(self, modified_s: float | None) -> ThingClass:
+    def classify_by_age(self, modified_s: float | None) -> ThingClass:
         return ThingClass.YOUNG if modified_s is None or modified_s > self.young_after_s else ThingClass.UNEXPLAINED
 
     def add(self, key: str, thing: Thing) -> None:
-        """A thing that is listed twice counts once."""
+        """Add a scanned thing. If its key was already added, the entry gets the more protective of the two classes."""
         known = self.things.setdefault(key, thing)
         known.kind = min(known.kind, thing.kind)
 
@@ -128,79 +138,97 @@ class Inventory:
         self.skipped.add(printable(f"{name}: {why}"), size)
 
     def skip_folders(self) -> None:
-        """A listing may name a folder beside its content. A cleanup of the folder would delete all of that."""
-        for key in sorted({above for each in self.things for above in folders_above(each) if above in self.things}):
+        """Skip each listed thing that contains other listed things, because its cleanup would delete them too."""
+        for key in sorted({above for each in self.things for above in parent_folders(each) if above in self.things}):
             self.skip(self.things.pop(key).name, "other listed things lie within it")
 
     def begin_list(self, references: ReferenceList) -> None:
         self.lists.append(references)
-        self._open.append(set())
+        self._unmatched_by_list.append(set())
 
-    def refer(self, key: str, written: str) -> None:
+    def add_reference(self, key: str, written: str) -> None:
+        """Record a reference of the current list, and mark the thing with this key as used.
+
+        `written` is its spelling.
+        """
         current = self.lists[-1]
         current.count += 1
-        if written.endswith("/"):  # in a bucket, `a` and `a/b` can both exist
+        if written.endswith("/"):  # it covers the folder `a/` even if the bucket also has an object `a`
             self._covering.add(key)
         if thing := self.things.get(key):
-            current.matched += thing.named_by != len(self.lists)
+            if thing.named_by != len(self.lists):
+                current.matched += 1
             thing.named_by = len(self.lists)
-            thing.use()
+            thing.mark_used()
         else:
-            key = written if written == key else key  # one string for both saves memory
+            key = written if written == key else key  # sharing one string object saves memory
             self.unmatched[key] = written
-            self._open[-1].add(key)
+            self._unmatched_by_list[-1].add(key)
 
-    def refuse(self, written: str, why: str) -> None:
+    def add_refused_reference(self, written: str, why: str) -> None:
+        """Record a reference of the current list that the handler rejected as invalid."""
         self.lists[-1].count += 1
         self.refused[written] = None
-        self._open[-1].add(written)
+        self._unmatched_by_list[-1].add(written)
         self.refusal = self.refusal or why
 
-    def cover(self, linked: Iterable[str] = ()) -> None:
-        """Let references cover what lies within them. `linked`: the keys that they reach through symbolic links."""
+    def mark_folder_contents_used(self, linked: Iterable[str] = ()) -> None:
+        """Mark everything inside a referenced folder as used.
+
+        `linked` has the keys that the references reach through symbolic links, which count as referenced too.
+        """
         self._covering.update(linked)
         if not self._covering and not self.unmatched:
             return
-        found = set()
+        matched = set()
 
-        def is_named(key: str) -> bool:
-            if is_reference := key in self._covering or key in self.unmatched:
-                found.add(key)
+        def match_reference(key: str) -> bool:
+            is_reference = key in self._covering or key in self.unmatched
+            if is_reference:
+                matched.add(key)
             return is_reference
 
-        @lru_cache(maxsize=1)  # neighbours share their folder
-        def is_covered(folder: str) -> bool:
-            return sum(map(is_named, (folder, *folders_above(folder)))) > 0
+        @lru_cache(maxsize=1)  # consecutive things are usually in the same folder
+        def is_folder_referenced(folder: str) -> bool:
+            # Every parent is checked, without short-circuiting, so that each matching reference is recorded.
+            results = [match_reference(each) for each in (folder, *parent_folders(folder))]
+            return any(results)
 
         for key, thing in self.things.items():
-            if is_named(key) | is_covered(key.rpartition("/")[0]):
-                thing.use()
-        for key in found:
-            self.found(key)
+            is_referenced = match_reference(key)
+            is_in_referenced_folder = is_folder_referenced(key.rpartition("/")[0])
+            if is_referenced or is_in_referenced_folder:
+                thing.mark_used()
+        for key in matched:
+            self._mark_matched(key)
 
-    def cover_upwards(self) -> None:
-        """A listed thing may be a folder, and is in use if a reference lies within it."""
+    def mark_parent_folders_used(self) -> None:
+        """Mark a listed thing as used if a reference points inside it, because the thing may be a folder."""
         for key in list(self.unmatched):
-            for thing in filter(None, map(self.things.get, folders_above(key))):
-                thing.use()
-                self.found(key)
+            for thing in filter(None, map(self.things.get, parent_folders(key))):
+                thing.mark_used()
+                self._mark_matched(key)
 
-    def found(self, key: str) -> None:
-        """The reference with this key, if there is one, names something that exists."""
+    def _mark_matched(self, key: str) -> None:
+        """Remove this key from the unmatched references, because it names something that exists."""
         self.unmatched.pop(key, None)
 
-    def seen_again(self, key: str, modified_s: float | None) -> None:
+    def record_recheck(self, key: str, modified_s: float | None) -> None:
+        """Record that the second check of the store found this key, with the given modification time."""
         if thing := self.things.get(key):
-            thing.kind = min(thing.kind, self.kind_by_age(modified_s))
-        self.found(key)
+            thing.kind = min(thing.kind, self.classify_by_age(modified_s))
+        self._mark_matched(key)
 
-    def mention(self, thing: Thing, place: str) -> None:
+    def mark_mentioned(self, thing: Thing, place: str) -> None:
         if thing.kind is ThingClass.UNEXPLAINED and len(self.mentions) < MENTIONS_MAX:
             self.mentions.append({"name": thing.name, "place": place})
-        thing.use(ThingClass.MENTIONED)
+        thing.mark_used(ThingClass.MENTIONED)
 
-    def unused(self) -> Iterator[Thing]:
-        """What an import, or a trial that has begun, would delete."""
+    def unused_things(self) -> Iterator[Thing]:
+        """Yield the unexplained and tracked things that no reference names.
+
+        An import or a trial lease would delete them.
+        """
         kinds = (ThingClass.UNEXPLAINED, ThingClass.TRACKED)
         return (each for each in self.things.values() if each.kind in kinds and not each.is_used)
 
@@ -208,21 +236,25 @@ class Inventory:
         return ((key, thing) for key, thing in self.things.items() if thing.kind is ThingClass.UNEXPLAINED)
 
     def count_unmatched(self, is_inside: Callable[[str, str], bool]) -> None:
-        """The last step. `is_inside` tells from a reference's key and spelling whether it lies in the scanned part."""
+        """Count the unmatched references as missing, outside or refused. This is the last step.
+
+        `is_inside` takes a reference's key and spelling, and returns True if it is within the scanned folder or prefix.
+        """
         for key, written in self.unmatched.items():
             if is_inside(key, written):
                 self.missing.add(written)
         self.outside = len(self.unmatched) - self.missing.count
         for each in self.lists:
-            for key in self._open.pop(0):
+            for key in self._unmatched_by_list.pop(0):
                 written = self.unmatched.get(key, key)
                 if key in self.refused:
-                    each.refused = each.refused + 1
+                    each.refused += 1
                     each.example = written
                 elif key not in self.unmatched:
                     each.matched += 1
                 elif is_inside(key, written):
-                    each.missing = each.missing + 1
+                    each.missing += 1
                     each.example = written
                 else:
-                    each.outside, each.example = each.outside + 1, each.example or written
+                    each.outside += 1
+                    each.example = each.example or written

@@ -1,16 +1,18 @@
-"""The last check of a scan: which names stand anywhere in the raw references. It needs no parser. Pure.
+"""The last check of a scan: a text search for names in the unparsed reference lists. It does no I/O.
 
-A name is mentioned if one of these is found, in any of its `spellings`:
+It protects a file whose reference was misread, or is in a column that was not chosen. A name counts as *mentioned* if
+the text contains one of the following, in any of its `decoded_spellings`:
 
-- Its mark, as whole words anywhere in a line. The mark is the shortest ending that tells something, which is mostly the
-  base name: `a.jpg` of `old/a.jpg`, but `photos/17` and `7/index.html`.
-- A shorter ending, as a whole cell.
-- A folder above it, as the end of a cell.
-- Its base name with question marks for the letters outside ASCII, at the end of a reference.
+- The name's *mark*, as whole words anywhere in a line. The mark is the shortest distinctive ending of the path. That is
+  usually the base name, such as `a.jpg` for `old/a.jpg`, but it can be longer, as in `photos/17` or `7/index.html`.
+- A shorter ending of the path, as a whole *cell* (the text between two delimiters).
+- One of its parent folders, at the end of a cell.
+- Its base name with question marks in place of the non-ASCII letters, at the end of a reference.
 
-The name of a referenced thing at the end of a cell means that thing, and any other whose name has the same words.
+If a cell ends with the name of a referenced thing, it mentions only that thing, and others whose names have the same
+words.
 
-Time is linear in the text. Hashes stand in for names to save memory.
+The search takes linear time in the length of the text. Hashes are stored instead of names, to save memory.
 """
 
 import re
@@ -20,65 +22,87 @@ from functools import lru_cache
 from itertools import accumulate, chain, compress, count
 from operator import itemgetter
 
-from garbagetruck.cli.scan.spellings import Words, folded, spellings, unpacked, with_lost_letters, words
+from garbagetruck.cli.scan.spellings import (
+    Words,
+    decode_hex_and_base64,
+    decoded_spellings,
+    mask_non_ascii,
+    normalize_text,
+    split_words,
+)
 
 NAMESAKES_MAX = 10
-"""An ending that more names have tells nothing."""
+"""The most names that may share a path ending. A more common ending, such as `index.html`, is not distinctive."""
 MARK_WORDS_MAX = 32
 PATH_PARTS_MAX = 32
 OVERLAP_CHARACTERS = 16 << 10
-"""A long line is searched in parts. They overlap by more than an encoded mark."""
+"""The overlap between the parts in which a long line is searched. It exceeds the longest encoded search term."""
 LINE_NUMBERS_MAX = 1_000
-"""Of further mentions only the list is remembered."""
+"""The number of matches whose line number is recorded. For later matches, only the list's title is recorded."""
 
 _LINE_END = re.compile(r"[\n\r\0]")
 _CELL = re.compile(r'[^,;|\t"{}?]+')
 _PART_OF_CELL = re.compile(r"""[^,;|\t"{}?=&#<>()\[\]']+""")
-"""As in a query, an array or markup."""
+"""Matches a value inside a cell, such as a URL's query parameter, an array element, or text between HTML tags."""
 _QUOTED_CELL = re.compile(r'"[^"?]*"|[^,;|\t"{}?]+')
 _NO_CELL = re.compile(r'[,;|\t"{}\ufffd]|\?(?!\w+=)')
 _UTF_16 = re.compile(r"\0[^\0]\0[^\0]\0")
 _PLAIN = re.compile(r"[a-z]*|[0-9]{1,9}")
-"""A bare word or number, which a list has for many reasons."""
+"""Matches a bare word or number, which is too common in a list to count as a mention."""
 _SHORT = re.compile(r"[a-z]{0,3}|[0-9]{1,9}|[\W_]*")
-"""Such a base name tells nothing without its folder."""
+"""Matches a base name that is too generic to identify a file without its folder."""
 _TAIL = slice(-3, None)
 
 
 class Mentions:
-    """Call `seek` once, `search` for each list, and then `place_of` for each name."""
+    """An index of names to search for in raw text.
+
+    Call `seek` once, then `search` for each list, and then `place_of` for each name.
+    """
 
     def __init__(self) -> None:
         self._common: set[int] = set()
-        """The endings that too many names have."""
+        """The hashes of the path endings that too many names share to be distinctive."""
         self._places: dict[int, str] = {}
-        """Where each mark, shorter ending and folder was found; empty if nowhere."""
+        """Maps the hash of each search term to where it was found, or to "" if it has not been found."""
         self._mark_lengths: dict[bytes, set[int]] = defaultdict(set)
-        """How many words the marks have, by the tail of their last word. That rules out most words at once."""
+        """The word counts of the search terms, keyed by the last three bytes of their last word.
+
+        This is a fast filter, which rules out most words of the text with one lookup.
+        """
         self._cell_tails: set[str] = set()
-        """The same for cells: the tails of the shorter endings and the folders."""
+        """The last three characters of each path ending and folder that is searched for in cells, as a fast filter."""
         self._used: set[int] = set()
-        """The words of each referenced thing."""
+        """For each referenced thing, the hash of the words in its name."""
         self._used_lengths: set[int] = set()
         self._with_delimiters: set[int] = set()
-        """The names of referenced things that would be split into several cells."""
+        """The hashes of the referenced names that contain a delimiter, and so would be split into several cells."""
         self._damaged: set[int] = set()
-        """The references that may have lost letters."""
+        """The hashes of the references in which a wrong encoding may have replaced letters with question marks."""
         self._found = 0
 
     def seek(self, names: Sequence[str], used: Sequence[str]) -> None:
-        """`used`: the names of the referenced things."""
-        while common := self._new_common_endings(chain(names, used)):  # each round adds one folder to them
+        """Index the `names` to search for.
+
+        `used` has the names of the things that are already known to be referenced.
+        """
+        # Each round extends the endings that are too common by one more folder.
+        while common := self._new_common_endings(chain(names, used)):
             self._common |= common
-        self._with_delimiters = {hash(each) for name in used if not _CELL.fullmatch(name) for each in _paths(name)}
-        for said in (words(folded(each)) for name in used for each in {name, *spellings(name)}):
-            self._used.add(hash(said))
-            self._used_lengths.add(len(said))
+        self._with_delimiters = {
+            hash(each) for name in used if not _CELL.fullmatch(name) for each in _normalized_paths(name)
+        }
+        for text_words in (
+            split_words(normalize_text(each)) for name in used for each in {name, *decoded_spellings(name)}
+        ):
+            self._used.add(hash(text_words))
+            self._used_lengths.add(len(text_words))
         latest_folder = ""
-        for path in chain.from_iterable(map(_paths, names)):
-            marks, cells = self._signs(path)
-            if (folder := path.rpartition("/")[0]) != latest_folder:
-                cells = cells + _folders(folder)
+        for path in chain.from_iterable(map(_normalized_paths, names)):
+            marks, cells = self._search_terms(path)
+            folder = path.rpartition("/")[0]
+            if folder != latest_folder:
+                cells = cells + _folder_and_parents(folder)
                 latest_folder = folder
             for mark in filter(None, marks):
                 self._places[hash(mark)] = ""
@@ -88,105 +112,125 @@ class Mentions:
                 self._cell_tails.add(cell.removesuffix("/").rpartition("/")[2][_TAIL])
 
     def search(self, title: str, pieces: Iterable[str]) -> None:
-        """`pieces`: the whole text of a list."""
-        for number, line in _lines(pieces):
+        """Search one list for the indexed names, and record where they occur.
+
+        `pieces` is the list's text, in chunks.
+        """
+        for number, line in _numbered_lines(pieces):
             place = f"{title}, line {number}" if self._found < LINE_NUMBERS_MAX else title
-            texts = spellings(line)
-            hidden = {each for text in texts for each in unpacked(text)}
+            texts = decoded_spellings(line)
+            hidden = {each for text in texts for each in decode_hex_and_base64(text)}
             explained: set[int] = set()
-            for text in map(folded, chain(texts, *map(spellings, hidden))):
+            for text in map(normalize_text, chain(texts, *map(decoded_spellings, hidden))):
                 explained |= self._search_words(text, place)
                 self._search_cells({*_CELL.findall(text), *_PART_OF_CELL.findall(text)}, place)
-            if line != texts[0]:  # what looks like an escape may be the beginning of a name
-                for key, _ in self._new_marks(words(folded(line))):
+            # The undecoded line is searched too, because an apparent escape may really be the start of a name.
+            if line != texts[0]:
+                for key, _ in self._find_new_terms(split_words(normalize_text(line))):
                     if key not in explained:
-                        self._record(key, place)
+                        self._record_match(key, place)
 
     def search_references(self, title: str, references: Iterable[str]) -> None:
-        """Each counts as one cell: see `is_no_cell`."""
+        """Search parsed references, treating each as a single cell.
+
+        See `needs_separate_search` for the references that need this.
+        """
         for reference in references:
             if "?" in reference or "\ufffd" in reference:
-                self._damaged.add(hash(with_lost_letters(reference)))
-            for path in _paths(reference):
+                self._damaged.add(hash(mask_non_ascii(reference)))
+            for path in _normalized_paths(reference):
                 self._search_cell(path, title)
 
     def place_of(self, name: str) -> str:
-        """Where a sought name is mentioned; empty if nowhere."""
-        for path in _paths(name):
-            marks, cells = self._signs(path)
+        """Return a description of where an indexed name is mentioned, or "" if it is not mentioned."""
+        for path in _normalized_paths(name):
+            marks, cells = self._search_terms(path)
             if not marks[0]:
                 return "any list, because it has no letter or digit"
-            for each in (*marks, *cells, *_folders(path.rpartition("/")[0])):
+            for each in (*marks, *cells, *_folder_and_parents(path.rpartition("/")[0])):
                 if place := self._places[hash(each)]:
                     return place
-            if self._used and hash(words(path)) in self._used:
+            if self._used and hash(split_words(path)) in self._used:
                 return "a reference to a thing of nearly the same name"
-        is_damaged = self._damaged and hash(with_lost_letters(name)) in self._damaged
+        is_damaged = self._damaged and hash(mask_non_ascii(name)) in self._damaged
         return "a reference that has lost letters" if is_damaged else ""
 
     def _new_common_endings(self, names: Iterable[str]) -> set[int]:
-        counts = Counter(hash(self._short_endings(folded(each))[-1]) for each in names)
+        counts = Counter(hash(self._short_endings(normalize_text(each))[-1]) for each in names)
         return {each for each, sharing in counts.items() if sharing > NAMESAKES_MAX} - self._common
 
     def _short_endings(self, path: str) -> list[str]:
-        """From the base name to the first ending that tells something, or else to the whole path."""
-        if self._tells(base := path.rpartition("/")[2]):
+        """Return the path's endings, from the base name up to the first distinctive one or the whole path."""
+        base = path.rpartition("/")[2]
+        if self._is_distinctive(base):
             return [base]
         found = []
-        for ending in _endings(path):
+        for ending in _path_endings(path):
             found.append(ending)
-            if self._tells(ending):
+            if self._is_distinctive(ending):
                 break
         return found
 
-    def _tells(self, ending: str) -> bool:
+    def _is_distinctive(self, ending: str) -> bool:
         return hash(ending) not in self._common and not _SHORT.fullmatch(ending)
 
-    def _signs(self, path: str) -> tuple[list[Words], list[str]]:
-        """What is sought as words, and what as cells besides its folders.
+    def _search_terms(self, path: str) -> tuple[list[Words], list[str]]:
+        """Return the search terms for a path: the word sequences, and the shorter endings that must fill a whole cell.
 
-        A name that ends with a referenced one has a second mark.
+        A path that ends with a referenced name gets a second word sequence, which is one word longer than that name.
         """
         *shorter, ending = self._short_endings(path)
-        marks = [words(ending)[-MARK_WORDS_MAX:]]
-        if self._used and (length := self._used_at_end(whole := words(path))):
-            marks.append(whole[-length - 1 :])
+        marks = [split_words(ending)[-MARK_WORDS_MAX:]]
+        if self._used:
+            whole = split_words(path)
+            if length := self._referenced_suffix_length(whole):
+                marks.append(whole[-length - 1 :])
         return marks, shorter
 
-    def _used_at_end(self, said: Words) -> int:
-        """How many of the last words are the name of a referenced thing."""
-        lengths = [each for each in self._used_lengths if each <= len(said) and hash(said[-each:]) in self._used]
+    def _referenced_suffix_length(self, text_words: Words) -> int:
+        """Return the word count of the longest referenced name with which these words end, or 0 if there is none."""
+        lengths = [
+            each for each in self._used_lengths if each <= len(text_words) and hash(text_words[-each:]) in self._used
+        ]
         return max(lengths, default=0)
 
     def _search_words(self, text: str, place: str) -> set[int]:
-        """Returns the marks that stand within the name of a referenced thing, and so do not count."""
-        said = words(text)
+        """Record the search terms that occur in the text as words.
+
+        A term that occurs inside a referenced name is not recorded. Return the hashes of those terms.
+        """
+        text_words = split_words(text)
         explained = set()
-        marks = list(self._new_marks(said))
-        used_from = self._used_names(text, said) if marks and self._used else {}
+        marks = list(self._find_new_terms(text_words))
+        used_from = self._locate_referenced_names(text, text_words) if marks and self._used else {}
         for key, span in marks:
             if span.start < used_from.get(span[-1], span.stop):
-                self._record(key, place)
+                self._record_match(key, place)
             else:
                 explained.add(key)
         return explained
 
-    def _new_marks(self, said: Words) -> Iterator[tuple[int, range]]:
-        """Each mark that was not found before, with the positions of its words."""
-        for end in compress(count(1), map(self._mark_lengths.__contains__, map(itemgetter(_TAIL), said))):
-            for length in self._mark_lengths[said[end - 1][_TAIL]]:
-                if length <= end and self._places.get(key := hash(said[end - length : end])) == "":
+    def _find_new_terms(self, text_words: Words) -> Iterator[tuple[int, range]]:
+        """Yield the hash and word positions of each search term that occurs in these words and was not found before."""
+        may_end_mark = map(self._mark_lengths.__contains__, map(itemgetter(_TAIL), text_words))
+        for end in compress(count(1), may_end_mark):
+            for length in self._mark_lengths[text_words[end - 1][_TAIL]]:
+                if length <= end and self._places.get(key := hash(text_words[end - length : end])) == "":
                     yield key, range(end - length, end)
 
-    def _used_names(self, text: str, said: Words) -> dict[int, int]:
-        """For the position of each word within the name of a referenced thing, where that name begins."""
-        is_one_name = ", " in text and hash(said) in self._used  # a delimiter has no space after it
+    def _locate_referenced_names(self, text: str, text_words: Words) -> dict[int, int]:
+        """Find the referenced names in the text.
+
+        Map each word position within such a name to the name's first position.
+        """
+        is_one_name = ", " in text and hash(text_words) in self._used  # a comma before a space is not a delimiter
         begins: dict[int, int] = {}
         end = 0
         is_one_name |= hash(text) in self._with_delimiters
-        for cell in [said] if is_one_name else map(words, _QUOTED_CELL.findall(text)):
+        cells = [text_words] if is_one_name else map(split_words, _QUOTED_CELL.findall(text))
+        for cell in cells:
             end += len(cell)
-            start = end - self._used_at_end(cell)
+            start = end - self._referenced_suffix_length(cell)
             begins |= dict.fromkeys(range(start, end), start)
         return begins
 
@@ -198,41 +242,44 @@ class Mentions:
 
     def _search_cell(self, path: str, place: str) -> None:
         path = path.removeprefix("./")
-        for key in map(hash, [path, *(f"{each}/" for each in _endings(path))]):
-            if self._places.get(key) == "" and hash(words(path)) not in self._used:
-                self._record(key, place)
+        for key in map(hash, [path, *(f"{each}/" for each in _path_endings(path))]):
+            if self._places.get(key) == "" and hash(split_words(path)) not in self._used:
+                self._record_match(key, place)
 
-    def _record(self, key: int, place: str) -> None:
+    def _record_match(self, key: int, place: str) -> None:
         self._places[key] = place
         self._found += 1
 
 
-def is_no_cell(reference: str) -> bool:
-    """Whether `search` would pass over it or split it. That is wrong if it was read as a reference."""
+def needs_separate_search(reference: str) -> bool:
+    """Return True if the plain text search would ignore this reference, or split it at a delimiter."""
     return reference.isalnum() or bool(_NO_CELL.search(reference))
 
 
-def _paths(name: str) -> list[str]:
-    """The name itself may be the encoded one."""
-    return [folded(each).removeprefix("./").strip("/") for each in spellings(name)]
+def _normalized_paths(name: str) -> list[str]:
+    """Return the normalized spellings of a name. It is decoded too, because a stored name may itself be encoded."""
+    return [normalize_text(each).removeprefix("./").strip("/") for each in decoded_spellings(name)]
 
 
 @lru_cache(maxsize=1_024)
-def _folders(folder: str) -> list[str]:
-    """It and those above it, each with a slash at its end."""
+def _folder_and_parents(folder: str) -> list[str]:
+    """Return the folder and all its parents, each with a trailing slash."""
     return list(accumulate(f"{each}/" for each in folder.split("/") if each))
 
 
-def _endings(path: str) -> Iterator[str]:
-    """From the base name on."""
+def _path_endings(path: str) -> Iterator[str]:
+    """Yield the path's endings from the shortest to the longest, such as `c`, `b/c` and `a/b/c`."""
     ending = ""
     for part in reversed(path.rsplit("/", PATH_PARTS_MAX)):
         ending = f"{part}/{ending}" if ending else part
         yield ending
 
 
-def _lines(pieces: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Each line with its number. A NUL ends a line, too, unless UTF-16 was appended to other text."""
+def _numbered_lines(pieces: Iterable[str]) -> Iterator[tuple[int, str]]:
+    """Yield each line with its number. A NUL also ends a line.
+
+    Text that looks like UTF-16 appended to another encoding is additionally yielded with its NULs removed.
+    """
     number = 1
     rest = ""
     for piece in pieces:

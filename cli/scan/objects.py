@@ -1,4 +1,4 @@
-"""A bucket's prefix as a store. Names are whole keys."""
+"""Adapts an S3 bucket's prefix to the `Store` interface of `scan`. Names are full object keys."""
 
 import sys
 from collections.abc import Collection, Iterator
@@ -8,15 +8,15 @@ from typing_extensions import override
 
 from garbagetruck.cli.listings import Row
 from garbagetruck.cli.scan.bucket import Bucket
-from garbagetruck.cli.scan.inventory import folders_above
+from garbagetruck.cli.scan.inventory import parent_folders
 from garbagetruck.cli.scan.stores import UNCHANGED, Store
 
 LOOKUPS_MAX = 100
-"""For more names, listing the prefix again is usually faster than asking for each."""
+"""The most names that are rechecked one by one. For more names, listing the prefix again is usually faster."""
 
 
 class Objects(Store):
-    names_per_look_max = sys.maxsize
+    recheck_batch_max = sys.maxsize
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
@@ -28,19 +28,19 @@ class Objects(Store):
         return self._bucket.rows()
 
     @override
-    def can_judge(self, target: str) -> bool:
+    def can_verify_target(self, target: str) -> bool:
         return target.startswith("s3:")
 
     @override
-    def key_of(self, name: str) -> str:
+    def name_to_key(self, name: str) -> str:
         return quote(name)
 
     @override
-    def name_of(self, key: str) -> str:
+    def key_to_name(self, key: str) -> str:
         return unquote(key)
 
     @override
-    def mismatch(self, base: str) -> str:
+    def describe_mismatch(self, base: str) -> str:
         if self._bucket.is_target_of("key", f"{base}key"):
             return ""
         return f"names are whole keys, so write --cleanup 'HANDLER,bucket={self._bucket.name}:key={{key}}'"
@@ -50,12 +50,13 @@ class Objects(Store):
         return "" if base else "the handler is no `s3` handler, so its targets may be other things"
 
     @override
-    def look_again(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
+    def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
         if len(names) <= LOOKUPS_MAX:
             for name in names:
                 if row := self._bucket.look(name):
-                    yield name, row.modified_s if row.name == name else UNCHANGED
+                    modified_s = row.modified_s if row.name == name else UNCHANGED
+                    yield name, modified_s
             return
         for row in self._bucket.rows():
             yield row.name, row.modified_s
-            yield from ((each, UNCHANGED) for each in folders_above(row.name) if each)
+            yield from ((each, UNCHANGED) for each in parent_folders(row.name) if each)

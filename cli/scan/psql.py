@@ -1,10 +1,11 @@
-"""Runs psql so that it fails rather than print only some of the rows.
+"""A wrapper around psql that makes it fail, rather than print only the rows that row-level security allows.
 
-With `row_security=off`, PostgreSQL refuses a query that a policy would filter. `PGOPTIONS` asks for that, but a pooler
-may refuse or drop it, and `options` in an address replaces it. So this wrapper asks the server whether it has arrived,
-and otherwise uses `SET LOCAL`. A plain `SET` would stay on a pooled connection, and break the application's queries.
+With `row_security=off`, PostgreSQL rejects any query that a policy would filter. The scan sets this in `PGOPTIONS`, but
+a connection pooler may reject or drop it, and `options` in a connection string overrides it. So this wrapper checks
+whether the setting reached the server, and otherwise uses `SET LOCAL`. A plain `SET` would remain on a pooled
+connection, and break the application's queries.
 
-It runs as a script in the environment of the user's command, and so imports only the standard library.
+This file runs as a script in the environment of the user's command, so it imports only the standard library.
 """
 
 import getopt
@@ -25,7 +26,7 @@ UNCHECKED = (
 
 _OPTION = "-c row_security=off "
 _SET_LOCAL = "SET LOCAL row_security = off"
-_QUIET = ("-c", r"\set QUIET on")  # or psql would print "SET" among the references
+_QUIET = ("-c", r"\set QUIET on")  # without this, psql would print "SET" among the references
 _IS_SETTLED = (
     "SELECT source = 'client' OR (setting = 'off' AND source <> 'session') "
     "FROM pg_catalog.pg_settings WHERE name = 'row_security'"
@@ -52,12 +53,12 @@ class _Connection(NamedTuple):
 
 
 def with_row_security_off(environment: Mapping[str, str]) -> dict[str, str]:
-    """Add the setting to `PGOPTIONS`. The user's own options come last, so they win."""
+    """Return the environment with `row_security=off` in `PGOPTIONS`. The user's own options come last, so they win."""
     return {**environment, "PGOPTIONS": _OPTION + environment.get("PGOPTIONS", "")}
 
 
-def _probe(argv: list[str]) -> _Connection | None:
-    """Connect with our option, and then without it. Return None if the server answers neither time."""
+def _probe_connection(argv: list[str]) -> _Connection | None:
+    """Test a connection with `row_security=off` in `PGOPTIONS`, and then without it. Return None if both fail."""
     original = dict(os.environ)
     if options := original.pop("PGOPTIONS", "").replace(_OPTION, "", 1).strip():
         original["PGOPTIONS"] = options
@@ -70,7 +71,7 @@ def _probe(argv: list[str]) -> _Connection | None:
     return None
 
 
-def _arguments_of(flags: _Flags) -> list[str]:
+def _flags_to_arguments(flags: _Flags) -> list[str]:
     arguments = []
     for flag, value in flags:
         name = flag.lstrip("-")
@@ -81,10 +82,14 @@ def _arguments_of(flags: _Flags) -> list[str]:
 
 
 def _in_one_transaction(flags: _Flags) -> _Flags:
-    """The last statement fails if an ignored error has aborted the transaction, and with it the later queries."""
+    """Return psql flags that run the user's queries in one transaction, with row security turned off.
+
+    A statement is appended that fails if an ignored error has aborted the transaction, and so skipped later queries.
+    """
     before = [("-1", ""), _QUIET, ("-c", _SET_LOCAL)]
     if any(value in {"ON_ERROR_STOP=0", "ON_ERROR_STOP=off"} for _, value in flags):
-        before.append(("-v", "ON_ERROR_ROLLBACK=on"))  # not always, as its savepoints forbid an isolation level
+        # This is not always set, because its savepoints prevent the user from setting an isolation level.
+        before.append(("-v", "ON_ERROR_ROLLBACK=on"))
     return [*before, *flags, _QUIET, ("-c", _SET_LOCAL)]
 
 
@@ -105,20 +110,20 @@ def _with_set_local(flags: _Flags, connection: _Connection) -> _Flags:
     return guarded
 
 
-def _guarded(program: str, arguments: list[str]) -> tuple[list[str], Mapping[str, str]]:
+def _prepare_psql_call(program: str, arguments: list[str]) -> tuple[list[str], Mapping[str, str]]:
     """Return the arguments and the environment with which to run psql."""
     try:
         flags, operands = getopt.gnu_getopt(arguments, _SHORT_FLAGS, _LONG_FLAGS.split())
-    except getopt.GetoptError:  # a mistake, or a flag that runs no query of the user's, such as --version
+    except getopt.GetoptError:  # the flag is invalid, or is one such as --version that runs no query
         return arguments, os.environ
     stop = ["-v", "ON_ERROR_STOP=1"]
     address = [(flag, value) for flag, value in flags if flag in _CONNECTION_FLAGS]
-    connection = _probe([program, *_arguments_of(address), *operands])
+    connection = _probe_connection([program, *_flags_to_arguments(address), *operands])
     if connection is None:
         sys.stderr.write(f"{UNCHECKED}\n")
         return [*stop, *arguments], os.environ
     if not connection.is_settled:
-        arguments = [*_arguments_of(_with_set_local(flags, connection)), *operands]
+        arguments = [*_flags_to_arguments(_with_set_local(flags, connection)), *operands]
     return [*stop, *arguments], connection.environment
 
 
@@ -130,7 +135,7 @@ def _main(folder: str, name: str, *given: str) -> int:
     code = 1
     try:
         program = shutil.which(name) or name
-        arguments, environment = _guarded(program, list(given))
+        arguments, environment = _prepare_psql_call(program, list(given))
         code = subprocess.call([program, *arguments], env=environment, close_fds=False)  # noqa: S603  # the user's own
     except OSError as error:
         sys.stderr.write(f"{name} cannot be started: {error.strerror}\n")

@@ -1,4 +1,4 @@
-"""Shows what a scan has found: counts, bytes and samples of each class, in all and by prefix."""
+"""Prints a scan's report: the count, size and sample names of each class, in total and by prefix."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -12,9 +12,9 @@ from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
 
 CLASSES = {each: each.name.lower() for each in ThingClass}
 PREFIXES_MAX = 10_000
-"""Further prefixes are counted together."""
+"""The most prefixes that are counted separately. Further prefixes are combined under "(others)"."""
 PREFIXES_SHOWN_MAX = 20
-"""In a table. Those with the most unexplained bytes come first."""
+"""The most prefixes that the table shows. Those with the most unexplained bytes come first."""
 SAMPLES_SHOWN_MAX = 3
 OTHERS = "(others)"
 LIST_COLUMNS = (
@@ -24,6 +24,7 @@ LIST_COLUMNS = (
 
 
 def fields_of(inventory: Inventory) -> dict[str, object]:
+    """Return the fields of the scan's report, as they appear in the JSON output."""
     totals = {each: Tally() for each in ThingClass}
     for thing in inventory.things.values():
         totals[thing.kind].add(thing.name, thing.size)
@@ -31,7 +32,7 @@ def fields_of(inventory: Inventory) -> dict[str, object]:
         **{CLASSES[kind]: asdict(tally) for kind, tally in totals.items()},
         "missing": asdict(inventory.missing),
         "skipped": asdict(inventory.skipped),
-        "prefixes": _by_prefix(inventory.things.values()),
+        "prefixes": _group_by_prefix(inventory.things.values()),
         "unknown_sizes": sum(each.size is None for each in inventory.things.values()),
         "references": {
             "count": sum(each.count for each in inventory.lists),
@@ -43,20 +44,25 @@ def fields_of(inventory: Inventory) -> dict[str, object]:
     }
 
 
-def _by_prefix(things: Collection[Thing]) -> list[Fields]:
-    """Groups by the first folder in which names differ."""
-    ends = [extreme((each.name for each in things), default="") for extreme in (min, max)]
-    shared = common_prefix(ends).rfind("/") + 1
+def _group_by_prefix(things: Collection[Thing]) -> list[Fields]:
+    """Group the things by the first folder level at which their names differ, and count each group's classes."""
+    first_name = min((each.name for each in things), default="")
+    last_name = max((each.name for each in things), default="")
+    shared = common_prefix([first_name, last_name]).rfind("/") + 1
     groups: dict[str, dict[ThingClass, Tally]] = {}
     for thing in things:
-        prefix = thing.name[: thing.name.find("/", shared) + 1 or shared]
+        folder_end = thing.name.find("/", shared) + 1
+        prefix = thing.name[: folder_end or shared]
         if prefix not in groups:
             prefix = prefix if len(groups) < PREFIXES_MAX else OTHERS
             groups.setdefault(prefix, defaultdict(Tally))
         groups[prefix][thing.kind].add(thing.name, thing.size)
-    ranked = sorted(
-        groups, key=lambda x: (-groups[x][ThingClass.UNEXPLAINED].bytes, -groups[x][ThingClass.UNEXPLAINED].count, x)
-    )
+
+    def most_unexplained_first(prefix: str) -> tuple[int, int, str]:
+        unexplained = groups[prefix][ThingClass.UNEXPLAINED]
+        return -unexplained.bytes, -unexplained.count, prefix
+
+    ranked = sorted(groups, key=most_unexplained_first)
     return [{"prefix": each, **{name: asdict(groups[each][kind]) for kind, name in CLASSES.items()}} for each in ranked]
 
 
@@ -65,17 +71,19 @@ def print_report(output: Output, fields: Fields) -> None:
         print_one(output, fields, (), "")
         return
     classes = [each for each in CLASSES.values() if each != "mentioned" or fields[each]["count"]]
-    names = [*classes, "missing", *(["skipped"] if fields["skipped"]["count"] else [])]
+    names = [*classes, "missing"]
+    if fields["skipped"]["count"]:
+        names.append("skipped")
+    samples_max = None if output is Output.WIDE else SAMPLES_SHOWN_MAX
     columns = (
         Column("CLASS"),
         Column("COUNT", lambda row: f"{row['count']:,}"),
         Column("SIZE", lambda row: format_bytes(row["bytes"]) if row["bytes"] else None),
-        Column(
-            "SAMPLES", lambda row: ", ".join(row["samples"][: None if output is Output.WIDE else SAMPLES_SHOWN_MAX])
-        ),
+        Column("SAMPLES", lambda row: ", ".join(row["samples"][:samples_max])),
     )
     print_rows(output, [{"class": name, **fields[name]} for name in names], columns, "")
-    if len(prefixes := fields["prefixes"]) > 1:
+    prefixes = fields["prefixes"]
+    if len(prefixes) > 1:
         by_prefix = [
             Column("PREFIX", lambda row: row["prefix"] or "(top)"),
             *map(_amount_column, classes),
@@ -91,9 +99,9 @@ def print_report(output: Output, fields: Fields) -> None:
 
 
 def _amount_column(name: str) -> Column:
-    return Column(name.upper(), lambda row: _amount(row[name]))
+    return Column(name.upper(), lambda row: _format_count_and_size(row[name]))
 
 
-def _amount(tally: Mapping[str, int]) -> str:
+def _format_count_and_size(tally: Mapping[str, int]) -> str:
     size = f" ({format_bytes(tally['bytes'])})" if tally["bytes"] else ""
     return f"{tally['count']:,}{size}" if tally["count"] else ""

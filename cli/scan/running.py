@@ -1,6 +1,6 @@
-"""Runs the command that prints the references, and raises `ScanError` at any sign that they are incomplete.
+"""Runs the user's command that prints the references, and raises `ScanError` if its output may be incomplete.
 
-Every command gets `row_security=off` in `PGOPTIONS`, and finds the wrapper of `psql.py` first on its `PATH`.
+The command runs with `row_security=off` in `PGOPTIONS`, and with the psql wrapper from `psql.py` first on its `PATH`.
 """
 
 import os
@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from garbagetruck.cli.scan import psql
-from garbagetruck.cli.scan.inputs import spooled
+from garbagetruck.cli.scan.inputs import copy_to_temporary_file
 from garbagetruck.cli.scan.stores import ScanError
 
 _ROWS_HIDDEN = b"query would be affected by row-level security"
 _OPTION_REFUSED = b"unsupported startup parameter"
 _END_MARK = b"\0end of the scan's command\0"
 _PIPE_BYTES_MAX = 1 << 20
-"""One read empties a pipe, and so never splits the end mark."""
+"""The read size for stderr. It is large enough to empty the pipe, so a read never splits `_END_MARK`."""
 _REMEDY = "connect as a role with BYPASSRLS (see `garbagetruck docs scan`)"
 
 
@@ -38,21 +38,24 @@ class _Run(NamedTuple):
 
 @contextmanager
 def output_of(argv: Sequence[str], note: Callable[[str], None]) -> Iterator[IO[bytes]]:
-    """All that a command has printed, once it has succeeded. It runs again if PgBouncer refuses our option."""
+    """Run a command, and yield its output as a file if it succeeds.
+
+    If PgBouncer rejects `row_security=off`, the command is run again without that option.
+    """
     with ExitStack() as stack:
         position = _stdin_position()
-        run = _run(argv, psql.with_row_security_off(os.environ), stack)
+        run = _run_command(argv, psql.with_row_security_off(os.environ), stack)
         if run.errors == {_OPTION_REFUSED}:
             stack.close()
             _rewind_stdin(position)
             note(f"Note: the pooler refuses row_security=off, so {argv[0]} runs again without it")
             note(psql.UNCHECKED)
-            run = _run(argv, os.environ, stack)
-        _check(argv[0], run)
+            run = _run_command(argv, os.environ, stack)
+        _check_output_is_complete(argv[0], run)
         yield run.output
 
 
-def _check(name: str, run: _Run) -> None:
+def _check_output_is_complete(name: str, run: _Run) -> None:
     if _ROWS_HIDDEN in run.errors:
         raise ScanError(f"row-level security may hide references from {name}; {_REMEDY}")
     if run.code > 0:
@@ -64,33 +67,36 @@ def _check(name: str, run: _Run) -> None:
     else:
         return
     message = f"{problem}, so its references may be incomplete; mend it, and scan again"
-    if run.has_psql_failed:  # its error may be redirected, or in another language
+    if run.has_psql_failed:  # psql's error may have been redirected or translated, and so not recognized
         message += f". If the cause is row-level security, {_REMEDY}"
     raise ScanError(message)
 
 
-def _run(argv: Sequence[str], environment: Mapping[str, str], stack: ExitStack) -> _Run:
+def _run_command(argv: Sequence[str], environment: Mapping[str, str], stack: ExitStack) -> _Run:
     errors: set[bytes] = set()
     with ExitStack() as running:
         try:
             folder = running.enter_context(tempfile.TemporaryDirectory(prefix="garbagetruck-scan-"))
             wrapped = _wrap_psql(argv, folder)
             environment = {**environment, "PATH": os.pathsep.join([folder, *os.get_exec_path()])}
-            stderr = running.enter_context(_watched_stderr(errors))
+            stderr = running.enter_context(_monitor_stderr(errors))
             process = subprocess.Popen(wrapped, stdout=subprocess.PIPE, stderr=stderr, env=environment)  # noqa: S603  # the user's own
         except OSError as error:
             raise ScanError(f"{argv[0]} cannot be started: {error.strerror}") from error
         running.enter_context(process)
         running.callback(process.terminate)
         assert process.stdout is not None
-        output = stack.enter_context(spooled(process.stdout))
+        output = stack.enter_context(copy_to_temporary_file(process.stdout))
         code = process.wait()
         has_psql_failed = Path(folder, psql.FAILURE_FILE).exists()
     return _Run(output, code, errors, has_psql_failed)
 
 
 def _wrap_psql(argv: Sequence[str], folder: str) -> Sequence[str]:
-    """Put a `psql` for scripts into `folder`, and return the command to run."""
+    """Return the command line to run, arranging that any psql that it starts goes through the wrapper.
+
+    Unless the command is psql itself, this writes a `psql` script into `folder`, which the caller puts on the `PATH`.
+    """
     if os.name != "posix":
         return argv
     wrapper = [sys.executable, "-I", psql.__file__, folder]
@@ -104,14 +110,15 @@ def _wrap_psql(argv: Sequence[str], folder: str) -> Sequence[str]:
 
 
 @contextmanager
-def _watched_stderr(errors: set[bytes]) -> Iterator[int]:
-    """A pipe that is copied to stderr. After the block, `errors` has the known messages that went through it."""
+def _monitor_stderr(errors: set[bytes]) -> Iterator[int]:
+    """Yield a pipe that is forwarded to stderr. The known error messages that pass through are added to `errors`."""
     reading, writing = os.pipe()
     copied = threading.Event()
     threading.Thread(target=_copy_stderr, args=(reading, errors, copied), daemon=True).start()
     try:
         yield writing
-        os.write(writing, _END_MARK)  # a background process, such as a tunnel, may keep the pipe open
+        # EOF may never come, because a background process such as a tunnel can keep the pipe open.
+        os.write(writing, _END_MARK)
         copied.wait()
     finally:
         os.close(writing)
@@ -131,7 +138,7 @@ def _copy_stderr(pipe: int, errors: set[bytes], copied: threading.Event) -> None
 
 
 def _stdin_position() -> int | tuple[bytes, int] | None:
-    """A value that changes when stdin is read: a file's offset, or a pipe's unread size and time of last write."""
+    """Return a value that changes when stdin is read: a file's offset, or a pipe's unread size and last write time."""
     with suppress(OSError):
         status = os.fstat(0)
         if stat.S_ISREG(status.st_mode):

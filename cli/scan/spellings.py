@@ -1,7 +1,8 @@
-"""Undoes what happens to names on their way into a list: escapes, wrong encodings, case and Unicode forms. Pure.
+"""Normalizes names for the text search, by undoing escapes, wrong encodings, letter case and Unicode forms.
 
-Names and lists are decoded alike, so decoding too much does no harm, unless it joins a name to the text before it, as
-after the backslash of a Windows path. That is why there are two spellings.
+Names and lists are decoded in the same way, so decoding too much is usually harmless. The exception is when decoding
+joins a name to the text before it, as after the backslash of a Windows path. That is why both a partly and a fully
+decoded spelling are searched.
 """
 
 import base64
@@ -16,11 +17,11 @@ from urllib.parse import unquote
 
 CACHED_MAX = 1_024
 RUN_CHARACTERS_MAX = 1_023
-"""Normalizing takes quadratic time for a run of accents."""
+"""Limits how many non-ASCII characters are normalized together, because a run of accents takes quadratic time."""
 ROUNDS_MAX = 8
-"""So many encodings within each other are undone."""
+"""The most layers of nested encoding that are decoded."""
 CODE_PAGES = ("cp1252", "latin-1", "cp437", "cp850", "mac-roman", "cp1250", "cp1251")
-"""UTF-8 is often read as one of these."""
+"""The legacy encodings with which UTF-8 text is often decoded by mistake."""
 
 Words = tuple[bytes, ...]
 
@@ -43,43 +44,53 @@ _entity = lru_cache(CACHED_MAX)(html.unescape)
 _unquoted = lru_cache(CACHED_MAX)(partial(unquote, errors="surrogateescape"))
 
 
-def spellings(text: str) -> list[str]:
-    """The text without the escapes of the web, and with everything undone if that differs."""
+def decoded_spellings(text: str) -> list[str]:
+    """Return the text with URL and HTML escapes decoded, and also the fully decoded text if that is different."""
     if not _MAY_BE_ENCODED.search(text):
         return [text]
-    first = _repeated(_without_web_escapes, text)
-    last = _repeated(_without_any_escapes, first)
+    first = _decode_until_stable(_decode_web_escapes, text)
+    last = _decode_until_stable(_decode_all_escapes, first)
     return [first] if first == last else [first, last]
 
 
-def unpacked(text: str) -> Iterator[str]:
-    """What may be names in hexadecimal or Base64. The latter has capitals, and in a URL a slash ends it."""
+def decode_hex_and_base64(text: str) -> Iterator[str]:
+    """Yield the decoded form of each hexadecimal or Base64 string in the text that decodes to a plausible name.
+
+    Base64 is tried only for strings with capital letters. Each part between slashes is tried too, as it may be in a
+    URL.
+    """
     for run in _PACKED.findall(text):
         contents = [bytes.fromhex(each) for each in _HEXADECIMAL.findall(run) if len(each) % 2 == 0]
-        for part in {run, *run.split("/")} if run[1:] != run[1:].lower() else ():
+        has_capitals = run[1:] != run[1:].lower()
+        base64_candidates = {run, *run.split("/")} if has_capitals else ()
+        for part in base64_candidates:
             with suppress(ValueError):
                 contents.append(base64.urlsafe_b64decode(f"{part}=="))
         for each in contents:
-            if (plain := each.decode(errors="surrogateescape")).isprintable() and _LIKE_A_NAME.search(plain):
+            plain = each.decode(errors="surrogateescape")
+            if plain.isprintable() and _LIKE_A_NAME.search(plain):
                 yield plain
 
 
-def folded(text: str) -> str:
-    """In lower case and one Unicode form, with slashes for backslashes and spaces for pluses."""
-    return _in_runs(_decomposed, text).casefold().replace("\\", "/").replace("+", " ")
+def normalize_text(text: str) -> str:
+    """Return the text in lower case and NFKD form, with backslashes turned into slashes and pluses into spaces."""
+    return _map_non_ascii_runs(_decomposed, text).casefold().replace("\\", "/").replace("+", " ")
 
 
-def words(folded_text: str) -> Words:
-    """Without what stands between them, so that a doubled quote makes no difference."""
-    return tuple(_in_runs(_spaced, folded_text).encode().translate(_SIGNS_TO_SPACES).split())
+def split_words(folded_text: str) -> Words:
+    """Split normalized text into words. Punctuation is dropped, so that a doubled quote, for example, has no effect."""
+    return tuple(_map_non_ascii_runs(_separate_letters, folded_text).encode().translate(_SIGNS_TO_SPACES).split())
 
 
-def with_lost_letters(path: str) -> str:
-    """The base name as an encoding leaves it that writes a question mark for what it lacks."""
+def mask_non_ascii(path: str) -> str:
+    """Return the base name in lower case, with one `?` for each run of non-ASCII characters or question marks.
+
+    This lets a name match a copy in which a lossy encoding has replaced letters with question marks.
+    """
     return _LOST.sub("?", unicodedata.normalize("NFC", path.rpartition("/")[2][:RUN_CHARACTERS_MAX])).lower()
 
 
-def _repeated(decode: Callable[[str], str], text: str) -> str:
+def _decode_until_stable(decode: Callable[[str], str], text: str) -> str:
     for _ in range(ROUNDS_MAX):
         if (decoded := decode(text)) == text:
             break
@@ -87,30 +98,33 @@ def _repeated(decode: Callable[[str], str], text: str) -> str:
     return text
 
 
-def _in_runs(change: Callable[[str], str], text: str) -> str:
-    """Change each run of characters outside ASCII."""
+def _map_non_ascii_runs(change: Callable[[str], str], text: str) -> str:
+    """Apply `change` to each run of non-ASCII characters in the text."""
     return text if text.isascii() else _NOT_ASCII.sub(lambda run: change(run[0]), text)
 
 
 @lru_cache(maxsize=CACHED_MAX)
-def _spaced(run: str) -> str:
-    """These letters are words of their own, because many scripts put no space around a name."""
+def _separate_letters(run: str) -> str:
+    """Make each non-ASCII letter a separate word, because many scripts put no spaces around a name."""
     return f" {' '.join(filter(str.isalnum, run))} "
 
 
-def _without_web_escapes(text: str) -> str:
+def _decode_web_escapes(text: str) -> str:
     if "%" in text:
         text = _PERCENTS.sub(lambda run: _unquoted(run[0]), text)
     return _ENTITY.sub(lambda entity: _entity(entity[0]), text) if "&" in text else text
 
 
-def _without_any_escapes(text: str) -> str:
-    """Wrong encodings are repaired last, when all of their bytes have appeared."""
-    decoded = _without_web_escapes(_ESCAPE.sub(_unescaped, text.replace("%u", "\\u")))
-    return decoded if decoded != text else _in_runs(_repaired, text)
+def _decode_all_escapes(text: str) -> str:
+    """Decode one layer of escapes or, if none is left, repair a wrong encoding.
+
+    The repair comes last, because it needs all the bytes that the escapes may hide.
+    """
+    decoded = _decode_web_escapes(_ESCAPE.sub(_decode_escape, text.replace("%u", "\\u")))
+    return decoded if decoded != text else _map_non_ascii_runs(_repair_mojibake, text)
 
 
-def _unescaped(escape: re.Match[str]) -> str:
+def _decode_escape(escape: re.Match[str]) -> str:
     if escape["json"]:
         return str(json.loads(f'"{escape[0]}"'))
     if escape["point"]:
@@ -122,16 +136,19 @@ def _unescaped(escape: re.Match[str]) -> str:
 
 
 @lru_cache(maxsize=CACHED_MAX)
-def _repaired(run: str) -> str:
-    """Characters that are really the bytes of UTF-8, or loose bytes of Windows' encoding."""
+def _repair_mojibake(run: str) -> str:
+    """Repair mojibake: UTF-8 that was decoded with a legacy code page, or undecoded bytes of Windows-1252."""
     for page in CODE_PAGES:
         with suppress(UnicodeError):
-            return b"".join(_byte_of(each, page) for each in run).decode()
+            return b"".join(_original_byte(each, page) for each in run).decode()
     with suppress(UnicodeError):
         return run.encode("ascii", "surrogateescape").decode("cp1252")
     return run
 
 
-def _byte_of(character: str, page: str) -> bytes:
-    """Windows reads a byte that its code page lacks as a control character."""
+def _original_byte(character: str, page: str) -> bytes:
+    """Return the byte that a code page decodes to this character.
+
+    Control characters are encoded as Latin-1, because Windows decodes a code page's undefined bytes to them.
+    """
     return character.encode("latin-1" if character < "\xa0" else page, "surrogateescape")

@@ -1,4 +1,4 @@
-"""What a scan needs of a store, and the stores that are not folders. Methods block."""
+"""Defines `Store`, the interface through which `scan` lists files or objects, and `ListedStore`. All methods block."""
 # ruff: noqa: ARG002  # the defaults of an interface
 
 import math
@@ -8,70 +8,78 @@ from typing import NamedTuple
 from typing_extensions import override
 
 from garbagetruck.cli.listings import Row
-from garbagetruck.cli.scan.inventory import is_ours
+from garbagetruck.cli.scan.inventory import is_internal_file
 
 LINK = "a symbolic link"
-"""One reason to skip something."""
+"""The reason that is reported for skipping a symbolic link."""
 UNCHANGED = -math.inf
-"""The time of a thing that is only known to exist still."""
+"""The modification time to report for a thing that is known to exist, when its real time does not matter."""
 
 
 class ScanError(Exception):
-    """The scan cannot go on. The message gives the problem and the remedy."""
+    """Raised when a scan cannot continue. The message gives the problem and the remedy."""
 
 
 class Skipped(NamedTuple):
-    """Something that no cleanup can name."""
+    """An entry that the scan skips because no cleanup can delete it, such as a symbolic link or a mount point."""
 
     name: str
     why: str
 
 
 class Store:
-    """The defaults are those of a store of which nothing is known but its rows."""
+    """A place to scan, such as a folder or a bucket. The default methods suit a store that can only list its rows."""
 
     prefix = ""
-    """Only names that begin with it are scanned."""
+    """The prefix to scan. Names that do not begin with it are ignored."""
     origin = ""
-    """Where the names come from, if no target can show that they are its things."""
-    names_per_look_max = 10_000
-    """How many names `look_again` gets at once."""
+    """Describes where the names come from, for the note that asks the user to check an example target.
+
+    It is empty if the scan can verify the targets itself.
+    """
+    recheck_batch_max = 10_000
+    """The most names to pass to one call of `fetch_change_times`."""
     host = ""
-    """The id of the worker's root that holds the store."""
+    """The host id of the worker's root that contains the store, or "" if the store is not in such a root."""
 
     def rows(self) -> Iterator[Row | Skipped]:
-        """All things but GarbageTruck's own."""
+        """Yield all files or objects in the store, except GarbageTruck's own."""
         raise NotImplementedError
 
-    def can_judge(self, target: str) -> bool:
-        """Whether such targets are a common base and a thing's name."""
+    def can_verify_target(self, target: str) -> bool:
+        """Return True if the store understands this kind of target, and so can check that it names a scanned thing."""
         return False
 
-    def key_of(self, name: str) -> str:
-        """A name as targets spell it."""
+    def name_to_key(self, name: str) -> str:
+        """Return a name as it is spelled within a target, for example with URL encoding."""
         return name
 
-    def name_of(self, key: str) -> str:
+    def key_to_name(self, key: str) -> str:
         return key
 
-    def mismatch(self, base: str) -> str:
-        """The remedy if the targets with this base are not the scanned things; else empty."""
+    def describe_mismatch(self, base: str) -> str:
+        """Return advice if the targets with the prefix `base` do not point into this store, and otherwise ""."""
         return ""
 
     def doubt(self, base: str) -> str:
-        """Why it is not certain that the targets are the scanned things. `base` is empty if it cannot judge."""
+        """Return why the targets might not be the scanned things, or "" if there is no doubt.
+
+        `base` is the targets' common prefix. It is empty if the store cannot verify this kind of target.
+        """
         return ""
 
-    def behind_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
-        """What the references `names`, and `links` that are in use, reach through symbolic links."""
+    def follow_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
+        """Return the names that are reached through symbolic links from the references `names` or the used `links`."""
         return set()
 
-    def look_again(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
-        """Those that exist now, each with the time of its last change."""
+    def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
+        """Check the names again, and yield each one that still exists with the time of its last change."""
         raise NotImplementedError
 
 
 class ListedStore(Store):
+    """A store that is known only from the rows of a --listing file."""
+
     origin = "the listing"
 
     def __init__(self, rows: Iterable[Row], prefix: str) -> None:
@@ -80,4 +88,4 @@ class ListedStore(Store):
 
     @override
     def rows(self) -> Iterator[Row]:
-        return (row for row in self._rows if row.name.startswith(self.prefix) and not is_ours(row.name))
+        return (row for row in self._rows if row.name.startswith(self.prefix) and not is_internal_file(row.name))

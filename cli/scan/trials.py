@@ -1,7 +1,8 @@
-"""Finds the things on trial that the references name: the cluster will delete them, although they are in use.
+"""Finds the resources that the cluster is going to delete, although the application's references still name them.
 
-A trial is a timer. So a resource is on trial unless heartbeats alone hold it: a reader does not end a trial. A thing
-in doubt after a restore counts whatever its leases are, because its holders may take it for kept.
+A *trial* is the timer lease that an import takes. A resource counts as on trial unless heartbeat leases are its only
+leases, because a reader's lease does not end the trial. A resource that is in doubt after a restore is reported
+whatever its leases are, because its holders may believe that it was kept.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -20,55 +21,69 @@ from garbagetruck.client.errors import NamespaceNotFound, PermissionDenied
 
 NAMES_PER_COMMAND_MAX = 200
 IsUsed = Callable[[str, bool], bool]
-"""Judges a target. Its second argument tells whether that is in doubt."""
+"""A predicate for whether the references name a target. Its second argument is the resource's `in_doubt` flag."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
+    """A resource that the cluster is going to delete, although a reference names it."""
+
     namespace: str
     resource: str
     command: str
-    """Ends the trial, and deletes nothing."""
+    """A shell command that cancels the planned deletion."""
     in_doubt: bool = False
     attempted: bool = False
-    """It is in doubt, and its cleanup had begun. Such a thing may admit no lease, and is then forgotten instead."""
+    """True if the resource is in doubt after a restore and its cleanup had already started.
+
+    Such a resource may refuse new leases, so `command` falls back to forgetting it.
+    """
 
 
 async def find_trials(truck: Truck, invocation: Invocation, handler: str, is_used: IsUsed) -> list[Trial]:
-    """In all namespaces that the caller may read."""
+    """Return the referenced resources that are going to be deleted, in all namespaces that the caller may read."""
     found: list[Trial] = []
     for namespace in [each.name async for each in truck.namespaces.list()]:
         there = replace(invocation, namespace=namespace)
         within = truck.in_namespace(namespace)
         others = []
         with suppress(PermissionDenied, NamespaceNotFound):
-            async for each in _used_resources(within, handler, is_used):
+            async for each in _find_referenced_resources(within, handler, is_used):
                 if each.in_doubt:
-                    found.append(_in_doubt(there, each))
+                    found.append(_describe_resource_in_doubt(there, each))
                 else:
                     others.append(each.name)
-            leases = await _trial_leases(within, others)
-            found += (Trial(namespace, name, _ending(there, name, lease_id)) for name, lease_id in leases.items())
+            leases = await _find_trial_leases(within, others)
+            found += (
+                Trial(namespace, name, _cancel_deletion_command(there, name, lease_id))
+                for name, lease_id in leases.items()
+            )
     return found
 
 
-async def _trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
-    """A lease's id by resource. It is empty if the trial is over, and the resource waits for its cleanup."""
+async def _find_trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
+    """Map each of these resources to the id of its trial lease. Those with only heartbeat leases are left out.
+
+    The id is empty if the trial lease has ended, and the resource is waiting for its cleanup.
+    """
     found = dict.fromkeys(names, "")
-    beating: set[str] = set()
+    with_heartbeat: set[str] = set()
     if found:
         async for lease in truck.list_leases(page_size=PAGE_ITEMS_MAX):
             if lease.resource not in found or lease.state is not LeaseState.ACTIVE:
                 continue
             if lease.kind == LeaseKind.HEARTBEAT:
-                beating.add(lease.resource)
+                with_heartbeat.add(lease.resource)
             elif lease.kind != LeaseKind.TICKET or not found[lease.resource]:
                 found[lease.resource] = lease.id
-    return {name: lease_id for name, lease_id in found.items() if lease_id or name not in beating}
+    return {name: lease_id for name, lease_id in found.items() if lease_id or name not in with_heartbeat}
 
 
-async def _used_resources(truck: Truck, handler: str, is_used: IsUsed) -> AsyncIterator[Resource]:
-    """The node derives their targets again, so that they are spelled like those of the scan."""
+async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed) -> AsyncIterator[Resource]:
+    """Yield the resources whose targets the references name.
+
+    The node is asked to compute each target again, so that it is spelled in the same way as the scan's targets.
+    """
     listing = truck.resources.list(page_size=PAGE_ITEMS_MAX)
     token = ""
     while True:
@@ -77,30 +92,34 @@ async def _used_resources(truck: Truck, handler: str, is_used: IsUsed) -> AsyncI
         steps = [(each, step) for each in doomed for step in cleanups_in(each) if step.handler == handler]
         answers = await truck.inspect_targets([step for _, step in steps], names_only=True)
         targets = [(each, answer.target) for (each, _), answer in zip(steps, answers, strict=True)]
-        # Another handler may clean the same store.
+        # For resources in doubt, the targets of all handlers are checked, because several may clean the same store.
         targets += [(each, step.target) for each in doomed if each.in_doubt for step in each.steps or (each,)]
-        for used in {each.name: each for each, target in targets if target and is_used(target, each.in_doubt)}.values():
+        used_by_name = {each.name: each for each, target in targets if target and is_used(target, each.in_doubt)}
+        for used in used_by_name.values():
             yield used
         if not (token := page.next_page_token):
             return
 
 
-def _ending(invocation: Invocation, resource: str, lease_id: str) -> str:
+def _cancel_deletion_command(invocation: Invocation, resource: str, lease_id: str) -> str:
+    """Return the command that cancels a deletion: release the lease with a keep, or forget a resource that has none."""
     if lease_id:
         return command_text(invocation, "lease release --keep-resource", lease_id)
-    yes = " --yes" if can_ask() else ""  # it may be run in a pipe; without a terminal, `command_text` adds the flag
+    # The command needs --yes, because it may be run in a pipe. Without a terminal, `command_text` adds the flag itself.
+    yes = " --yes" if can_ask() else ""
     return command_text(invocation, f"resource forget --reason referenced{yes}", resource)
 
 
-def _in_doubt(invocation: Invocation, resource: Resource) -> Trial:
+def _describe_resource_in_doubt(invocation: Invocation, resource: Resource) -> Trial:
     command = command_text(invocation, "lease exec --existing --ttl 30s --keep-resource", resource.name, "true")
-    if attempted := bool(resource.attempts or resource.step_outcomes):
-        command += f" || {_ending(invocation, resource.name, '')}"
+    attempted = bool(resource.attempts or resource.step_outcomes)
+    if attempted:
+        command += f" || {_cancel_deletion_command(invocation, resource.name, '')}"
     return Trial(resource.namespace, resource.name, command, in_doubt=True, attempted=attempted)
 
 
 def keep_commands(invocation: Invocation, trials: Sequence[Trial]) -> Iterator[str]:
-    """A few commands in place of those of all things in doubt."""
+    """Yield shell commands that keep all resources that are in doubt after a restore, many in each command."""
     names: dict[str, list[str]] = {}
     for each in trials:
         if each.in_doubt and not each.attempted:
