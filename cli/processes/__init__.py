@@ -1,1 +1,1 @@
-"""The work behind `lease exec`, `run` and `worker`: child processes, their deadlines, and the cleaning of a root."""
+"""Implements `lease exec`, `run` and `worker`: runs child processes, enforces their deadlines, and cleans a root."""

@@ -1,4 +1,4 @@
-"""Starts a command under a `guardian`, and talks to that."""
+"""Starts a command under a guardian process (see `guardian.py`), and exchanges messages with the guardian."""
 
 import asyncio
 import os
@@ -14,27 +14,30 @@ from garbagetruck.cli.processes.guardian import PASSED_ON, GuardianReport, Order
 
 
 class Command:
-    """A command that runs under its guardian, and the socket to that."""
+    """A running command, represented by its guardian process and the socket to the guardian."""
 
-    def __init__(self, process: asyncio.subprocess.Process, line: socket.socket) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, control_socket: socket.socket) -> None:
         self.guardian = process
-        self._line = line
+        self._socket = control_socket
 
-    def order(self, order: Order, number: int = 0) -> None:
-        with suppress(OSError):  # it has ended
-            self._line.send(guardian.MESSAGE.pack(order, number))
+    def send_order(self, order: Order, number: int = 0) -> None:
+        with suppress(OSError):  # the guardian has already exited
+            self._socket.send(guardian.MESSAGE.pack(order, number))
 
     async def next_report(self) -> tuple[GuardianReport, int] | None:
-        """None: the guardian has exited."""
+        """Wait for the guardian's next report, and return it with its argument.
+
+        Return None if the guardian has exited.
+        """
         with suppress(ConnectionError):
-            if message := await asyncio.get_running_loop().sock_recv(self._line, guardian.MESSAGE.size):
+            if message := await asyncio.get_running_loop().sock_recv(self._socket, guardian.MESSAGE.size):
                 report, number = guardian.MESSAGE.unpack(message)
                 return GuardianReport(report), number
         return None
 
 
 @asynccontextmanager
-async def started(
+async def start_guardian(
     command_line: Callable[[int], Sequence[str]],
     environment: Mapping[str, str],
     *,
@@ -42,14 +45,15 @@ async def started(
     pass_fds: Sequence[int] = (),
     **options: Any,
 ) -> AsyncIterator[Command]:
-    """Start a guardian, whose command line names its socket. Leaving kills all that it still supervises.
+    """Start a guardian process, which runs the command. When the block ends, kill all that it still supervises.
 
-    `options`: the command's streams and folder, as for `subprocess.Popen`.
+    `command_line` receives the descriptor of the guardian's socket, and returns the guardian's command line. `options`
+    sets the command's streams and working directory, as for `subprocess.Popen`.
     """
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.setblocking(False)
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # the guardian inherits it
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # the guardian inherits this mask
         try:
             process = await asyncio.create_subprocess_exec(
                 *command_line(theirs.fileno()),
@@ -59,17 +63,18 @@ async def started(
                 **options,
             )
         finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON - mask)  # starts may overlap
+            # Only the signals that this call blocked are unblocked, because several starts may overlap.
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON - mask)
         theirs.close()
         command = Command(process, ours)
         try:
             yield command
         finally:
-            command.order(Order.ABORT)
+            command.send_order(Order.ABORT)
             await process.wait()
 
 
 def without_credentials(variables: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """The variables for a command. Programs log theirs."""
+    """Return the environment without GarbageTruck's credentials, because programs often log their environment."""
     secret = {TOKEN_VARIABLE, *(f"{ENV_PREFIX}_{name.upper()}" for name in CREDENTIALS)}
     return {name: value for name, value in variables.items() if name not in secret}

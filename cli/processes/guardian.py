@@ -1,14 +1,20 @@
-"""The process between `lease exec`, `run` or `worker` and a command, which keeps that from outliving its deadline.
+"""The guardian: a helper process that runs a user's command, and ensures that it does not outlive its deadline.
 
-Duty: start the command, pass signals on, and report those that it gets without us. End all that it has started on
-order, or when the deadline passes without a new one. Kill it as soon as the socket to the parent closes, unless the
-order was to `LINGER`.
-Invariant: unless it is dismissed or that socket closes, this process exits only after the last process of the command.
-It must not know anything but the standard library: it runs as a script in a bare interpreter, which starts quickly.
+`lease exec`, `run` and `worker` are its parent, and talk to it over a socket. The guardian:
 
-PR_SET_PDEATHSIG alone would spare the children of a shell. A process group alone would spare what leaves it, as
-`timeout` does, and at a terminal the command has to share the group of its pipeline. So on Linux this process adopts
-the command's orphans and kills its descendants. Elsewhere it kills the command's group, or at a terminal the command.
+- starts the command, forwards signals to it, and reports signals that were sent to it directly;
+- terminates all of the command's processes on request, or when the deadline passes without being extended;
+- kills them as soon as the socket to the parent closes, unless the parent has sent `LINGER`.
+
+Invariant: unless the parent sends `DISMISS` or the socket closes, the guardian exits only after the command's last
+process.
+
+It must import only the standard library, because it runs as a script in a bare interpreter, which starts quickly.
+
+PR_SET_PDEATHSIG alone would not kill the children of a shell. A process group alone would miss processes that leave it,
+as `timeout` does, and at a terminal the command has to share the group of its pipeline. So on Linux the guardian is a
+subreaper, and kills all its descendants. Elsewhere it kills the command's process group, or at a terminal only the
+command.
 """
 
 import ctypes
@@ -28,23 +34,26 @@ FROM_THE_TERMINAL = frozenset({signal.SIGINT, signal.SIGQUIT})
 STOP_REQUESTS = FROM_THE_TERMINAL | {signal.SIGTERM, signal.SIGHUP}
 JOB_CONTROL = frozenset({signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT})
 PASSED_ON = frozenset(signal.valid_signals() - JOB_CONTROL - {signal.SIGKILL, signal.SIGCHLD})
-"""Blocked in this process from its start."""
+"""The signals that are forwarded to the command. The guardian starts with them blocked."""
 FAULTS = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL})
-"""They get no handler, because a real fault would then repeat for ever."""
+"""The signals of hardware faults. They get no handler, because a real fault would then repeat forever."""
 MESSAGE = struct.Struct("!Bq")
-"""An `Order` or a `GuardianReport`, and its number."""
+"""The format of a message on the socket: an `Order` or a `GuardianReport`, and an integer argument."""
 IS_LINUX = sys.platform == "linux"
 CLOCK_BOOTTIME = 7
-"""Linux's number, as in `base/platforms.py`. Some builds of Python lack the name."""
+"""Linux's id for this clock, as in `base/platforms.py`. Some builds of Python lack `time.CLOCK_BOOTTIME`."""
 CLOCK = CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC
-"""Deadlines are on this clock, which all processes share and which counts suspend."""
+"""The clock for deadlines. All processes share it, and it keeps running while the machine is suspended."""
 CLOCK_CHECK_S_MAX = 1.0
-"""The timeout of `select` does not count suspend."""
+"""The longest wait before the clock is read again, because `select` does not count time spent suspended."""
 
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127
 SIGNAL_BASE = 128
-"""Shells say 126, 127 and 128 + N, and so do we."""
+"""A command that is killed by signal N exits with this plus N.
+
+Like 126 and 127, this follows the shell's convention.
+"""
 
 NAME = b"guardian"
 POLL_S = 0.02
@@ -53,50 +62,51 @@ PIPE_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 IS_FROZEN = bool(getattr(sys, "frozen", False))
-"""A frozen program has no interpreter to start. It offers `main` as a hidden command."""
+"""True in a bundled executable, which has no interpreter to start. There, `main` runs as a hidden CLI command."""
 
 
 class Order(IntEnum):
-    """What the parent sends."""
+    """The messages that the parent process sends to the guardian. Each has one integer argument."""
 
     SIGNAL = auto()
-    """Pass this signal on."""
+    """Send the given signal to the command."""
     DEADLINE = auto()
-    """The command may run until then."""
+    """Set the time, in milliseconds on `CLOCK`, until which the command may run."""
     END = auto()
-    """Send every process SIGTERM, and later SIGKILL."""
+    """Send SIGTERM to all of the command's processes, and SIGKILL after a delay."""
     DISMISS = auto()
-    """The command has exited normally, and what it left in the background may stay."""
+    """Exit without killing anything. The command has exited normally, and its background processes may keep running."""
     ABORT = auto()
-    """Kill every process, and exit. The end of the socket means the same."""
+    """Kill all of the command's processes, and exit. Closing the socket has the same effect."""
     SIGNAL_OTHERS = auto()
-    """Send this signal to the processes that `SIGNAL` does not reach, once the command has exited."""
+    """Send the given signal to the remaining processes that `SIGNAL` does not reach. Used after the command exits."""
     LINGER = auto()
-    """The end of the socket means `END`, and SIGKILL is never late for the first deadline.
+    """If the socket closes, stop the command gracefully, as for `END`, instead of killing it immediately.
 
-    The number is the descriptor of a pipe from the command. It is emptied then, in the parent's place.
+    SIGKILL is still sent no later than the initial deadline plus the kill delay. The argument is the descriptor of a
+    pipe that the command writes to, which the guardian drains once the parent is gone.
     """
 
 
 class GuardianReport(IntEnum):
-    """What the guardian sends."""
+    """The messages that the guardian sends to its parent process. Each has one integer argument."""
 
     STARTED = auto()
-    """With the process id."""
+    """The command has started. The argument is its process id."""
     FAILED = auto()
-    """With the errno."""
+    """The command could not be started. The argument is the errno."""
     EXITED = auto()
-    """With Python's return code, which is negative for a signal."""
+    """The command has exited. The argument is its return code, which is negative if a signal killed it."""
     OVERDUE = auto()
-    """The deadline has passed, and no new one came within the patience. All processes are ended, or none started."""
+    """The deadline passed and was not extended in time, so the command is being terminated or was never started."""
     KILLED = auto()
-    """SIGTERM was not enough."""
+    """The command did not exit after SIGTERM, so the guardian is sending SIGKILL."""
     SENT_TO_ALL = auto()
-    """The guardian got this signal, so it was sent to every process, as by Slurm or systemd."""
+    """The guardian itself received this signal, so it was sent to every process, as Slurm and systemd do."""
     SENT_TO_JOB = auto()
-    """The process group that the command shares with a shell's job got this signal."""
+    """This signal was sent to the shell job's process group, which the command belongs to."""
     LAST_USER = auto()
-    """Before `EXITED`, on Linux: the id of the user as whom the command has ended."""
+    """The user id that the command had when it exited. This is sent just before `EXITED`, on Linux only."""
 
 
 def now_ms() -> int:
@@ -106,46 +116,52 @@ def now_ms() -> int:
 def command_line(
     line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: Sequence[str], *signals: Collection[int]
 ) -> list[str]:
-    """Build the command line of a guardian that listens on the socket `line`.
+    """Build the command line of a guardian that runs `argv`, and talks to its parent over the socket `line`.
 
-    If it is started as the leader of a process group, the command leads one, too. Otherwise the command joins yours.
-    `signals`: those that the command starts with as ignored, and those that it starts with as blocked.
+    After the deadline, the guardian waits `patience_ms` for a new one before it sends SIGTERM. SIGKILL follows
+    `kill_after_ms` later. `signals` is empty, or has two sets: the signals that the command starts with as ignored, and
+    those that it starts with as blocked.
+
+    If the guardian is started as the leader of a process group, the command gets its own group too. Otherwise the
+    command joins the caller's group.
     """
     program = ("lease", "guardian", "--") if IS_FROZEN else ("-I", "-S", __file__)
-    masks = [sum(1 << number for number in each) for each in signals or ((), ())]
+    signal_sets = signals or ((), ())
+    masks = [sum(1 << number for number in each) for each in signal_sets]
     return [sys.executable, *program, *map(str, (line, deadline_ms, patience_ms, kill_after_ms, *masks)), *argv]
 
 
 def main(  # noqa: PLR0917  # the arguments of `command_line`
     line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, ignored: int, blocked: int, argv: list[str]
 ) -> None:
-    """Run the command, and return when nothing is left of it or on `DISMISS`."""
+    """Run the command, and return when all of its processes have exited, or when the parent sends `DISMISS`."""
     own_group = os.getpgrp() == os.getpid()
     prctl(PR_SET_CHILD_SUBREAPER, 1)
     os.set_inheritable(line, False)
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    if early := signal.sigpending() & STOP_REQUESTS - _signals_in(ignored | blocked):  # the command did not get it
+    early = signal.sigpending() & (STOP_REQUESTS - _signals_in_mask(ignored | blocked))
+    if early:  # a stop request arrived before the command exists, so the command is not started
         sys.exit(SIGNAL_BASE + min(early))
     if not patience_ms and now_ms() >= deadline_ms:  # the parent was paused, or this process was slow to start
-        _report(line, GuardianReport.OVERDUE)
+        _report_to_parent(line, GuardianReport.OVERDUE)
         return
-    watched = PASSED_ON - FAULTS if _rename() else FROM_THE_TERMINAL
+    watched = PASSED_ON - FAULTS if _set_process_name() else FROM_THE_TERMINAL
     try:
         command = subprocess.Popen(  # noqa: S603  # running the user's command is the purpose
             argv,
-            env=first_environment(),
+            env=original_environment(),
             close_fds=False,
             process_group=0 if own_group else None,
-            preexec_fn=lambda: _prepare(ignored, blocked),  # noqa: PLW1509  # this process has no threads
+            preexec_fn=lambda: _prepare_child(ignored, blocked),  # noqa: PLW1509  # this process has no threads
         )
     except OSError as error:
-        _report(line, GuardianReport.FAILED, error.errno or 1)
+        _report_to_parent(line, GuardianReport.FAILED, error.errno or 1)
         return
     guardian = Guardian(line, command.pid, deadline_ms, patience_ms, kill_after_ms, own_group=own_group)
     if not own_group:
-        guardian.leave_job(watched)
-    _report(line, GuardianReport.STARTED, command.pid)
+        guardian.detach_from_shell_job(watched)
+    _report_to_parent(line, GuardianReport.STARTED, command.pid)
     guardian.serve(watched)
 
 
@@ -155,7 +171,7 @@ class Guardian:
     def __init__(
         self, line: int, pid: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, *, own_group: bool
     ) -> None:
-        self._line = line
+        self._socket_fd = line
         self._pid = pid
         self._own_group = own_group
         self._patience_ms = patience_ms
@@ -164,13 +180,17 @@ class Guardian:
         self._ending = False
         self._input = line
         self._pipe: int | None = None
-        """That of `LINGER`. It is the input once the parent is gone."""
+        """The command's output pipe, given with `LINGER`. It is read instead of the socket once the parent is gone."""
         self._kill_by_ms = deadline_ms + kill_after_ms
-        self._alarm_ms, self._on_alarm = deadline_ms, self._be_patient
+        self._alarm_ms = deadline_ms
+        self._on_alarm = self._wait_for_new_deadline
         self._job_watcher = 0
 
-    def leave_job(self, watched: frozenset[int]) -> None:
-        """What kills or stops a shell's whole job must spare this process. A child stays, to report its signals."""
+    def detach_from_shell_job(self, watched: frozenset[int]) -> None:
+        """Move the guardian into a new session, so that killing or stopping the shell's job does not affect it.
+
+        A forked child stays in the job's process group, and reports the signals that the job receives.
+        """
         if watcher := os.fork():
             self._job_watcher = watcher
             os.setsid()
@@ -179,12 +199,12 @@ class Guardian:
             prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
             while number := signal.sigwait(watched):
                 if os.getpgid(self._pid) == os.getpgrp():
-                    os.write(self._line, MESSAGE.pack(GuardianReport.SENT_TO_JOB, number))
+                    os.write(self._socket_fd, MESSAGE.pack(GuardianReport.SENT_TO_JOB, number))
         finally:
             os._exit(0)
 
     def serve(self, watched: frozenset[int]) -> None:
-        """Carry out orders, and report the `watched` signals."""
+        """Run the main loop: execute the parent's orders, enforce the deadline, and report the `watched` signals."""
         signals, wakeup = os.pipe()
         os.set_blocking(wakeup, False)
         signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
@@ -192,22 +212,26 @@ class Guardian:
             signal.signal(number, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD, *watched})
         while (has_children := self._reap()) or self._signal_command(0):
-            wait_s = min(max(0, self._alarm_ms - now_ms()) / 1_000, CLOCK_CHECK_S_MAX if has_children else POLL_S)
+            until_alarm_s = max(0, self._alarm_ms - now_ms()) / 1_000
+            poll_s = CLOCK_CHECK_S_MAX if has_children else POLL_S
+            wait_s = min(until_alarm_s, poll_s)
             readable, _, _ = select.select([self._input, signals], [], [], wait_s)
-            for number in os.read(signals, select.PIPE_BUF) if signals in readable else ():
-                if number in watched and self._input == self._line:  # without a parent, a report causes SIGPIPE
-                    _report(self._line, GuardianReport.SENT_TO_ALL, number)
+            received = os.read(signals, select.PIPE_BUF) if signals in readable else b""
+            for number in received:
+                if number in watched and self._input == self._socket_fd:  # without a parent, a report causes SIGPIPE
+                    _report_to_parent(self._socket_fd, GuardianReport.SENT_TO_ALL, number)
             if self._pipe in readable:
                 os.read(self._pipe, PIPE_BYTES_MAX)
-            if self._line in readable:
-                if not self._obey(*self._next_order()):
+            if self._socket_fd in readable:
+                if not self._execute_order(*self._next_order()):
                     return
             elif now_ms() >= self._alarm_ms:
                 self._on_alarm()
 
     def _next_order(self) -> tuple[Order, int]:
+        """Read the parent's next order. A closed socket counts as `ABORT`, or as `END` after `LINGER`."""
         with suppress(ConnectionError):
-            if message := os.read(self._line, MESSAGE.size):
+            if message := os.read(self._socket_fd, MESSAGE.size):
                 order, number = MESSAGE.unpack(message)
                 return Order(order), number
         if self._pipe is None:
@@ -215,18 +239,18 @@ class Guardian:
         self._input = self._pipe
         return Order.END, 0
 
-    def _obey(self, order: Order, number: int) -> bool:
-        """Returns whether to go on."""
+    def _execute_order(self, order: Order, number: int) -> bool:
+        """Execute one order from the parent. Return False if the guardian should exit."""
         match order:
             case Order.SIGNAL:
                 self._signal_command(number)
             case Order.SIGNAL_OTHERS:
-                for pid in descendants():
+                for pid in list_descendants():
                     with suppress(ProcessLookupError):
                         if not (self._own_group and os.getpgid(pid) == self._pid):
-                            send(pid, number)
+                            send_signal(pid, number)
             case Order.ABORT:
-                while self._signal_all(signal.SIGKILL):  # again: one may have forked meanwhile
+                while self._signal_all(signal.SIGKILL):  # repeat, because a process may have just forked
                     time.sleep(POLL_S)
                     self._reap()
                 return False
@@ -235,71 +259,84 @@ class Guardian:
             case _ if self._ending:
                 pass
             case Order.DEADLINE:
-                self._alarm_ms, self._on_alarm = number, self._be_patient
+                self._alarm_ms = number
+                self._on_alarm = self._wait_for_new_deadline
             case Order.END:
                 self._terminate()
             case Order.DISMISS:
                 return False
         return True
 
-    def _be_patient(self) -> None:
-        """The patience starts only now, because the parent may have been suspended together with this process."""
-        self._alarm_ms, self._on_alarm = now_ms() + self._patience_ms, self._enforce
+    def _wait_for_new_deadline(self) -> None:
+        """Give the parent `patience_ms` more to extend a deadline that has passed.
 
-    def _enforce(self) -> None:
-        _report(self._line, GuardianReport.OVERDUE)
+        The wait is counted from now and not from the deadline, because the parent may have been suspended together with
+        the guardian.
+        """
+        self._alarm_ms = now_ms() + self._patience_ms
+        self._on_alarm = self._enforce_deadline
+
+    def _enforce_deadline(self) -> None:
+        _report_to_parent(self._socket_fd, GuardianReport.OVERDUE)
         self._terminate()
 
     def _terminate(self) -> None:
         self._ending = True
         self._signal_all(signal.SIGTERM)
-        self._alarm_ms, self._on_alarm = now_ms() + self._kill_after_ms, self._begin_killing
+        self._alarm_ms = now_ms() + self._kill_after_ms
+        self._on_alarm = self._begin_killing
         if self._pipe is not None:
             self._alarm_ms = min(self._alarm_ms, self._kill_by_ms)
 
     def _begin_killing(self) -> None:
-        _report(self._line, GuardianReport.KILLED)
+        _report_to_parent(self._socket_fd, GuardianReport.KILLED)
         self._kill()
 
     def _kill(self) -> None:
-        """Repeated, since a process may have forked meanwhile. Another user's process is waited for."""
+        """Send SIGKILL to all of the command's processes, and schedule a repeat in case one has just forked.
+
+        A process of another user cannot be killed, so the guardian waits for it to exit.
+        """
         pause_s = POLL_S if self._signal_all(signal.SIGKILL) else CLOCK_CHECK_S_MAX
-        self._alarm_ms, self._on_alarm = now_ms() + round(pause_s * 1_000), self._kill
+        self._alarm_ms = now_ms() + round(pause_s * 1_000)
+        self._on_alarm = self._kill
 
     def _reap(self) -> bool:
-        """Collect the children that have ended; returns whether any is left."""
+        """Reap the children that have exited, and report the command's exit. Return True if any child remains."""
         try:
-            if (
-                IS_LINUX
-                and self._running
-                and (last := os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
-            ):
-                _report(self._line, GuardianReport.LAST_USER, last.si_uid)
+            if IS_LINUX and self._running:
+                last = os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                if last:
+                    _report_to_parent(self._socket_fd, GuardianReport.LAST_USER, last.si_uid)
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._job_watcher:
                     self._job_watcher = 0
                 elif self._running and ended[0] == self._pid:
                     self._running = False
                     if self._job_watcher:
-                        send(self._job_watcher, signal.SIGKILL)
-                    _report(self._line, GuardianReport.EXITED, os.waitstatus_to_exitcode(ended[1]))
+                        send_signal(self._job_watcher, signal.SIGKILL)
+                    _report_to_parent(self._socket_fd, GuardianReport.EXITED, os.waitstatus_to_exitcode(ended[1]))
         except ChildProcessError:
             return False
         return True
 
     def _signal_command(self, number: int) -> bool:
+        """Signal the command, or its process group if it has its own. Return True if the signal was delivered."""
         if self._own_group:
-            return send(-self._pid, number)
-        return self._running and send(self._pid, number)
+            return send_signal(-self._pid, number)
+        return self._running and send_signal(self._pid, number)
 
     def _signal_all(self, number: int) -> bool:
-        """Signal every process of the command once; returns whether there was any."""
-        reached = [pid for pid in descendants() if send(pid, number)]
+        """Send a signal to each of the command's processes. Return True if at least one received it."""
+        reached = [pid for pid in list_descendants() if send_signal(pid, number)]
         return bool(reached) or self._signal_command(number)
 
 
-def send(pid: int, number: int) -> bool:
-    """Signal a process, or with a negative id a group. False: it is gone, or another user's."""
+def send_signal(pid: int, number: int) -> bool:
+    """Signal a process, or a process group if `pid` is negative.
+
+    Return False if it is gone or belongs to another user.
+    """
     try:
         os.kill(pid, number)
     except (ProcessLookupError, PermissionError):
@@ -307,13 +344,16 @@ def send(pid: int, number: int) -> bool:
     return True
 
 
-def shell_code(returncode: int) -> int:
+def shell_exit_code(returncode: int) -> int:
     """Convert Python's return code to a shell's exit code."""
     return returncode if returncode >= 0 else SIGNAL_BASE - returncode
 
 
-def descendants() -> list[int]:
-    """Parents come first, so that no shell goes on to its next command. Empty where there is no /proc."""
+def list_descendants() -> list[int]:
+    """Return the ids of all descendants of this process, or an empty list if there is no /proc.
+
+    Parents come before their children, so that a shell is signalled before it can start its next command.
+    """
     children: dict[int, list[int]] = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError, IndexError):
@@ -326,35 +366,43 @@ def descendants() -> list[int]:
     return found
 
 
-def first_environment() -> dict[str, str]:
-    """The variables with which this process was started. In the C locale, Python itself changes LC_CTYPE."""
+def original_environment() -> dict[str, str]:
+    """Return the environment with which this process was started.
+
+    `os.environ` may differ, because Python changes LC_CTYPE when it starts in the C locale.
+    """
     with suppress(OSError):
         entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
         return dict(each.split("=", 1) for each in entries if "=" in each)
     return dict(os.environ)
 
 
-def _rename() -> bool:
-    """Otherwise `pkill -f garbagetruck` or `killall python` would look like a signal to every process."""
+def _set_process_name() -> bool:
+    """Change this process's name and command line to "guardian". Return True if that succeeded.
+
+    Otherwise `pkill -f garbagetruck` or `killall python` would also hit the guardian, which would wrongly conclude that
+    the signal was sent to every process.
+    """
     with suppress(OSError, ValueError), Path("/proc/self/mem").open("wb", buffering=0) as memory:
-        start, end = map(int, Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])  # of argv
+        stat_fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
+        start, end = map(int, stat_fields[45:47])  # arg_start and arg_end: where the command line is in memory
         Path("/proc/self/comm").write_bytes(NAME)
         memory.seek(start)
         return memory.write(NAME.ljust(end - start, b"\0")) > 0
     return False
 
 
-def _signals_in(mask: int) -> set[int]:
+def _signals_in_mask(mask: int) -> set[int]:
     return {number for number in signal.valid_signals() if mask >> number & 1}
 
 
-def _prepare(ignored: int, blocked: int) -> None:
-    """In the command's process, before it is executed."""
-    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # for when the guardian is killed, too
+def _prepare_child(ignored: int, blocked: int) -> None:
+    """Set up the command's signal state. This runs in the child process, between fork and exec."""
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # the command must die even if the guardian is killed
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    for number in _signals_in(ignored):
+    for number in _signals_in_mask(ignored):
         signal.signal(number, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_SETMASK, _signals_in(blocked))
+    signal.pthread_sigmask(signal.SIG_SETMASK, _signals_in_mask(blocked))
 
 
 def prctl(option: int, value: int) -> None:
@@ -362,8 +410,8 @@ def prctl(option: int, value: int) -> None:
         ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 
 
-def _report(line: int, report: GuardianReport, number: int = 0) -> None:
-    with suppress(ConnectionError):  # the next read finds that the parent is gone
+def _report_to_parent(line: int, report: GuardianReport, number: int = 0) -> None:
+    with suppress(ConnectionError):  # the parent is gone, which the next read from the socket detects
         os.write(line, MESSAGE.pack(report, number))
 
 

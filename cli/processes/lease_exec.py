@@ -1,9 +1,9 @@
-"""Runs the command of `garbagetruck lease exec` while its lease is held.
+"""Runs the command of `garbagetruck lease exec` while holding its lease.
 
-- After a request to stop or a loss, every process of the command is ended, and the lease is held until they are gone
-  (I15). The guardian also ends them when this process is suspended or killed.
-- The lease is always released, or the reason is printed.
-- With `resume`, the command starts only once the cluster has granted or refused a `second_lease`.
+- After a stop signal or the loss of the lease, all of the command's processes are terminated, and the lease is renewed
+  until they have exited (I15). The guardian process also terminates them if this process is suspended or killed.
+- The lease is always released. If that fails, the reason is printed.
+- With --resume, the command starts only after the cluster has granted or refused a second lease (`second_lease.py`).
 """
 
 import asyncio
@@ -23,26 +23,26 @@ from garbagetruck.cli.processes.wrapped_command import LeaseT, WrappedCommand
 from garbagetruck.client import Lease, LeaseRequest
 
 PATIENCE_MS = 1_000
-"""With `resume`: how long the guardian waits for a new deadline, after the old one has passed."""
+"""With --resume, how long the guardian waits for a new deadline after the old one has passed."""
 SIGN_OF_LIFE_S = 0.5
-"""With `resume`: how often it gets one."""
+"""With --resume, the interval at which a new deadline is sent to the guardian."""
 
 
 @dataclass
 class ExecCommand(WrappedCommand[LeaseT]):
-    """The command of `lease exec`, whether that was given a name or a ticket."""
+    """The behaviour of `lease exec` that is the same for a resource name and for a ticket."""
 
     keep_resource: bool = False
 
     @override
     def __post_init__(self) -> None:
         super().__post_init__()
-        # A script's background jobs ignore these signals, but scripts stop the command with them.
+        # A shell script starts background jobs with SIGINT and SIGQUIT ignored, but may still send them to stop one.
         self.inherited = replace(self.inherited, ignored=self.inherited.ignored - FROM_THE_TERMINAL)
 
     @override
-    def _own_variables(self, lease: LeaseT) -> dict[str, str]:
-        if lease is None:  # they are set all the same, to hide those of an outer `lease exec`
+    def _extra_environment(self, lease: LeaseT) -> dict[str, str]:
+        if lease is None:  # empty values hide the variables of an enclosing `lease exec`
             return {"GARBAGETRUCK_LEASE_ID": "", "GARBAGETRUCK_FENCING_TOKEN": "", "GARBAGETRUCK_RESOURCE": ""}
         return {
             "GARBAGETRUCK_LEASE_ID": lease.id,
@@ -53,26 +53,29 @@ class ExecCommand(WrappedCommand[LeaseT]):
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:
         is_normal = returncode >= 0 and not self._stop_requests and not self._loss
-        command.order(Order.DISMISS if is_normal else Order.END)
+        command.send_order(Order.DISMISS if is_normal else Order.END)
 
 
 @dataclass
 class LeasedCommand(ExecCommand[Lease]):
-    """A command under a lease without a session."""
+    """Runs the command of `lease exec RESOURCE`, under a lease that is renewed directly and not through a session."""
 
     resume: bool = False
     asked: LeaseRequest = field(default_factory=lambda: LeaseRequest(resource=""))
-    """As in `Holding`. Set it when the lease is acquired."""
+    """The original lease request, which is needed to acquire the lease again. Set it when the lease is acquired."""
 
     @override
-    async def _run_under(self, lease: Lease) -> int:
-        holding = Holding(self.truck, lease, self.invocation.timeout_s, self.resume, self.asked, self._on_change)
+    async def _run_holding_lease(self, lease: Lease) -> int:
+        holding = Holding(self.truck, lease, self.invocation.timeout_s, self.resume, self.asked, self._on_lease_change)
         self._holding = holding
         self._second = SecondLease(holding)
         self._tasks = [asyncio.create_task(holding.renew())]
         code = None
         try:
-            code = await self._run_with_resume() if self.resume else await self._run_command(lease, self._deadline_ms())
+            if self.resume:
+                code = await self._run_with_resume()
+            else:
+                code = await self._run_command(lease, self._deadline_ms())
         finally:
             for task in self._tasks:
                 task.cancel()
@@ -85,7 +88,7 @@ class LeasedCommand(ExecCommand[Lease]):
         return code if failed is None else failed
 
     async def _run_with_resume(self) -> int:
-        """Take the second lease, and run the command. A signal or a loss before that prevents its start."""
+        """Acquire the second lease, and then run the command unless a signal came or the first lease was lost."""
         starting = asyncio.create_task(self._second.start())
         either: set[asyncio.Future[Any]] = {starting, self._first_signal}
         try:
@@ -105,7 +108,8 @@ class LeasedCommand(ExecCommand[Lease]):
     async def _release(self, *, keep: bool) -> int | None:
         """Release both leases, and return an exit code if that fails.
 
-        The second goes last. After a cut, it alone protects the resource until the first is taken back.
+        The second lease is released last. After a network outage, it is the resource's only protection until the first
+        lease has been acquired again.
         """
         before = self._stop_requests
         try:
@@ -118,7 +122,7 @@ class LeasedCommand(ExecCommand[Lease]):
     @override
     def _on_start(self, command: Command) -> None:
         super()._on_start(command)
-        self._show_life()
+        self._send_deadline_periodically()
 
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:
@@ -126,29 +130,34 @@ class LeasedCommand(ExecCommand[Lease]):
         super()._on_exit(command, returncode)
 
     @override
-    def _lose(self, reason: str) -> None:
-        super()._lose(reason)
-        self._holding.lose(reason)
+    def _on_lease_lost(self, reason: str) -> None:
+        super()._on_lease_lost(reason)
+        self._holding.mark_lost(reason)
 
-    def _on_change(self) -> None:
-        self._second.note_renewal()
-        self._tell()
+    def _on_lease_change(self) -> None:
+        self._second.on_first_lease_change()
+        self._update_guardian()
 
-    def _show_life(self) -> None:
-        self._tell()
+    def _send_deadline_periodically(self) -> None:
+        """Send the current deadline to the guardian. With --resume, repeat this periodically while the command runs."""
+        self._update_guardian()
         if self.resume and self._command is not None:
-            asyncio.get_running_loop().call_later(SIGN_OF_LIFE_S, self._show_life)
+            asyncio.get_running_loop().call_later(SIGN_OF_LIFE_S, self._send_deadline_periodically)
 
-    def _tell(self) -> None:
-        """Give the guardian the new deadline, or have it end the command."""
+    def _update_guardian(self) -> None:
+        """Send the new deadline to the guardian or, if the lease is lost, have the guardian terminate the command."""
         if self._holding.loss:
-            self._lose(self._holding.loss)
+            self._on_lease_lost(self._holding.loss)
         elif self._command is not None:
-            self._command.order(Order.DEADLINE, self._deadline_ms())
+            self._command.send_order(Order.DEADLINE, self._deadline_ms())
 
     def _deadline_ms(self) -> int:
-        """With `resume`, this process may stall as long during an outage as it may at any other time."""
-        now_ms = guardian.now_ms()  # the clock first, so a pause only shortens the time
+        """Return the time at which the guardian terminates the command, which is normally when the lease expires.
+
+        With --resume, the command must survive an outage. So the deadline is always at least two thirds of the TTL
+        away, which is as long as this process may stall when there is no outage.
+        """
+        now_ms = guardian.now_ms()  # the clock is read first, so that a pause here only makes the deadline earlier
         lease = self._holding.lease
         stall_ms = max(PATIENCE_MS, int(lease.ttl * (1 - RENEW_SHARE) * 1_000)) if self.resume else 0
         return now_ms + max(stall_ms, int(lease.remaining * 1_000))

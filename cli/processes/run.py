@@ -190,7 +190,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
 
     @override
     def _forward_signal(self, command: Command, number: int, times: int, *, to_all: bool) -> None:
-        if number in FROM_THE_TERMINAL - self.inherited.unnoticed:
+        if number in FROM_THE_TERMINAL - self.inherited.non_fatal_signals:
             self._was_interrupted = True
             if self._has_exited:  # a shell's background processes ignore Ctrl-C
                 number = signal.SIGTERM
@@ -211,7 +211,7 @@ def _has_terminal() -> bool:
 
 def _report_remaining_process(command: Command) -> None:
     """Print a note that names one process which is still running after the command has exited."""
-    for pid in guardian.descendants():
+    for pid in guardian.list_descendants():
         with suppress(OSError):  # the process has just exited
             if pid != command.guardian.pid:
                 name = os.fsdecode(Path(f"/proc/{pid}/comm").read_bytes()).strip()
@@ -221,7 +221,7 @@ def _report_remaining_process(command: Command) -> None:
 
 def _kill_orphans() -> None:
     """Kill and reap any remaining descendants. There are some only if somebody killed the guardian."""
-    while orphans := guardian.descendants():
+    while orphans := guardian.list_descendants():
         for pid in orphans:
             guardian.send_signal(pid, signal.SIGKILL)
         os.wait()

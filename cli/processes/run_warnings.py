@@ -1,9 +1,10 @@
-"""Says where the TMPDIR of `garbagetruck run` does not serve as /tmp does, or is ignored.
+"""Warns when a command under `garbagetruck run` may fail because its TMPDIR differs from /tmp, or ignores TMPDIR.
 
-The folder is private, its path is longer, and Java does not read the variable.
+There are three causes: other users cannot write to the folder, its path can be too long for a Unix socket, and Java
+does not read the variable.
 
-Each warning needs a sign that it concerns this command, and comes at most once. The command line is read beforehand.
-What that does not show is said once it is seen. Nothing here changes the folder. The methods block.
+A warning is printed at most once, and only if there is evidence that it applies. The command line is checked before the
+start, and the processes while they run. Nothing here changes the folder. The methods block.
 """
 
 import os
@@ -17,98 +18,121 @@ from pathlib import Path
 
 from garbagetruck.cli.output.render import note
 from garbagetruck.cli.processes import guardian
-from garbagetruck.cli.processes.command_lines import programs_in
+from garbagetruck.cli.processes.command_lines import find_programs
 
 SOCKET_BYTES_MAX = 107
-CHROMIUM_BYTES, SSH_BYTES, PYTEST_BYTES, NAME_BYTES = 45, 58, 52, len("/server.sock")
-"""What programs add to TMPDIR for a socket. pytest also adds the user's name, and a test the name of its socket."""
+# How many bytes each program appends to TMPDIR for the path of a socket.
+CHROMIUM_BYTES = 45
+SSH_BYTES = 58
+PYTEST_BYTES = 52
+"""The bytes that pytest's `tmp_path` appends to TMPDIR, not counting the user's name."""
+NAME_BYTES = len("/server.sock")
+"""The typical length of the name that a test gives its socket."""
 TAKE_A_USER = frozenset({"su", "runuser", "gosu", "su-exec"})
 TAKE_A_USER_FLAG = frozenset({"setpriv", "gunicorn", "uwsgi", "celery"})
 USER_FLAGS = frozenset({"-u", "--user", "--uid", "--reuid"})
 NEED_NO_WARNING = frozenset({"chown", "chmod", "setfacl", "-", "-l", "--login", "--reset-env"})
-"""The command opens the folder by itself, or the other user does not get the variable."""
+"""Words which show that a command changes the folder's permissions, or that the other user does not inherit TMPDIR."""
 JAVA_OPTION = "-Djava.io.tmpdir"
 JAVA_VARIABLES = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
 JAVA_REMEDY = (
     r"""sh -c 'export JAVA_TOOL_OPTIONS="$JAVA_TOOL_OPTIONS -Djava.io.tmpdir=\"$TMPDIR\""; exec "$@"' - COMMAND"""
 )
-"""A wrapper that gives TMPDIR to Java, wherever `java` stands in COMMAND. Only a shell within `run` knows TMPDIR."""
+"""A wrapper command that passes TMPDIR to any `java` within COMMAND.
+
+It needs a shell, because the value of TMPDIR is known only inside `garbagetruck run`.
+"""
 
 
 @dataclass
 class Warnings:
+    """The checks for one temporary folder, and a record of which warnings were already printed."""
+
     folder: Path
-    of_sockets: bool = False
-    of_user: bool = False
+    has_warned_about_sockets: bool = False
+    has_warned_about_user: bool = False
 
     def before_start(self, argv: Sequence[str], variables: Mapping[str, str]) -> None:
+        """Print the warnings that follow from the command line and the environment."""
         line = " ".join(argv)
         words = re.split(r"[\s=:;]+", line)
         if any(Path(each).name == "pytest" for each in words) and "--basetemp" not in words:
-            self._check_room(PYTEST_BYTES + len(_name_of(os.geteuid())) + NAME_BYTES, "pytest's tmp_path")
+            self._check_socket_path_length(
+                PYTEST_BYTES + len(_user_name(os.geteuid())) + NAME_BYTES, "pytest's tmp_path"
+            )
         if re.search(r"TMPDIR\S*%C", line):
-            self._check_room(SSH_BYTES, "ssh's ControlPath")
-        self._check_room(CHROMIUM_BYTES, "it")
-        self._check_user(next(_users_named(words), 0))
-        _check_java(argv, variables)
+            self._check_socket_path_length(SSH_BYTES, "ssh's ControlPath")
+        self._check_socket_path_length(CHROMIUM_BYTES, "it")
+        self._check_user_can_write(next(_find_target_users(words), 0))
+        _warn_if_java_ignores_tmpdir(argv, variables)
 
-    def while_running(self) -> None:
-        for pid in guardian.descendants():
-            with suppress(OSError):  # it has just ended
+    def check_running_processes(self) -> None:
+        """Warn if one of the command's processes runs as another user, who cannot write to the folder."""
+        for pid in guardian.list_descendants():
+            with suppress(OSError):  # the process has just exited
                 uid = int(Path(f"/proc/{pid}/status").read_bytes().partition(b"\nUid:")[2].split()[1])
                 if uid and not self._has_dropped_tmpdir(pid):
-                    self._check_user(uid)
+                    self._check_user_can_write(uid)
 
-    def after_failure(self, uid: int) -> None:
-        """`uid`: the user as whom the command has ended."""
-        self._check_user(uid)
+    def check_after_failure(self, uid: int) -> None:
+        """Print warnings that may explain why the command failed.
+
+        `uid` is the user that the command had when it exited.
+        """
+        self._check_user_can_write(uid)
         with suppress(OSError):
             tests = [*self.folder.glob("pytest-of-*/*/*"), *self.folder.glob("pytest-of-*/*/popen-*/*")]
             longest = max((len(bytes(each)) for each in tests if not each.is_symlink()), default=0)
-            self._check_room(longest - len(bytes(self.folder)) + NAME_BYTES, "pytest's tmp_path")
+            self._check_socket_path_length(longest - len(bytes(self.folder)) + NAME_BYTES, "pytest's tmp_path")
 
-    def _check_room(self, added_bytes: int, where: str) -> None:
+    def _check_socket_path_length(self, added_bytes: int, where: str) -> None:
+        """Warn if TMPDIR plus `added_bytes` is too long for the path of a Unix socket."""
         bytes_max = SOCKET_BYTES_MAX - added_bytes
         dir_bytes_max = bytes_max - len(f"/{self.folder.name}")
-        if len(bytes(self.folder)) > bytes_max and not self.of_sockets:
-            self.of_sockets = True
+        if len(bytes(self.folder)) > bytes_max and not self.has_warned_about_sockets:
+            self.has_warned_about_sockets = True
             note(
                 f"Warning: TMPDIR has over {bytes_max} bytes, too many for sockets in {where}; use a shorter --dir, "
                 f"of at most {dir_bytes_max} bytes, such as the root of `garbagetruck worker host --root DIR`"
             )
 
-    def _check_user(self, uid: int) -> None:
-        if os.geteuid() or not uid or self.of_user:  # only root's commands can become somebody else
+    def _check_user_can_write(self, uid: int) -> None:
+        if os.geteuid() or not uid or self.has_warned_about_user:  # only a command started by root can switch users
             return
-        name = _name_of(uid)
+        name = _user_name(uid)
         remedies = []
         with suppress(OSError):  # the command may have removed the folder
-            if (found := self.folder.stat()).st_uid != uid and not found.st_mode & 0o022:
+            found = self.folder.stat()
+            if found.st_uid != uid and not found.st_mode & 0o022:
                 remedies.append(f"""use `garbagetruck run -- sh -c 'chown {name} "$TMPDIR" && exec "$@"' - COMMAND`""")
-            if closed := next((each for each in reversed(self.folder.parents) if not _may_enter(uid, each)), None):
+            if closed := next((each for each in reversed(self.folder.parents) if not _can_user_enter(uid, each)), None):
                 remedies.append(f"use another --dir, because that user cannot enter {closed}")
         if remedies:
-            self.of_user = True
+            self.has_warned_about_user = True
             note(f"Warning: user {name} cannot write to TMPDIR; if it needs to, {', and '.join(remedies)}")
 
     def _has_dropped_tmpdir(self, pid: int) -> bool:
-        """As under sudo. A server that sets its title wipes what /proc shows, and with it PATH."""
-        with suppress(PermissionError):  # in a container, even root may not read it
+        """Return True if the process did not inherit TMPDIR, as happens under sudo.
+
+        A server that sets its process title overwrites the environment that /proc shows. That case is recognized by a
+        missing PATH, and returns False.
+        """
+        with suppress(PermissionError):  # in a container, even root may be unable to read this file
             variables = Path(f"/proc/{pid}/environ").read_bytes()
             return b"PATH=" in variables and bytes(self.folder) not in variables
         return False
 
 
-def _check_java(argv: Sequence[str], variables: Mapping[str, str]) -> None:
+def _warn_if_java_ignores_tmpdir(argv: Sequence[str], variables: Mapping[str, str]) -> None:
     options = [*argv, *(variables.get(name, "") for name in JAVA_VARIABLES)]
     has_option = any(JAVA_OPTION in each for each in options)
-    if not has_option and "java" in programs_in(argv):
+    if not has_option and "java" in find_programs(argv):
         remedy = f"to change that, start your command with `garbagetruck run -- {JAVA_REMEDY}`"
         note(f"Warning: Java ignores TMPDIR, so its temporary files stay in /tmp; {remedy}")
 
 
-def _users_named(words: Sequence[str]) -> Iterator[int]:
-    """The users that a known program in the command line is told to become."""
+def _find_target_users(words: Sequence[str]) -> Iterator[int]:
+    """Yield the id of each user that the command line switches to, through a program such as `su`."""
     seen: set[str] = set()
     for before, word in pairwise(words):
         seen.add(before.rpartition("/")[2])
@@ -119,15 +143,16 @@ def _users_named(words: Sequence[str]) -> Iterator[int]:
                 yield int(word) if word.isdecimal() and before in USER_FLAGS else pwd.getpwnam(word).pw_uid
 
 
-def _name_of(uid: int) -> str:
+def _user_name(uid: int) -> str:
     with suppress(KeyError):
         return pwd.getpwuid(uid).pw_name
     return str(uid)
 
 
-def _may_enter(uid: int, folder: Path) -> bool:
+def _can_user_enter(uid: int, folder: Path) -> bool:
     found = folder.stat()
     groups = []
     with suppress(KeyError):
-        groups = os.getgrouplist(_name_of(uid), pwd.getpwuid(uid).pw_gid)
-    return found.st_uid == uid or bool(found.st_mode & (0o010 if found.st_gid in groups else 0o001))
+        groups = os.getgrouplist(_user_name(uid), pwd.getpwuid(uid).pw_gid)
+    execute_bit = 0o010 if found.st_gid in groups else 0o001
+    return found.st_uid == uid or bool(found.st_mode & execute_bit)

@@ -1,12 +1,13 @@
-"""The second lease of `garbagetruck lease exec --resume`, which gives its resource the silence wait (I18).
+"""The second lease of `garbagetruck lease exec --resume`, which protects the resource during a network outage (I18).
 
-The command's own lease has no session, so it expires when this machine is cut off. The cluster waits only for a
-session that has had a stream. So the same holder takes a second lease in such a session, with the same TTL.
+The command's own lease has no session, so it expires when this machine cannot reach the cluster. The cluster grants the
+*silence wait*, an extra delay before expiry, only to a session that has opened a stream. So the same holder takes a
+second lease, with the same TTL, in such a session.
 
-- It is taken only while the first lease is active, for the same generation, and without a cleanup or a grace.
+- The second lease is acquired only while the first is active, for the same generation, and with no cleanup or grace.
 - The session does not track it, because a session would create the resource again after a restore.
-- It ends after the first lease, or soon after somebody has released that one.
-- If the cluster does not permit it, the command runs without it, and there is one warning.
+- It is released after the first lease, or soon after somebody else has released the first lease.
+- If the cluster refuses it, the command runs without it, and one warning is printed.
 """
 
 import asyncio
@@ -30,107 +31,123 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.session import heartbeat, registration, stream
 
 CHECK_S = 7.0
-"""How often both leases are read. The first one's next renewal may be hours away."""
+"""The interval for polling the state of both leases. The first lease's next renewal may be hours away."""
 CLOSE_IN_OUTAGE_S = 1.0
 """The timeout for ending the second lease if the release of the first lease has just failed."""
 
+# The session's logs are silenced: `Holding` already reports an outage, and the user did not ask for a session.
 for _logger in (heartbeat.logger, registration.logger, stream.logger):
-    _logger.addHandler(logging.NullHandler())  # `Holding` reports an outage, and its user has asked for no session
+    _logger.addHandler(logging.NullHandler())
 
 
 @dataclass
 class SecondLease:
-    """Call `start`, run `watch` while the command runs, and call `close` after the first lease is released."""
+    """An extra lease in a session, which protects the resource while this machine cannot reach the cluster.
+
+    Call `start`, run `watch` while the command runs, and call `close` after the first lease is released.
+    """
 
     first: Holding
     _session: Session | None = None
     _lease_id: str = ""
-    _beside_id: str = ""
-    """The first lease for which the cluster has last granted or refused a second one."""
+    _first_lease_id: str = ""
+    """The id that the first lease had when the cluster last granted or refused a second lease."""
     _has_warned: bool = False
     _is_replaced: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def start(self) -> None:
-        """Take the lease, or warn. Raises during an outage, because this machine may be cut off already."""
-        if self.first.lease.state is not LeaseState.ACTIVE:  # a repeated --request-id names a lease that has ended
+        """Acquire the second lease, or print a warning if it is refused.
+
+        An outage raises an error, because this machine may already be cut off from the cluster.
+        """
+        if self.first.lease.state is not LeaseState.ACTIVE:  # a reused --request-id can return an ended lease
             return
         try:
-            await self._take()
+            await self._acquire_or_warn()
         except (ResourceNotFound, ResourceBeingCleaned) as error:
-            self.first.lose(error.message)
+            self.first.mark_lost(error.message)
 
-    def note_renewal(self) -> None:
-        """Call it after each renewal of the first lease, which may have been replaced."""
-        if self.first.lease.id != self._beside_id:
+    def on_first_lease_change(self) -> None:
+        """Wake `watch` if the first lease has been replaced. Call this after each renewal of the first lease."""
+        if self.first.lease.id != self._first_lease_id:
             self._is_replaced.set()
 
     async def watch(self) -> None:
-        """Keep the second lease in step with the first, until this is cancelled."""
+        """Periodically acquire or release the second lease to match the first, until this task is cancelled."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_S):
                     await self._is_replaced.wait()
             self._is_replaced.clear()
             with suppress(GarbageTruckError):  # the next check tries again
-                await self._check()
+                await self._sync_with_first_lease()
 
     async def close(self) -> None:
-        """Release the lease, and close its session. If that fails, the cluster sees the stream end, or waits."""
+        """Release the second lease, and close its session.
+
+        Failures are ignored. The cluster then ends the lease when it sees the stream close, or after the silence wait.
+        """
         has_answered = self.first.lease.lost.is_given_back or bool(self.first.loss)
+        timeout_s = self.first.timeout_s if has_answered else CLOSE_IN_OUTAGE_S
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.first.timeout_s if has_answered else CLOSE_IN_OUTAGE_S):
+            async with asyncio.timeout(timeout_s):
                 await self._close_session()
 
-    async def _check(self) -> None:
-        was_refused = self._session is None and self._beside_id == self.first.lease.id
+    async def _sync_with_first_lease(self) -> None:
+        was_refused = self._session is None and self._first_lease_id == self.first.lease.id
         if was_refused:  # a retry would take the quota's next free place from another command
             return
-        has_second = await self._state_of(self._lease_id) is LeaseState.ACTIVE
+        has_second = await self._fetch_lease_state(self._lease_id) is LeaseState.ACTIVE
         first_id = self.first.lease.id
-        first_state = await self._state_of(first_id)  # last, because an operator may release both at once
+        # The first lease is read last, because an operator may release both leases between the two reads.
+        first_state = await self._fetch_lease_state(first_id)
         if first_state is LeaseState.RELEASED:
             await self._close_session()
-            self._beside_id = first_id
+            self._first_lease_id = first_id
         elif has_second:
-            self._beside_id = first_id
+            self._first_lease_id = first_id
         elif first_state is LeaseState.ACTIVE and not self.first.loss:
-            await self._take()
+            await self._acquire_or_warn()
 
-    async def _state_of(self, lease_id: str) -> LeaseState | None:
-        """The lease's state, or None if the cluster does not know it."""
+    async def _fetch_lease_state(self, lease_id: str) -> LeaseState | None:
+        """Fetch a lease's state. Return None if the id is empty, or if the cluster does not know the lease."""
         if lease_id:
             with suppress(LeaseNotFound):
                 return (await self.first.truck.get_lease(lease_id)).state
         return None
 
-    async def _take(self) -> None:
-        """Take the lease, or warn. Raises only during an outage, and if the resource is gone."""
+    async def _acquire_or_warn(self) -> None:
+        """Acquire the second lease, or print a warning. Raise only during an outage, or if the resource is gone."""
         first_id = self.first.lease.id
-        self._lease_id = self._beside_id = ""
+        self._lease_id = ""
+        self._first_lease_id = ""
         try:
             problem = await self._acquire()
         except (ResourceNotFound, ResourceBeingCleaned):
             raise
         except Refused as error:
             await self._close_session()
-            self._beside_id = first_id
+            self._first_lease_id = first_id
             problem = f"a second lease, which prevents that, was refused: {error.message}"
         except GarbageTruckError as error:
             if is_outage(error):
                 raise
             problem = f"a second lease, which prevents that, is not granted yet: {error.message}"
         else:
-            self._beside_id = first_id
+            self._first_lease_id = first_id
         if problem and not self._has_warned:
             self._has_warned = True
             risk = f"{self.first.lease.resource} can be cleaned while the command runs"
             note(f"Warning: if this machine is cut off for the TTL and the grace, {risk}; {problem}")
 
     async def _acquire(self) -> str:
-        """Acquire the lease. Returns why the cluster will not wait for it, or "" if it will."""
+        """Acquire the second lease, retrying once in a new session if the old session has ended.
+
+        Return the reason why the lease will not get the silence wait, or "" if it will.
+        """
         try:
             return await self._acquire_in_session()
-        except (SessionEnded, SessionNotFound):  # its heartbeat has not noticed that yet
+        except (SessionEnded, SessionNotFound):  # the session ended before its heartbeat noticed
             await self._close_session()
             return await self._acquire_in_session()
 
@@ -154,11 +171,11 @@ class SecondLease:
         return problem
 
     async def _close_session(self) -> None:
-        if self._lease_id:  # the close alone would leave the resource live until the next sweep
+        if self._lease_id:  # closing the session alone would leave the resource live until the next sweep
             with suppress(GarbageTruckError):
                 await self.first.truck.release(self._lease_id)
             self._lease_id = ""
         if self._session is not None:
-            with suppress(GarbageTruckError):  # it was lost, or it expires
+            with suppress(GarbageTruckError):  # the session was already lost, or will expire by itself
                 await self._session.close()
             self._session = None

@@ -82,8 +82,9 @@ class TicketCommand(ExecCommand[Lease | None]):
         return await self._run_command(lease, NO_DEADLINE_MS)
 
     async def _keep(self) -> int:
-        """Make the file or folder permanent, and return the exit code. During an outage, wait until a stop signal
-        arrives.
+        """Make the file or folder permanent, and return the exit code.
+
+        During an outage, wait until a stop signal arrives.
         """
         loop = asyncio.get_running_loop()
         stop_requests = self._stop_requests

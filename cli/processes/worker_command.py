@@ -1,9 +1,9 @@
 """Runs the command of `garbagetruck worker NAME -- COMMAND` for one cleanup.
 
-- A task reaches the command in variables only, so a path stays text.
-- No process of the command outlives the task's deadline: its `guardian` sees to that, also if the worker is frozen.
-- An exit code counts only once all processes of the command have ended by themselves. What was left in the background
-  may still be deleting, or may not have begun.
+- The task is passed in environment variables only, so a path is never interpreted as an option or as shell syntax.
+- No process of the command outlives the task's deadline. The guardian enforces that, even if the worker is frozen.
+- The exit code is accepted only after all of the command's processes have exited by themselves. A background process
+  may still be deleting, or may not have started to.
 """
 
 import asyncio
@@ -21,22 +21,29 @@ from pathlib import Path
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.processes import guardian
-from garbagetruck.cli.processes.guarded import Command, started, without_credentials
+from garbagetruck.cli.processes.guarded import Command, start_guardian, without_credentials
 from garbagetruck.cli.processes.guardian import PIPE_BYTES_MAX, GuardianReport, Order
 from garbagetruck.client import Task
 
 STDERR = 2
 TAIL_BYTES_MAX = 360
-"""With what is said before it, this fits into the 512 characters of a reason."""
+"""How much of the end of the command's stderr is reported. With its prefix, it fits a reason's 512 characters."""
 REMOVED = re.compile(rb"^CLEANUP_REMOVED_BYTES= *(\d+)$", re.MULTILINE)
-"""The line of standard error with which a command tells a size. The last one counts."""
+"""Matches the line on stderr with which a command reports how many bytes it deleted. The last such line is used."""
 MARGIN_MS_MAX = 1_000
 MARGIN_SHARE = 0.05
-"""SIGKILL comes one margin before the deadline, which leaves time to answer. By default SIGTERM comes one earlier."""
+"""The safety margin, as a fraction of the task's remaining time, up to `MARGIN_MS_MAX`.
+
+SIGKILL is sent one margin before the deadline, which leaves time to respond. By default, SIGTERM is sent one margin
+before SIGKILL.
+"""
 
 
 class CommandExit(IntEnum):
-    """The exit codes that are no failure. Those from 196 lie above 128 + any signal, and below systemd's."""
+    """The exit codes with which a cleanup command reports an outcome other than failure.
+
+    The codes from 196 are above 128 plus any signal number, and below the codes that systemd uses.
+    """
 
     DELETED = 0
     ALREADY_GONE = 196
@@ -46,18 +53,19 @@ class CommandExit(IntEnum):
 
 
 @dataclass(slots=True)
-class _End:
+class _CommandResult:
     """How a command ended."""
 
     pid: int | None = None
     returncode: int | None = None
     problem: str = ""
-    """Why the code does not count."""
+    """The reason why the task failed regardless of the exit code, such as a timeout. Empty if there is none."""
 
 
 def find_program(name: str) -> str:
-    """The absolute path of a program, since it may run in another folder."""
-    if (found := shutil.which(name)) is not None:
+    """Return a program's absolute path, which is needed because it may be run from another working directory."""
+    found = shutil.which(name)
+    if found is not None:
         return str(Path(found).absolute())
     if "/" in name:
         problem = "is not an executable file; use chmod +x" if Path(name).exists() else "does not exist; check the path"
@@ -70,18 +78,26 @@ def find_program(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CommandCleaner:
-    """The function of a worker that runs `argv`. With a `root`, it runs there."""
+    """Carries out a worker's cleanup tasks by running `argv`.
+
+    If `root` is set, it is the command's working directory.
+    """
 
     handler: str
     argv: Sequence[str]
     root: str | None
     kill_after_ms: int | None = None
-    """From SIGTERM to SIGKILL. None: a margin at the deadline, and no time at all if the worker is stopped or dies."""
+    """The delay between SIGTERM and SIGKILL.
+
+    If None, the delay is the safety margin at a deadline, and there is no delay when the worker is stopped or dies.
+    """
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set it to end the running commands. Their tasks fail, and so need not wait for their deadlines."""
+    """An event that terminates the running commands when it is set. Their tasks then fail before their deadlines."""
 
     async def clean(self, task: Task) -> None:
-        now_ms, remaining_ms = guardian.now_ms(), int(task.remaining * 1_000)  # in this order, a pause only shortens
+        # The clock is read first, so that a pause between these two lines only makes the deadline earlier.
+        now_ms = guardian.now_ms()
+        remaining_ms = int(task.remaining * 1_000)
         margin_ms = min(MARGIN_MS_MAX, int(remaining_ms * MARGIN_SHARE))
         kill_after_ms = margin_ms if self.kill_after_ms is None else self.kill_after_ms
         allowed_ms = remaining_ms - margin_ms - kill_after_ms
@@ -89,24 +105,24 @@ class CommandCleaner:
             problem = f"--kill-after leaves the command nothing of the attempt's {format_remaining(remaining_ms)}"
             task.failed(f"{problem}; raise the handler's attempt_timeout", untouched=True)
             return
-        end = _End()
+        end = _CommandResult()
         with _stderr_pipe() as (reading, stderr, tail):
             try:
-                async with started(
+                async with start_guardian(
                     lambda line: guardian.command_line(line, now_ms + allowed_ms, 0, kill_after_ms, self.argv),
-                    self._environment(task, allowed_ms),
+                    self._task_environment(task, allowed_ms),
                     in_foreground=False,
                     pass_fds=[reading] if self.kill_after_ms else [],
                     cwd=self.root,
                     stdin=subprocess.DEVNULL,
-                    stdout=STDERR,  # our standard output is data
+                    stdout=STDERR,  # the worker's stdout is reserved for its own results
                     stderr=stderr,
                 ) as command:
                     if self.kill_after_ms:
-                        command.order(Order.LINGER, reading)
-                    stopper = asyncio.create_task(self._stop_when_told(command, end))
+                        command.send_order(Order.LINGER, reading)
+                    stopper = asyncio.create_task(self._stop_on_shutdown(command, end))
                     try:
-                        await _follow(command, end)
+                        await _wait_for_command(command, end)
                     finally:
                         stopper.cancel()
             except OSError as error:
@@ -114,14 +130,14 @@ class CommandCleaner:
                 return
         if sizes := REMOVED.findall(tail):
             task.removed(int(sizes[-1]))
-        _answer(task, end, " ".join(tail.decode(errors="ignore").split()))
+        _set_task_outcome(task, end, " ".join(tail.decode(errors="ignore").split()))
 
-    async def _stop_when_told(self, command: Command, end: _End) -> None:
+    async def _stop_on_shutdown(self, command: Command, end: _CommandResult) -> None:
         await self.stopping.wait()
         end.problem = "the worker was stopped"
-        command.order(Order.END if self.kill_after_ms else Order.ABORT)
+        command.send_order(Order.END if self.kill_after_ms else Order.ABORT)
 
-    def _environment(self, task: Task, allowed_ms: int) -> dict[str, str]:
+    def _task_environment(self, task: Task, allowed_ms: int) -> dict[str, str]:
         facts = {
             "PATH": task.path,
             "HANDLER": self.handler,
@@ -133,13 +149,18 @@ class CommandCleaner:
             "ATTEMPT": task.attempt,
             "REMAINING_MS": allowed_ms,
         }
-        # UTF-8, whatever the locale.
+        # The values are passed as UTF-8, regardless of the locale.
         variables = {f"CLEANUP_{name}": os.fsdecode(str(value).encode()) for name, value in facts.items()}
-        return without_credentials() | variables | ({"CLEANUP_ROOT": self.root, "PWD": self.root} if self.root else {})
+        if self.root:
+            variables |= {"CLEANUP_ROOT": self.root, "PWD": self.root}
+        return without_credentials() | variables
 
 
-async def _follow(command: Command, end: _End) -> None:
-    """Wait until no process of the command is left. Raises `OSError` if it could not be started."""
+async def _wait_for_command(command: Command, end: _CommandResult) -> None:
+    """Record the guardian's reports in `end`, until all of the command's processes have exited.
+
+    Raise `OSError` if the command could not be started.
+    """
     while report := await command.next_report():
         match report:
             case GuardianReport.STARTED, pid:
@@ -149,7 +170,7 @@ async def _follow(command: Command, end: _End) -> None:
             case GuardianReport.EXITED, returncode:
                 end.returncode = returncode
                 if returncode not in set(CommandExit):
-                    command.order(Order.END)
+                    command.send_order(Order.END)
             case GuardianReport.OVERDUE, _ if end.returncode is None:
                 end.problem = "the command ran out of time; raise the handler's attempt_timeout"
             case GuardianReport.OVERDUE, _ if end.returncode in set(CommandExit):
@@ -157,46 +178,52 @@ async def _follow(command: Command, end: _End) -> None:
     if await command.guardian.wait() != 0:
         end.problem = "the command's guardian process was killed"
         if end.pid is not None:
-            guardian.send(-end.pid, signal.SIGKILL)
+            guardian.send_signal(-end.pid, signal.SIGKILL)
 
 
-def _answer(task: Task, end: _End, said: str) -> None:
-    match None if end.problem else end.returncode:
+def _set_task_outcome(task: Task, end: _CommandResult, stderr_tail: str) -> None:
+    """Set the task's outcome from the command's exit code. `stderr_tail` is the end of the command's stderr."""
+    accepted_code = None if end.problem else end.returncode
+    match accepted_code:
         case CommandExit.DELETED:
             pass
         case CommandExit.ALREADY_GONE:
             task.already_gone()
         case CommandExit.ACCEPTED:
-            task.accepted(said)
+            task.accepted(stderr_tail)
         case CommandExit.NOT_YET:
-            task.not_yet(said or "the command says so")
+            task.not_yet(stderr_tail or "the command says so")
         case CommandExit.KEEP:
-            task.keep(said or "the command says so")
+            task.keep(stderr_tail or "the command says so")
         case _:
             code = end.returncode or 0
-            problem = end.problem or f"the command {f'exited with {code}' if code > 0 else f'got signal {-code}'}"
-            task.failed(f"{problem}: {said}" if said else problem)
+            ending = f"exited with {code}" if code > 0 else f"got signal {-code}"
+            problem = end.problem or f"the command {ending}"
+            task.failed(f"{problem}: {stderr_tail}" if stderr_tail else problem)
 
 
 @contextmanager
 def _stderr_pipe() -> Iterator[tuple[int, int, bytearray]]:
-    """Both ends of a pipe whose input is copied to our standard error. Afterwards the array holds the end of it."""
+    """Create a pipe that is forwarded to this process's stderr.
+
+    Yield its read end, its write end, and a buffer that holds the last bytes written once the block has ended.
+    """
     loop = asyncio.get_running_loop()
     tail = bytearray()
     ours, theirs = os.pipe()
 
-    def copy() -> None:
-        with suppress(OSError):  # the pipe is empty, or our standard error is gone
+    def forward_output() -> None:
+        with suppress(OSError):  # the pipe is empty, or this process's stderr is closed
             written = os.read(ours, PIPE_BYTES_MAX)
             tail[:] = (tail + written)[-TAIL_BYTES_MAX:]
             os.write(STDERR, written)
 
     os.set_blocking(ours, False)
-    loop.add_reader(ours, copy)
+    loop.add_reader(ours, forward_output)
     try:
         yield ours, theirs, tail
     finally:
         loop.remove_reader(ours)
-        copy()
+        forward_output()
         os.close(ours)
         os.close(theirs)

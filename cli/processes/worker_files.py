@@ -1,4 +1,4 @@
-"""Runs the nodes' `file` handler on a worker's root, with all its fences."""
+"""Runs the same `file` handler that nodes use inside a worker, on the worker's root and with all its safety checks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -37,19 +37,23 @@ from garbagetruck.v1.worker_pb2 import TASK_OUTCOME_DONE, TaskAnswer
 
 
 class FileCleaner:
-    """The two functions of a worker that removes files and folders."""
+    """Adapts the `file` handler to a worker's two callbacks, `observe` and `clean`."""
 
     def __init__(self, handler: FileHandler) -> None:
         self._handler = handler
 
     async def observe(self, task: Task) -> str | None:
+        """Inspect the task's path without changing it, and return its identity.
+
+        If the cleanup must wait or cannot succeed, record that in the task and return None.
+        """
         parameters = {"path": task.path}
         try:
-            return await self._handler.observe(
-                parameters if task.quiet_ms is None else Doubted(parameters, task.quiet_ms, task.orphaned_for_ms)
-            )
+            if task.quiet_ms is None:
+                return await self._handler.observe(parameters)
+            return await self._handler.observe(Doubted(parameters, task.quiet_ms, task.orphaned_for_ms))
         except NotYet as answer:
-            _put_off(task, answer)
+            _postpone_task(task, answer)
         except InvalidParametersError as error:
             task.failed(str(error), retry=False, of_target=True)
         except ObservationError as error:
@@ -57,6 +61,7 @@ class FileCleaner:
         return None
 
     async def clean(self, task: Task) -> None:
+        """Delete the task's path with the `file` handler, and record the outcome in the task."""
         parameters = {"path": task.path}
         ended = asyncio.Event()
         call = CleanupCall(
@@ -77,35 +82,39 @@ class FileCleaner:
             within_kept=task.within_kept and self._handler.canonical_target({"path": task.within_kept}),
         )
         try:
-            _answer(task, await self._handler.clean(call))
+            _set_task_outcome(task, await self._handler.clean(call))
         except Keep as keep:
             task.keep(str(keep))
         finally:
-            ended.set()  # a cancellation does not stop the thread
+            ended.set()  # this stops the handler's thread, which cancelling the coroutine does not do
 
 
-def observe_uses(root: HostRoot, task: Task) -> str:
-    """For a worker with a command, which may delete what the handler would refuse. Only a use holds that back."""
+def postpone_if_in_use(root: HostRoot, task: Task) -> str:
+    """Postpone the task if its path seems to be in use. This is the observe step of a worker that runs a command.
+
+    Other errors are ignored, because the command may be able to delete what the `file` handler would refuse.
+    """
     try:
         if task.quiet_ms is not None:
             with suppress(OSError, InvalidParametersError, ForbiddenError, RootChangedError):
-                place, status = locate({"path": task.path}, [Root("", root.real, root.real)]), Path(root.real).stat()
+                place = locate({"path": task.path}, [Root("", root.real, root.real)])
+                status = Path(root.real).stat()
                 with Batch(Folders(place.root, (status.st_dev, status.st_ino))) as batch:
                     require_unused(batch, place, status.st_dev, root.ID_NAME, task.quiet_ms)
                     if task.orphaned_for_ms:
                         require_no_late_writer(batch, place, status.st_dev, task.orphaned_for_ms / 1_000)
     except NotYet as answer:
-        _put_off(task, answer)
+        _postpone_task(task, answer)
     return NOT_OBSERVED
 
 
-def _put_off(task: Task, answer: NotYet) -> None:
+def _postpone_task(task: Task, answer: NotYet) -> None:
     task.not_yet(str(answer), answer.again_in_s or 0)
     assert task.answer is not None, "it was just recorded"
     task.answer.is_locked = isinstance(answer, Locked)
 
 
-def _answer(task: Task, result: CleanupResult) -> None:
+def _set_task_outcome(task: Task, result: CleanupResult) -> None:
     if result.removed_bytes is not None:
         task.removed(result.removed_bytes)
     if result.verdict is Verdict.ALREADY_GONE:
@@ -120,22 +129,28 @@ def _answer(task: Task, result: CleanupResult) -> None:
         task.failed(result.error, retry=result.retryable, of_target=result.of_target, untouched=result.untouched)
 
 
-def root_check(root: HostRoot) -> Callable[[], Awaitable[HostError | None]]:
-    """Return a function that verifies the root. Cleanups that end together share one reading of its id."""
+def make_root_checker(root: HostRoot) -> Callable[[], Awaitable[HostError | None]]:
+    """Return an async function that verifies the root's host id, and returns the error if there is one.
 
-    def problem() -> HostError | None:
+    Concurrent calls share one read of the id.
+    """
+
+    def verify_root() -> HostError | None:
         try:
             root.verify()
         except HostError as error:
             return error
         return None
 
-    checks = GatheredCalls(asyncio.to_thread, lambda: nullcontext(problem()))
+    checks = GatheredCalls(asyncio.to_thread, lambda: nullcontext(verify_root()))
     return partial(checks, lambda found: found)
 
 
-def _note_purges(_logger: object, _level: str, event: EventDict) -> str:
-    """The handler's other log lines are dropped: the worker reports a changed root itself."""
+def _print_trash_events(_logger: object, _level: str, event: EventDict) -> str:
+    """Print the `file` handler's log events about the trash. This is a structlog processor.
+
+    All other events are dropped, because the worker reports a changed root itself.
+    """
     if event["event"] == PURGE_FAILED:
         note(f"the trash cannot be purged: {event['problem']}")
     elif event["event"] == PURGED_EARLY:
@@ -147,8 +162,11 @@ def _note_purges(_logger: object, _level: str, event: EventDict) -> str:
 
 @asynccontextmanager
 async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0, floor: str = "") -> AsyncIterator[FileCleaner]:
-    """Raises `HostError` if files cannot be removed safely in this root."""
-    structlog.configure(processors=[_note_purges], logger_factory=structlog.ReturnLoggerFactory())
+    """Start a `file` handler on the root, and yield a `FileCleaner` for it.
+
+    Raise `HostError` if files cannot be deleted safely in this root.
+    """
+    structlog.configure(processors=[_print_trash_events], logger_factory=structlog.ReturnLoggerFactory())
     options = {"roots": [root.real], "directories": True, "trash": format_duration(trash_ms), "free_space_min": floor}
     handler = file_handlers(asyncio.to_thread, root)(options, name)
     try:

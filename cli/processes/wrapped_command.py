@@ -1,14 +1,15 @@
-"""What `lease exec` and `run` share: a command that runs under a `guardian` while a lease is held.
+"""The base class for `lease exec` and `run`, which run a command under a guardian process while holding a lease.
 
-- The command starts only after the lease is acknowledged, with the ignored and blocked signals of our caller.
-- From the first acquire on, every signal either reaches the command once or prevents its start.
-- After a loss, every process of the command is ended.
+- The command starts only after the lease is granted. It inherits the ignored and blocked signals of our caller.
+- From the first acquire onwards, every signal either reaches the command once or prevents its start.
+- If the lease is lost, all of the command's processes are terminated.
 
-In the foreground of a terminal the command stays in our process group. Otherwise it leads its own group and signals go
-to that group, so `sh -c "a; b"` does not leave `a` behind.
+In the foreground of a terminal, the command stays in our process group. Otherwise it gets its own group, and signals
+are sent to that group, so that `sh -c "a; b"` does not leave `a` running.
 
-A signal does not say who else got it. So each of our processes counts its copies for a moment, and the guardian's
-copies show that the command has got it, too. If in doubt, a signal is passed on: twice is better than never.
+A process cannot tell who else received a signal. So each of our processes counts its copies of the signal for a short
+time. If the guardian received a copy, then so did the command, and the signal is not forwarded. In case of doubt it is
+forwarded, because delivering it twice is better than never.
 """
 
 import asyncio
@@ -28,24 +29,24 @@ from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARI
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import note
 from garbagetruck.cli.processes import guardian
-from garbagetruck.cli.processes.guarded import Command, started, without_credentials
+from garbagetruck.cli.processes.guarded import Command, start_guardian, without_credentials
 from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, SIGNAL_BASE, GuardianReport, Order
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.lease import NOT_RENEWED
 
 LeaseT = TypeVar("LeaseT", bound=Lease | None)
-"""`run --fallback` may have no lease."""
+"""The type of the command's lease. It includes None where there may be no lease, as with `run --fallback`."""
 
 SAME_SIGNAL_S = 0.2
-"""Copies of a signal that reach different processes within this time are one signal. It is passed on afterwards."""
+"""Copies of a signal that reach different processes within this time count as one. Forwarding waits this long."""
 IGNORED_BY_PYTHON = frozenset({signal.SIGPIPE, signal.SIGXFSZ})
-"""Python ignores these from its start, so nobody can tell what the caller had chosen."""
+"""The signals that Python ignores at startup, which hides whether our caller had ignored them."""
 HARMLESS = frozenset({signal.SIGWINCH, signal.SIGURG})
 NO_DEADLINE_MS = 1 << 62
 
 
 class Receiver(Enum):
-    """Who got a copy of a signal."""
+    """The process or group of processes that received a copy of a signal."""
 
     THIS_PROCESS = auto()
     PARENT = auto()
@@ -55,28 +56,31 @@ class Receiver(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SignalState:
-    """What a command inherits of signals."""
+    """The ignored and blocked signals, which a command inherits."""
 
     ignored: frozenset[int]
     blocked: frozenset[int]
 
     @classmethod
-    def take(cls) -> Self:
-        """Read this process's state, and stop ignoring SIGCHLD, which would discard the exit codes of children."""
+    def capture(cls) -> Self:
+        """Capture this process's signal state.
+
+        Also stop ignoring SIGCHLD, since that would discard children's exit codes.
+        """
         ignored = {each for each in signal.valid_signals() if signal.getsignal(each) is signal.SIG_IGN}
         if signal.SIGCHLD in ignored:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         return cls(frozenset(ignored - IGNORED_BY_PYTHON), frozenset(signal.pthread_sigmask(signal.SIG_BLOCK, ())))
 
     @property
-    def unnoticed(self) -> frozenset[int]:
-        """The signals that would not have ended the command at its start."""
+    def non_fatal_signals(self) -> frozenset[int]:
+        """The signals that would not terminate the command at its start: the ignored, blocked and harmless ones."""
         return self.ignored | self.blocked | HARMLESS
 
 
 @dataclass
 class WrappedCommand(ABC, Generic[LeaseT]):
-    """One command under one lease. For the main thread, where signals arrive; `run` is called once."""
+    """Runs one command while holding one lease. Call `run` once, in the main thread, as it installs signal handlers."""
 
     truck: Truck
     invocation: Invocation
@@ -84,15 +88,17 @@ class WrappedCommand(ABC, Generic[LeaseT]):
     kill_after_s: float = 5.0
     pass_credentials: bool = False
     _: KW_ONLY
-    inherited: SignalState = field(default_factory=SignalState.take)
+    inherited: SignalState = field(default_factory=SignalState.capture)
     variables: Mapping[str, str] = field(default_factory=os.environ.copy)
     pass_fds: Sequence[int] = ()
 
     def __post_init__(self) -> None:
         self._in_foreground = _is_in_foreground()
         self._command: Command | None = None
-        self._resource = self._loss = ""
-        self._stop_requests = self._exit_uid = 0
+        self._resource = ""
+        self._loss = ""
+        self._stop_requests = 0
+        self._exit_uid = 0
         self._first_signal: asyncio.Future[int] = asyncio.Future()
         self._copies: defaultdict[int, Counter[Receiver]] = defaultdict(Counter)
 
@@ -108,7 +114,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
             either: set[asyncio.Future[Any]] = {acquiring, self._first_signal}
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             if acquiring.done():
-                return await self._run_under(acquiring.result())
+                return await self._run_holding_lease(acquiring.result())
             acquiring.cancel()
             await asyncio.wait({acquiring})
             received = self._first_signal.result()
@@ -121,18 +127,22 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                 loop.remove_signal_handler(number)
 
     @abstractmethod
-    async def _run_under(self, lease: LeaseT) -> int:
-        """Hold the lease during `_run_command`, and release it."""
+    async def _run_holding_lease(self, lease: LeaseT) -> int:
+        """Call `_run_command` while keeping the lease alive, release the lease, and return the exit code."""
 
     @abstractmethod
-    def _own_variables(self, lease: LeaseT) -> dict[str, str]: ...
+    def _extra_environment(self, lease: LeaseT) -> dict[str, str]:
+        """Return the environment variables that tell the command about its lease or folder."""
 
     @abstractmethod
     def _on_exit(self, command: Command, returncode: int) -> None:
-        """Decide what becomes of the command's other processes."""
+        """Handle the command's exit, by deciding what happens to its remaining processes."""
 
-    def _environment(self) -> dict[str, str]:
-        """The variables of guardian and command. Programs log theirs, so they get credentials only on request."""
+    def _base_environment(self) -> dict[str, str]:
+        """Return the environment for the guardian and the command.
+
+        Credentials are included only with `pass_credentials`, because programs often log their environment.
+        """
         files = {f"{ENV_PREFIX}_{name.upper()}": getattr(self.invocation, name) for name in CREDENTIALS}
         variables = without_credentials(self.variables)
         if self.pass_credentials and not self.invocation.token_file and TOKEN_VARIABLE in os.environ:
@@ -153,14 +163,14 @@ class WrappedCommand(ABC, Generic[LeaseT]):
         times = (deadline_ms, patience_ms, round(self.kill_after_s * 1_000))
         signals = (self.inherited.ignored, self.inherited.blocked)
         try:
-            async with started(
+            async with start_guardian(
                 lambda line: guardian.command_line(line, *times, self.argv, *signals),
-                self._environment() | self._own_variables(lease),
+                self._base_environment() | self._extra_environment(lease),
                 in_foreground=self._in_foreground,
                 pass_fds=self.pass_fds,
             ) as command:
                 self._on_start(command)
-                code = await self._follow(command, is_patient=bool(patience_ms))
+                code = await self._wait_for_command(command, is_patient=bool(patience_ms))
         except OSError as error:
             sequel = "" if lease is None else "; the lease is released"
             note(f"Error: {self.argv[0]} cannot be started: {error.strerror}{sequel}")
@@ -172,12 +182,13 @@ class WrappedCommand(ABC, Generic[LeaseT]):
             return Exit.PRECONDITION
         return code
 
-    async def _follow(self, command: Command, *, is_patient: bool) -> int:
+    async def _wait_for_command(self, command: Command, *, is_patient: bool) -> int:
         """Wait until the guardian has exited, and return the command's exit code in a shell's convention.
 
         Raises `OSError` if the command could not be started.
         """
-        pid = returncode = None
+        pid = None
+        returncode = None
         while report := await command.next_report():
             match report:
                 case GuardianReport.STARTED, number:
@@ -190,58 +201,71 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                     returncode = number
                     self._on_exit(command, number)
                 case GuardianReport.OVERDUE, _:
-                    self._lose(f"{NOT_RENEWED}, and this process was stopped" if is_patient else NOT_RENEWED)
+                    self._on_lease_lost(f"{NOT_RENEWED}, and this process was stopped" if is_patient else NOT_RENEWED)
                 case GuardianReport.KILLED, _:
                     note("it did not end; SIGKILL")
                 case GuardianReport.SENT_TO_ALL, number:
-                    self._count_copy(number, Receiver.ALL)
+                    self._count_signal_copy(number, Receiver.ALL)
                 case GuardianReport.SENT_TO_JOB, number:
-                    self._count_copy(number, Receiver.JOB)
+                    self._count_signal_copy(number, Receiver.JOB)
         if returncode is None and pid is not None:  # somebody killed the guardian
-            guardian.send(pid if self._in_foreground else -pid, signal.SIGKILL)
-        return guardian.shell_code(await command.guardian.wait() if returncode is None else returncode)
+            guardian.send_signal(pid if self._in_foreground else -pid, signal.SIGKILL)
+        if returncode is None:
+            returncode = await command.guardian.wait()
+        return guardian.shell_exit_code(returncode)
 
     def _on_start(self, command: Command) -> None:
         self._command = command
         if self._first_signal.done():
-            command.order(Order.SIGNAL, self._first_signal.result())
+            command.send_order(Order.SIGNAL, self._first_signal.result())
 
     def _watch_for_loss(self, lease: Lease) -> None:
-        """End the command once a block's lease is lost."""
-        self._watching = asyncio.create_task(lease.lost.wait())  # it ends with the loop
-        self._watching.add_done_callback(lambda _: self._lose(lease.lost.reason))
+        """Terminate the command when this lease, which belongs to a `with` block, is lost."""
+        self._watching = asyncio.create_task(lease.lost.wait())  # the task is cancelled when the event loop ends
+        self._watching.add_done_callback(lambda _: self._on_lease_lost(lease.lost.reason))
 
-    def _lose(self, reason: str) -> None:
-        """End every process of a running command. The first reason is kept."""
+    def _on_lease_lost(self, reason: str) -> None:
+        """Record why the lease was lost, and terminate all of the running command's processes.
+
+        Later calls do nothing.
+        """
         if self._command is not None and not self._loss:
             self._loss = reason
-            self._command.order(Order.END)
+            self._command.send_order(Order.END)
             delay = format_duration(round(self.kill_after_s * 1_000))
             note(f"the lease on {self._resource} is lost: {reason}; SIGTERM, and SIGKILL after {delay}")
 
     def _on_signal(self, number: int, receiver: Receiver) -> None:
-        if number not in self.inherited.unnoticed:
-            self._stop_requests += number in guardian.STOP_REQUESTS
+        if number not in self.inherited.non_fatal_signals:
+            if number in guardian.STOP_REQUESTS:
+                self._stop_requests += 1
             if not self._first_signal.done():
                 self._first_signal.set_result(number)
-        self._count_copy(number, receiver)
+        self._count_signal_copy(number, receiver)
 
-    def _count_copy(self, number: int, receiver: Receiver) -> None:
+    def _count_signal_copy(self, number: int, receiver: Receiver) -> None:
+        """Count one copy of a signal. The first copy starts a timer, after which the signal is forwarded if needed."""
         if self._command is not None:
             if number not in self._copies:
-                asyncio.get_running_loop().call_later(SAME_SIGNAL_S, self._compare_copies, self._command, number)
+                asyncio.get_running_loop().call_later(
+                    SAME_SIGNAL_S, self._forward_missed_signals, self._command, number
+                )
             self._copies[number][receiver] += 1
 
-    def _compare_copies(self, command: Command, number: int) -> None:
+    def _forward_missed_signals(self, command: Command, number: int) -> None:
         copies = self._copies.pop(number)
         if sent := max(copies[Receiver.THIS_PROCESS], copies[Receiver.PARENT]):
             arrived = max(copies[Receiver.ALL], copies[Receiver.JOB])
-            self._pass_on(command, number, sent - arrived, to_all=copies[Receiver.ALL] >= sent)
+            self._forward_signal(command, number, sent - arrived, to_all=copies[Receiver.ALL] >= sent)
 
-    def _pass_on(self, command: Command, number: int, times: int, *, to_all: bool) -> None:  # noqa: ARG002  # for `run`
-        """`times`: how often the command has missed the signal. `to_all`: its other processes have got it, too."""
+    def _forward_signal(self, command: Command, number: int, times: int, *, to_all: bool) -> None:  # noqa: ARG002  # for `run`
+        """Send a signal to the command `times` times, once for each copy that it did not receive directly.
+
+        `to_all` is True if the signal was sent to every process, so that the command's other processes also received
+        it.
+        """
         for _ in range(times):
-            command.order(Order.SIGNAL, number)
+            command.send_order(Order.SIGNAL, number)
 
 
 def _is_in_foreground() -> bool:
