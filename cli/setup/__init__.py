@@ -1,1 +1,1 @@
-"""The work behind `garbagetruck init`: the operator's folder, with the files for machines or for a Helm release."""
+"""Implements `garbagetruck init`, which generates a folder of deployment files for machines or for a Helm release."""

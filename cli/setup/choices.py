@@ -1,6 +1,6 @@
-"""Turns the options of `init` into the tables of cluster.toml and grants.toml. Everything is pure.
+"""Turns the options of `init` into the text of cluster.toml and grants.toml. It does no I/O.
 
-Both files belong to the operator once they exist. So a later run only appends the tables that an option asks for.
+The operator may edit both files once they exist, so a later run only appends the tables that a new option needs.
 """
 
 import hashlib
@@ -22,7 +22,10 @@ SCRATCH = "scratch"
 _HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)*", re.ASCII)
 
 ADMIN_LINES = {"holders": 'holders = ["admin", "admin-*", "undo"]', "cleanups": 'cleanups = ["*"]'}
-"""What undoing and erasing need. With every holder name, the admin would release others' leases as its own."""
+"""The lines of the admin's grant that are needed to undo a mistake, and to erase a kept file.
+
+`holders` is deliberately not `*`. With that, the admin would release other programs' leases as if they were its own.
+"""
 
 _CLUSTER = """\
 # The settings of all nodes: see `garbagetruck docs configuration`. After a change, run the script `send`.
@@ -97,12 +100,12 @@ cleanups = {cleanups}
 
 
 def hosts_of(given: Iterable[str]) -> list[str]:
-    """The machines' names in their plain form, each once. Raises `UsageError`."""
+    """Validate and normalize the --node values, and remove duplicates. Raise `UsageError` for an invalid host name."""
     names = (each.strip().lower().removesuffix(".") for names in given for each in names.split(","))
-    return list(dict.fromkeys(map(_host_of, names)))
+    return list(dict.fromkeys(map(_parse_host, names)))
 
 
-def _host_of(name: str) -> str:
+def _parse_host(name: str) -> str:
     if len(name) <= HOST_CHARACTERS_MAX and _HOST.fullmatch(name) and not name.rpartition(".")[2].isdecimal():
         return name
     with suppress(ValueError):
@@ -115,8 +118,11 @@ def _host_of(name: str) -> str:
     raise UsageError(f"{name!r} is no machine's name; {remedy}", "--node")
 
 
-def node_id_of(host: str) -> str:
-    """The machine's name, if that can be an id. Certificates and data folders have the result, so it never changes."""
+def node_id_for_host(host: str) -> str:
+    """Return the node id for a host: the host name itself if it is a valid id, and otherwise a prefix plus a hash.
+
+    This mapping must never change, because the ids are stored in certificates and data folders.
+    """
     if len(host) <= NODE_ID_CHARACTERS_MAX and ":" not in host:
         return host
     start = re.sub(":+", "-", host.partition(".")[0])[:40].strip("-")
@@ -124,7 +130,7 @@ def node_id_of(host: str) -> str:
 
 
 def root_of(given: str, flag: str) -> str:
-    """The plain form of a root's path. Raises `UsageError`."""
+    """Validate and normalize the path of a root folder. Raise `UsageError`, naming `flag`, if it is invalid."""
     if not given.startswith("/") or ".." in given.split("/") or not given.strip("/."):
         raise UsageError(f"{given!r} is no absolute folder below /; write its path as the machines see it", flag)
     if not given.isprintable() or given != given.strip() or {*given} & {*'*"\\'}:
@@ -132,46 +138,51 @@ def root_of(given: str, flag: str) -> str:
     return "/" + posixpath.normpath(given).lstrip("/")
 
 
-def cluster_tables(cluster_id: str, roots: Sequence[str], *, has_scratch: bool) -> str:
-    written = _toml(roots)
-    if len({posixpath.basename(each) for each in roots}) < len(roots):  # a list names each root by its last part
+def render_cluster_toml(cluster_id: str, roots: Sequence[str], *, has_scratch: bool) -> str:
+    """Return the initial text of cluster.toml."""
+    written = _format_toml(roots)
+    # In a TOML list, each root is named after its base name. If two base names are equal, explicit names are needed.
+    if len({posixpath.basename(each) for each in roots}) < len(roots):
         named = tomlkit.inline_table()
         named.update({f"{posixpath.basename(each)}-{number}": each for number, each in enumerate(roots, start=1)})
         written = named.as_string()
-    return _CLUSTER.format(id=cluster_id, roots=written, is_default=_toml(not has_scratch))
+    return _CLUSTER.format(id=cluster_id, roots=written, is_default=_format_toml(not has_scratch))
 
 
-def scratch_table(root: str) -> str:
-    return _SCRATCH_HANDLER.format(roots=_toml([root]))
+def render_scratch_handler(root: str) -> str:
+    return _SCRATCH_HANDLER.format(roots=_format_toml([root]))
 
 
-def storage_table(dsn: str) -> str:
-    return _STORAGE.format(dsn=_toml(dsn))
+def render_storage_table(dsn: str) -> str:
+    return _STORAGE.format(dsn=_format_toml(dsn))
 
 
-def first_grants(roots: Sequence[str], **proofs: str) -> str:
+def initial_grants(roots: Sequence[str], **proofs: str) -> str:
+    """Return the initial text of grants.toml for machines. `proofs` has the token hash for each grant, by its name."""
     after_a_change = " After a change, run the script `send`."
     template = _GRANTS + _WORKER_GRANT
-    return template.format(after_a_change=after_a_change, cleanups=_cleanups(roots), admin_lines=ADMIN_LINES, **proofs)
+    return template.format(
+        after_a_change=after_a_change, cleanups=_format_cleanup_patterns(roots), admin_lines=ADMIN_LINES, **proofs
+    )
 
 
 def kubernetes_grants(root: str, admin_proof: str, app_proof: str) -> str:
     return _GRANTS.format(
         after_a_change="\n# After a change, run `garbagetruck init` for this folder, and then the commands that it prints.",
-        cleanups=_toml([f"{root}/"]),
+        cleanups=_format_toml([f"{root}/"]),
         admin_lines=ADMIN_LINES,
         admin=admin_proof,
         app=app_proof,
     )
 
 
-def scratch_grant(root: str, proof: str) -> str:
-    return _SCRATCH_GRANT.format(proof=proof, cleanups=_cleanups([root]))
+def render_scratch_grant(root: str, proof: str) -> str:
+    return _SCRATCH_GRANT.format(proof=proof, cleanups=_format_cleanup_patterns([root]))
 
 
-def _cleanups(roots: Sequence[str]) -> str:
-    return _toml([*(f"{each}/" for each in roots), "worker:/host/"])
+def _format_cleanup_patterns(roots: Sequence[str]) -> str:
+    return _format_toml([*(f"{each}/" for each in roots), "worker:/host/"])
 
 
-def _toml(value: object) -> str:
+def _format_toml(value: object) -> str:
     return tomlkit.item(value).as_string()

@@ -26,7 +26,7 @@ from garbagetruck.base.files import path_exists
 from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine, operator_folder
-from garbagetruck.cli.setup.choices import SCRATCH, node_id_of
+from garbagetruck.cli.setup.choices import SCRATCH, node_id_for_host
 from garbagetruck.cli.setup.operator_folder import AUTHORITIES, DATABASE_PASSWORD, GRANTS, OperatorFolder
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
@@ -80,15 +80,13 @@ class Folder(OperatorFolder):
         for root in roots:
             check_new_root(root, "--root", REPEAT_ROOT)
         cluster_id = self._create_cluster_identity(self.path.resolve().name)
-        self._append(CLUSTER, choices.cluster_tables(cluster_id, roots, has_scratch=bool(scratch)))
+        self._append_to_source(CLUSTER, choices.render_cluster_toml(cluster_id, roots, has_scratch=bool(scratch)))
         proofs = {each: self._ensure_token(each) for each in ("admin", "app", "worker")}
         all_roots = [*roots, scratch] if scratch else roots
-        self._append(GRANTS, choices.initial_grants(all_roots, **proofs))
+        self._append_to_source(GRANTS, choices.initial_grants(all_roots, **proofs))
 
     def require_roots(self, roots: Sequence[str]) -> None:
-        """Raise `UsageError` unless each of these roots is already configured, because only the first run can set
-        roots.
-        """
+        """Raise `UsageError` if one of these roots is not configured, because only the first run can set roots."""
         if missing := [each for each in roots if each not in self._configured_roots()]:
             check_new_root(missing[0], "--root", REPEAT_ROOT)
             remedy = f"add it to a handler in {self.path / CLUSTER}, and to `cleanups` in {self.path / GRANTS}"
@@ -107,15 +105,15 @@ class Folder(OperatorFolder):
             remedy = f"edit {self.path / CLUSTER} and {self.path / GRANTS}"
             raise UsageError(f"there is a handler `tmp` or a grant `scratch` already; {remedy}", "--scratch")
         if grant is None:
-            self._append(GRANTS, choices.scratch_grant(root, self._ensure_token(SCRATCH)))
-        self._append(CLUSTER, choices.scratch_table(root))
+            self._append_to_source(GRANTS, choices.render_scratch_grant(root, self._ensure_token(SCRATCH)))
+        self._append_to_source(CLUSTER, choices.render_scratch_handler(root))
         return True
 
     def add_storage(self, dsn: str) -> bool:
         """Configure PostgreSQL as the backup storage. Return False if this DSN is already configured."""
         storage = self._read_toml(CLUSTER).get("storage")
         if storage is None:
-            self._append(CLUSTER, choices.storage_table(dsn))
+            self._append_to_source(CLUSTER, choices.render_storage_table(dsn))
         elif not isinstance(storage, dict) or storage.get("dsn") != dsn:
             raise UsageError(f"the cluster has another storage; change it in {self.path / CLUSTER}", "--postgres")
         return storage is None
@@ -129,8 +127,10 @@ class Folder(OperatorFolder):
             raise UsageError(f"{problem}; use names that all machines resolve alike", "--node")
         self.hosts.append(host)
         if self.is_new and not self.founder:
-            self._append(f"{host}/{FOUNDER}", "This machine has yet to found the cluster. `send` removes this file.\n")
-        node_id = node_id_of(host)
+            self._append_to_source(
+                f"{host}/{FOUNDER}", "This machine has yet to found the cluster. `send` removes this file.\n"
+            )
+        node_id = node_id_for_host(host)
         cluster_id = self._build_node_settings(self.hosts[0])["cluster"]["id"]
         self._ensure_node_certificate(cluster_id, node_id)
         self._ensure_api_certificate(f"api-{node_id}", [host])
@@ -201,7 +201,7 @@ class Folder(OperatorFolder):
         settings = self._build_node_settings(host)
         roots = self._configured_roots()
         systemd = self._templates / "systemd"
-        node_id = node_id_of(host)
+        node_id = node_id_for_host(host)
         own_scratch = self._configured_roots("tmp") if self.hosts == [host] else []
         values = {"cluster": settings["cluster"]["id"], "roots": "\n".join(roots), "scratch": "\n".join(own_scratch)}
         texts = self._render_env_files(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {

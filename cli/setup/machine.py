@@ -1,4 +1,4 @@
-"""Derives a machine's configuration, units and script from the operator's settings. It only reads templates."""
+"""Renders a machine's node.toml, systemd units and scripts from the operator's settings. It writes no files."""
 
 import re
 import shlex
@@ -8,37 +8,50 @@ from pathlib import Path
 from typing import Any
 
 from garbagetruck.base.addresses import is_loopback, join_address
-from garbagetruck.cli.setup.choices import node_id_of
+from garbagetruck.cli.setup.choices import node_id_for_host
 from garbagetruck.cli.setup.operator_folder import SetupError
 
 CONFIG_FOLDER = "/etc/garbagetruck"
 DATA_FOLDER = "/var/lib/garbagetruck"
 OWN_FOLDERS = (CONFIG_FOLDER, DATA_FOLDER, "/opt/garbagetruck")
 PORTS = {"api": 7601, "http": 7201, "raft": 7301, "peer": 7501}
-"""A member's `api` is its port with TLS, so that running clients can learn of new members."""
+"""The ports in a member's addresses. `api` is the TLS port, because running clients use it to reach new members."""
 PLAIN_PORT = 7101
 
 
 def node_settings(shared: Mapping[str, Any], host: str, members: Sequence[str]) -> dict[str, Any]:
-    """The tables of node.toml. A key of `shared` replaces a default, but neither the node's id nor the members."""
-    outer, inner = (host, host) if is_loopback(host) else ("::", "127.0.0.1")
-    listeners = _addresses(outer)
+    """Return the tables of a machine's node.toml.
+
+    The settings in `shared` override the defaults, but cannot override the node's id or the member list.
+    """
+    if is_loopback(host):
+        listen_host = host
+        plaintext_host = host
+    else:
+        listen_host = "::"
+        plaintext_host = "127.0.0.1"
+    listeners = _member_addresses(listen_host)
     defaults = {
-        "node": {"data_dir": DATA_FOLDER, **listeners, "api": join_address(inner, PLAIN_PORT)},
+        "node": {"data_dir": DATA_FOLDER, **listeners, "api": join_address(plaintext_host, PLAIN_PORT)},
         "raft": {"tls_certificate": "node.pem", "tls_key": "node.key", "tls_authority": "ca.pem"},
         "api_tls": {"listen": listeners["api"], "certificate": "api.pem", "key": "api.key"},
         "access": {"grants": "grants.toml"},
     }
-    entries = [{"id": node_id_of(each), **_addresses(each)} for each in members]
-    return merged(merged(defaults, shared), {"node": {"id": node_id_of(host)}, "cluster": {"members": entries}})
+    entries = [{"id": node_id_for_host(each), **_member_addresses(each)} for each in members]
+    return merge_tables(
+        merge_tables(defaults, shared), {"node": {"id": node_id_for_host(host)}, "cluster": {"members": entries}}
+    )
 
 
-def _addresses(host: str) -> dict[str, str]:
+def _member_addresses(host: str) -> dict[str, str]:
     return {name: join_address(host, port) for name, port in PORTS.items()}
 
 
-def merged(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:
-    """Join tables key by key. What is no table in either stays, for the check of the settings to report."""
+def merge_tables(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge two sets of TOML tables. Within a table, the keys of `second` win.
+
+    A value that is not a table is preserved, so that the validation of the settings can report it.
+    """
     tables = {**second, **first}
     for name in first.keys() & second.keys():
         if isinstance(first[name], dict):
@@ -47,43 +60,50 @@ def merged(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any
 
 
 def without_handlers(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings that can be checked on the workstation. Handlers' secrets exist only where the nodes run."""
+    """Return the settings without the handlers, whose secrets exist only on the nodes and cannot be validated here."""
     checked = {name: table for name, table in tables.items() if name != "handlers"}
-    if isinstance(cleanup := checked.get("cleanup"), dict):
+    cleanup = checked.get("cleanup")
+    if isinstance(cleanup, dict):
         checked["cleanup"] = {key: value for key, value in cleanup.items() if key != "handlers_file"}
     return checked
 
 
-def refuse_own_folders(roots: Iterable[str], own_folders: Iterable[str]) -> None:
-    """Raise `SetupError` if a root is, contains or lies in a folder with the node's own files."""
+def check_roots_avoid_node_folders(roots: Iterable[str], own_folders: Iterable[str]) -> None:
+    """Raise `SetupError` if a root overlaps a folder that holds the node's own files."""
     for root, own in product(roots, own_folders):
         if f"{own}/".startswith(f"{root}/") or root.startswith(f"{own}/"):
             raise SetupError(f"the root {root} overlaps the node's own {own}; name a folder of its own")
 
 
-def unit(template: Path, roots: Sequence[str]) -> str:
-    """The node's unit, which may write to these roots. `install` adapts it to /home, /tmp and the machine's mounts."""
-    return _with_values(template, {"ReadWritePaths": _paths(f"-{each}" for each in roots)})
+def render_systemd_unit(template: Path, roots: Sequence[str]) -> str:
+    """Render the node's systemd unit, with write access to these roots.
+
+    The `install` script later adapts the unit to /home, /tmp and the machine's mounts.
+    """
+    return _fill_template(template, {"ReadWritePaths": _quote_systemd_paths(f"-{each}" for each in roots)})
 
 
-def _paths(paths: Iterable[str]) -> str:
+def _quote_systemd_paths(paths: Iterable[str]) -> str:
     return " ".join('"' + re.sub(r'["\\]', r"\\\g<0>", each).replace("%", "%%") + '"' for each in paths)
 
 
-def script(template: Path, **values: str) -> str:
-    """A shell script with these values for the variables at its top."""
-    return _with_values(template, {name: shlex.quote(value) for name, value in values.items()})
+def render_script(template: Path, **values: str) -> str:
+    """Render a shell script from a template, by replacing the assignments to these variables."""
+    return _fill_template(template, {name: shlex.quote(value) for name, value in values.items()})
 
 
-def _with_values(template: Path, values: Mapping[str, str]) -> str:
+def _fill_template(template: Path, values: Mapping[str, str]) -> str:
     text = template.read_text(encoding="utf-8")
     return re.sub(rf"(?m)^({'|'.join(values)})=.*", lambda found: f"{found[1]}={values[found[1]]}", text)
 
 
-def variables(hosts: Sequence[str], authority: str, token: str, *, namespace: str, export: bool = False) -> str:
-    """Without `export`, systemd, Docker and dotenv read these lines, too."""
+def render_env_file(hosts: Sequence[str], authority: str, token: str, *, namespace: str, export: bool = False) -> str:
+    """Render the environment variables with which a client connects to the cluster.
+
+    With `export`, the result is for a shell. Without it, systemd, Docker and dotenv can read it too.
+    """
     values = {
-        "ENDPOINTS": ",".join(_addresses(each)["api"] for each in hosts),
+        "ENDPOINTS": ",".join(_member_addresses(each)["api"] for each in hosts),
         "TLS_AUTHORITY": authority,
         "TOKEN": token,
         "NAMESPACE": namespace,

@@ -121,7 +121,7 @@ class OperatorFolder(ABC):
         """
         prefix = re.sub(r"[^A-Za-z0-9]+", "-", name)[:40].strip("-") or "cluster"
         cluster_id = f"{prefix}-{secrets.token_hex(4)}"
-        self._append(".gitignore", "# This folder holds keys and tokens.\n*\n")
+        self._append_to_source(".gitignore", "# This folder holds keys and tokens.\n*\n")
         for each in AUTHORITIES:
             self._stage_certificate(each, issuing.new_authority(each, cluster_id, dt.datetime.now(dt.UTC)))
         return cluster_id
@@ -143,7 +143,7 @@ class OperatorFolder(ABC):
     def _ensure_token(self, name: str) -> str:
         """Create the token file unless it exists, and return the token's proof, which is its hash for grants.toml."""
         if not self._has_file(f"{name}.token"):
-            self._append(f"{name}.token", grants.new_token() + "\n")
+            self._append_to_source(f"{name}.token", grants.new_token() + "\n")
         return self._token_proof(name)
 
     def _read_token(self, name: str) -> str:
@@ -153,9 +153,7 @@ class OperatorFolder(ABC):
         return grants.token_proof(self._read_token(name))
 
     def _check_grants(self, token_names: Iterable[str]) -> None:
-        """Raise `SetupError` if grants.toml is invalid, and add a warning for each of these tokens that has no
-        grant.
-        """
+        """Raise `SetupError` if grants.toml is invalid, and warn about each of these tokens that has no grant."""
         try:
             grants.parse_grants(self._read_bytes(GRANTS))
         except grants.GrantsError as error:
@@ -189,7 +187,7 @@ class OperatorFolder(ABC):
     def _load_ca(self, name: str) -> issuing.Signed:
         return self._signed.get(name) or issuing.read(self.path / "tls", name)
 
-    def _append(self, name: str, text: str) -> None:
+    def _append_to_source(self, name: str, text: str) -> None:
         before = self._read_text(name) if self._has_file(name) else ""
         self._stage_source(name, (before + text).encode())
 
@@ -216,9 +214,7 @@ class OperatorFolder(ABC):
     # -- Writing -------------------------------------------------------------------------------------------------------
 
     def write(self) -> None:
-        """Generate the derived files, validate everything, and then write the new sources and the derived files to
-        disk.
-        """
+        """Generate the derived files, validate everything, and then write all new and changed files to disk."""
         derived = dict(self._generate_files())
         present = {name: self._read_bytes(name) for name in (*derived, *self._digests) if self._has_file(name)}
         for name in (each for each in present if each not in derived and _VARIABLES.fullmatch(each)):

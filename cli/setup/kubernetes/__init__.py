@@ -1,1 +1,1 @@
-"""The work behind `garbagetruck init --kubernetes`: the operator's folder for one Helm release."""
+"""Implements `garbagetruck init --kubernetes`, which generates the deployment files for one Helm release."""

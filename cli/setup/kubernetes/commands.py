@@ -1,7 +1,7 @@
-"""The lines that `init --kubernetes` prints. A shell can run them.
+"""Builds the shell commands that `init --kubernetes` prints as the next steps.
 
-Only the run that creates the folder prints a command that founds a cluster. After the loss of Kubernetes, a later run
-must not lead to an empty cluster in place of a restore.
+Only the run that creates the folder prints an uncommented command that bootstraps a cluster. If the Kubernetes cluster
+was lost, a later run must not lead the operator to create an empty cluster instead of restoring.
 """
 
 import shlex

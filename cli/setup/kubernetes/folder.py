@@ -88,13 +88,13 @@ class KubernetesFolder(OperatorFolder):
         self.release = release
         self._choices = values.choices_of(image, claim, user)
         self.cluster_id = self._create_cluster_identity(release.name)
-        self._append(VALUES, values.initial_text(self.cluster_id, image, claim, user, root))
-        self._append(GRANTS, choices.kubernetes_grants(root, self._ensure_token("admin"), self._ensure_token("app")))
+        self._append_to_source(VALUES, values.initial_text(self.cluster_id, image, claim, user, root))
+        self._append_to_source(
+            GRANTS, choices.kubernetes_grants(root, self._ensure_token("admin"), self._ensure_token("app"))
+        )
 
     def require_roots(self, roots: Sequence[str]) -> None:
-        """Raise `UsageError` unless each of these roots is already configured, because only the first run can set the
-        root.
-        """
+        """Raise `UsageError` if one of these roots is not configured, because only the first run can set the root."""
         if missing := [each for each in roots if each not in self._configured_roots()]:
             check_new_root(missing[0], "--root", "name one folder")
             remedy = f"add it to a handler in {self.path / VALUES}, and to `cleanups` in {self.path / GRANTS}"
@@ -180,7 +180,7 @@ class KubernetesFolder(OperatorFolder):
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
         self._check_grants(("admin", "app"))
         self._check_values()
-        node_config.check(self._parse_node_config(), self.values, self.path / VALUES)
+        node_config.validate_settings(self._parse_node_config(), self.values, self.path / VALUES)
         self._warn_of_missing_files()
         yield SECRETS, manifests.render_secrets(self.release, self._kubernetes_secrets()).encode()
         if mount := self._mount_of_default_root():

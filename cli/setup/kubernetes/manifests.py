@@ -1,4 +1,4 @@
-"""Derives the Kubernetes objects that the chart does not create: the Secrets, and an example application."""
+"""Renders the Kubernetes manifests that the Helm chart does not create: the Secrets, and an example application."""
 
 import base64
 import json
@@ -16,8 +16,8 @@ _SECRETS_HEADER = """\
 """
 
 
-def secrets_text(release: Release, secrets: Mapping[str, Mapping[str, bytes]]) -> str:
-    """`secrets` has the files of each Secret, by its name."""
+def render_secrets(release: Release, secrets: Mapping[str, Mapping[str, bytes]]) -> str:
+    """Render the Secrets as YAML. `secrets` maps each Secret's name to its files."""
     documents = [
         {
             "apiVersion": "v1",
@@ -30,8 +30,11 @@ def secrets_text(release: Release, secrets: Mapping[str, Mapping[str, bytes]]) -
     return _SECRETS_HEADER + yaml.safe_dump_all(documents, sort_keys=False)
 
 
-def example_text(template: str, release: Release, values: Values, mount: Mapping[str, Any]) -> str:
-    """A Deployment that has the nodes' image and user. `mount` is the nodes' entry of `volumeMounts` for their root."""
+def render_example(template: str, release: Release, values: Values, mount: Mapping[str, Any]) -> str:
+    """Render an example Deployment that has the same image, user and volume as the nodes.
+
+    `mount` is the entry of the nodes' `volumeMounts` that contains their root.
+    """
     volume = next(each for each in values.volumes if each.get("name") == mount["name"])
     security = values.pod_security_context
     fields = {

@@ -1,6 +1,6 @@
-"""Checks the chart's value `config`, so that a mistake is found before any pod has it.
+"""Validates the node settings in the Helm value `config`, so that mistakes are found before they reach a pod.
 
-Secrets' files and plug-ins exist only in the pods. So the options of handlers are checked only for the kinds that need
+Secret files and plug-ins exist only inside the pods. So a handler's options are validated only if its kind needs
 neither.
 """
 
@@ -24,7 +24,7 @@ _SECRET_FILE = re.compile(rf"{SECRETS_FOLDER}/([\w.-]+)")
 
 
 def parse(text: str) -> dict[str, Any]:
-    """Raises `TextError`."""
+    """Parse the TOML in `config`. Raise `TextError` if it is invalid, or has a table that the chart generates."""
     tables = parse_toml(text)
     for name, table in tables.items():
         if name in CHART_TABLES:
@@ -35,35 +35,35 @@ def parse(text: str) -> dict[str, Any]:
     return tables
 
 
-def check(tables: Mapping[str, Any], values: Values, file: Path) -> None:
-    """Raises `SettingsError`, or what `roots_of` does."""
-    handlers = {name: each for name, each in _handlers(tables).items() if each.kind in _SELF_CONTAINED_KINDS}
+def validate_settings(tables: Mapping[str, Any], values: Values, file: Path) -> None:
+    """Validate the node settings and handlers. Raises `SettingsError`, or the same errors as `parse_roots`."""
+    handlers = {name: each for name, each in _parse_handlers(tables).items() if each.kind in _SELF_CONTAINED_KINDS}
     if problems := check_handlers(handlers, look=False):
         raise SettingsError(problems)
     has_settings_in_env = any(str(each.get("name")).startswith(VARIABLE_PREFIX) for each in values.env)
-    if not has_settings_in_env:  # they could complete the tables, with values that only Kubernetes knows
+    if not has_settings_in_env:  # variables could supply missing settings, with values that are unknown here
         shared = {**tables, "cluster": {"id": "check"}, "access": {"mode": "enforce"}}
         load_settings(file, {}, table=machine.without_handlers(machine.node_settings(shared, "pod", ["pod"])))
 
 
-def roots_of(tables: Mapping[str, Any]) -> list[str]:
-    """The roots of all `file` handlers. Raises `InvalidValueError`, `HandlerSettingsError` and `SetupError`."""
-    roots = configured_roots(_handlers(tables).values())
-    machine.refuse_own_folders(roots, (*machine.OWN_FOLDERS, SECRETS_FOLDER))
+def parse_roots(tables: Mapping[str, Any]) -> list[str]:
+    """Return the roots of all `file` handlers. Raises `InvalidValueError`, `HandlerSettingsError` and `SetupError`."""
+    roots = configured_roots(_parse_handlers(tables).values())
+    machine.check_roots_avoid_node_folders(roots, (*machine.OWN_FOLDERS, SECRETS_FOLDER))
     return roots
 
 
 def default_root(tables: Mapping[str, Any]) -> str | None:
-    """The root in which `temp_dir()` creates its folders."""
-    defaults = [each for each in _handlers(tables).values() if each.options.get("default_root")]
+    """Return the root in which `temp_dir()` creates its folders, or None if no handler has `default_root`."""
+    defaults = [each for each in _parse_handlers(tables).values() if each.options.get("default_root")]
     return next(iter(configured_roots(defaults)), None)
 
 
 def secret_files(text: str) -> list[str]:
-    """The names of the files that the settings expect in the nodes' Secret."""
+    """Return the names of the files that the settings expect to find in the nodes' Secret."""
     settings = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
     return list(dict.fromkeys(_SECRET_FILE.findall("\n".join(settings))))
 
 
-def _handlers(tables: Mapping[str, Any]) -> dict[str, HandlerSettings]:
+def _parse_handlers(tables: Mapping[str, Any]) -> dict[str, HandlerSettings]:
     return {name: parse_handler(name, table) for name, table in HANDLERS.parse(tables.get("handlers", {})).items()}

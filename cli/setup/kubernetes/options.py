@@ -1,4 +1,4 @@
-"""Reads the options of `init --kubernetes`. Each function raises `UsageError` for text that Kubernetes would refuse."""
+"""Parses the options of `init --kubernetes`. Each function raises `UsageError` for a value that would not work."""
 
 import re
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from garbagetruck import __version__
 from garbagetruck.cli.exits import UsageError
 
 RELEASE_CHARACTERS_MAX = 52
-"""Kubernetes adds eleven characters to a StatefulSet's name, for a label that may have 63."""
+"""The longest release name. Kubernetes appends 11 characters to a StatefulSet's name, in a label limited to 63."""
 NAMESPACE_CHARACTERS_MAX = 63
 CLAIM_CHARACTERS_MAX = 253
 USER_ID_MAX = 2**31 - 1
@@ -23,9 +23,9 @@ _IMAGE = re.compile(
     re.ASCII,
 )
 _UNUSABLE_RELEASES = frozenset({"ca", "y", "n", "yes", "no", "on", "off", "true", "false", "null"})
-"""`api-ca.pem` is the authority's file, and Helm does not read the other names as text."""
+"""Forbidden release names. `ca` would clash with the CA's file api-ca.pem, and YAML reads the rest as non-strings."""
 _OBJECT_SUFFIXES = ("-app", "-client", "-founders", "-members")
-"""A release has objects with its name and these endings."""
+"""The suffixes that are appended to a release's name to name its Kubernetes objects."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,21 +37,21 @@ class Release:
 
     @property
     def path(self) -> str:
-        """As `--kubernetes` takes it."""
+        """The release as `NAMESPACE/NAME`, the form that `--kubernetes` takes."""
         return f"{self.namespace}/{self.name}"
 
     @property
     def selector(self) -> str:
-        """Selects the nodes' pods."""
+        """The label selector for the pods of the release's nodes."""
         return f"app.kubernetes.io/name=garbagetruck,app.kubernetes.io/instance={self.name}"
 
-    def pods(self, count: int) -> list[str]:
+    def pod_names(self, count: int) -> list[str]:
         return [f"{self.name}-{number}" for number in range(count)]
 
     def host_names(self, pod_count: int, cluster_domain: str) -> list[str]:
-        """Every name under which DNS knows the Service and the pods."""
+        """Return all DNS names of the Service and of the pods."""
         names = []
-        for host in (self.name, *(f"{pod}.{self.name}-members" for pod in self.pods(pod_count))):
+        for host in (self.name, *(f"{pod}.{self.name}-members" for pod in self.pod_names(pod_count))):
             in_namespace = f"{host}.{self.namespace}"
             names += [host, in_namespace, f"{in_namespace}.svc", f"{in_namespace}.svc.{cluster_domain}"]
         return names
@@ -61,7 +61,7 @@ class Release:
 class Image:
     repository: str
     tag: str
-    """It may end with a digest."""
+    """The image's tag, optionally followed by a digest such as `@sha256:...`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def release_of(given: str) -> Release:
 
 
 def image_of(given: str) -> Image:
-    """An image without a tag gets the version of this program."""
+    """Parse the value of --image. The default tag is this program's version."""
     found = _IMAGE.fullmatch(given.strip())
     if found is None:
         remedy = f"write it as for `docker push`, such as registry.example.com/garbagetruck:{__version__}"
@@ -107,7 +107,7 @@ def claim_of(given: str) -> str:
 
 
 def user_of(given: str) -> User:
-    """Read `UID` or `UID:GID`. Without a group, it has the number of the user."""
+    """Parse `UID` or `UID:GID`. The group id defaults to the user id."""
     found = re.fullmatch(r"([0-9]{1,10})(?::([0-9]{1,10}))?", given.strip())
     if found is None:
         remedy = "write the numbers with which your application runs, as in 1000 or 1000:33"
@@ -121,7 +121,7 @@ def user_of(given: str) -> User:
 
 
 def dsn_of(given: str) -> str:
-    """Refuse a password, because the chart puts the settings into a ConfigMap."""
+    """Return the PostgreSQL DSN unchanged, but reject one with a password, which would end up in a ConfigMap."""
     address = urlsplit(given)
     if address.password is not None or "password" in parse_qs(address.query):
         remedy = "leave it out, and save it in the folder as secrets/db.password"

@@ -1,6 +1,6 @@
-"""Writes, reads and edits the text of values.yaml. Everything is pure, and raises `TextError`.
+"""Generates, parses and edits the text of values.yaml. It does no I/O, and raises `TextError` for an invalid file.
 
-The file belongs to the operator, so an edit replaces single values, and leaves comments and layout as they are.
+The operator also edits the file, so an edit here replaces single values, and preserves comments and layout.
 """
 
 import json
@@ -19,12 +19,12 @@ from garbagetruck.cli.setup.kubernetes.options import IMAGE_USER, Image, User
 SECRETS_FOLDER = "/etc/secrets"
 """Where the chart mounts the nodes' Secret."""
 CHART_TABLES = ("node", "cluster", "api_tls", "access", "console")
-"""The chart writes these tables of node.toml, so `config` cannot have them."""
+"""The tables of node.toml that the chart generates, and that `config` therefore must not contain."""
 
 Choice = dict[str, str | int]
-"""The values that one option sets, by their dotted keys. In a list, the key is the position."""
+"""The Helm values that one command-line option sets, by dotted key, such as `image.tag` or `volumes.0.name`."""
 
-_FIRST = """\
+_INITIAL_VALUES = """\
 # The values of the Helm release. chart/values.yaml describes all of them.
 # After a change, run `garbagetruck init` for this folder, and then the commands that it prints.
 
@@ -80,20 +80,20 @@ config: |
 """
 
 
-def first_text(cluster_id: str, image: Image, claim: str, user: User, root: str) -> str:
-    return _FIRST.format(
-        cluster_id=_scalar(cluster_id),
-        repository=_scalar(image.repository),
-        tag=_scalar(image.tag),
+def initial_text(cluster_id: str, image: Image, claim: str, user: User, root: str) -> str:
+    return _INITIAL_VALUES.format(
+        cluster_id=_format_scalar(cluster_id),
+        repository=_format_scalar(image.repository),
+        tag=_format_scalar(image.tag),
         user=user,
-        claim=_scalar(claim),
-        root=_scalar(root),
+        claim=_format_scalar(claim),
+        root=_format_scalar(root),
         roots=tomlkit.item([root]).as_string(),
     )
 
 
 def choices_of(image: Image | None, claim: str | None, user: User | None) -> dict[str, Choice]:
-    """The values that the given options set, by flag."""
+    """Return the Helm values that each given option sets, keyed by the option's flag."""
     choices: dict[str, Choice] = {}
     if image is not None:
         choices["--image"] = {"image.repository": image.repository, "image.tag": image.tag}
@@ -108,8 +108,8 @@ def choices_of(image: Image | None, claim: str | None, user: User | None) -> dic
     return choices
 
 
-def _scalar(value: str | int) -> str:
-    """Text gets quotes, because YAML would read a tag such as 1.10 as a number."""
+def _format_scalar(value: str | int) -> str:
+    """Format a value for YAML. Strings are quoted, because YAML would read a tag such as 1.10 as a number."""
     return json.dumps(value, ensure_ascii=False)
 
 
@@ -123,7 +123,8 @@ class ImageValues(msgspec.Struct, rename="camel"):
 
     @property
     def reference(self) -> str:
-        return f"{self.repository}:{__version__ if self.tag == '' else self.tag}"
+        tag = __version__ if self.tag == "" else self.tag
+        return f"{self.repository}:{tag}"
 
 
 class SecurityValues(msgspec.Struct, rename="camel"):
@@ -138,7 +139,7 @@ class TlsValues(msgspec.Struct, rename="camel"):
 
 
 class Values(msgspec.Struct, rename="camel"):
-    """The values that `init` reads, with the chart's defaults."""
+    """The Helm values that `init` reads, with the same defaults as in the chart."""
 
     image: ImageValues
     cluster_id: str = ""
@@ -159,7 +160,9 @@ def parse(text: str) -> Values:
     try:
         loaded = yaml.safe_load(text)
     except yaml.YAMLError as error:
-        raise TextError(f"is not valid YAML: {_problem_of(error)}", "correct it, and indent with spaces") from error
+        raise TextError(
+            f"is not valid YAML: {_describe_yaml_error(error)}", "correct it, and indent with spaces"
+        ) from error
     _refuse_repeated_keys(text)
     if isinstance(loaded, dict):
         loaded = {key: value for key, value in loaded.items() if isinstance(key, str) and value is not None}
@@ -170,7 +173,7 @@ def parse(text: str) -> Values:
 
 
 def check_against_chart(text: str, chart_defaults: str) -> None:
-    """Refuse what Helm would silently ignore or misread. Call it after `parse`."""
+    """Raise `TextError` for values that Helm would silently ignore or misread. Call this after `parse`."""
     defaults = yaml.safe_load(chart_defaults)
     for key, value in yaml.safe_load(text).items():
         if key not in defaults:
@@ -188,29 +191,33 @@ def check_against_chart(text: str, chart_defaults: str) -> None:
             raise TextError(problem, "remove it, and pass `--set found=true` to the first installation")
 
 
-def _problem_of(error: yaml.YAMLError) -> str:
+def _describe_yaml_error(error: yaml.YAMLError) -> str:
     if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark is not None:
         return f"{error.problem}, in line {error.problem_mark.line + 1}"
     return str(error).partition("\n")[0]
 
 
 def _refuse_repeated_keys(text: str) -> None:
-    """Helm would take only the last one, so a second `config` would silently drop every earlier handler."""
+    """Raise `TextError` if a top-level key occurs twice.
+
+    Helm uses only the last occurrence, so a second `config` would silently drop all handlers in the first.
+    """
     document = yaml.compose(text, yaml.SafeLoader)
     seen = set()
-    for key, _ in document.value if isinstance(document, yaml.MappingNode) else ():
+    entries = document.value if isinstance(document, yaml.MappingNode) else ()
+    for key, _ in entries:
         if key.value in seen:
             raise TextError(f"has `{key.value}` a second time, in line {key.start_mark.line + 1}", "merge the two")
         seen.add(key.value)
 
 
-def has_choice(text: str, choice: Choice) -> bool:
-    """Whether the file has all of these values."""
-    nodes = {key: _node_at(text, key) for key in choice}
+def contains_values(text: str, choice: Choice) -> bool:
+    """Return True if the YAML text already has all of these values."""
+    nodes = {key: _find_scalar_node(text, key) for key in choice}
     return all(node is not None and node.value == str(choice[key]) for key, node in nodes.items())
 
 
-def _node_at(text: str, dotted_key: str) -> yaml.ScalarNode | None:
+def _find_scalar_node(text: str, dotted_key: str) -> yaml.ScalarNode | None:
     node: yaml.Node | None = yaml.compose(text, yaml.SafeLoader)
     for part in dotted_key.split("."):
         node = _children(node).get(part)
@@ -228,20 +235,20 @@ def _children(node: yaml.Node | None) -> Mapping[str, yaml.Node]:
 # -- Editing -----------------------------------------------------------------------------------------------------------
 
 
-def with_choice(text: str, choice: Choice) -> str:
-    """Replace values that the file has."""
+def replace_values(text: str, choice: Choice) -> str:
+    """Return the YAML text with these values replaced. Each key must already exist."""
     for key, value in choice.items():
-        node = _node_at(text, key)
+        node = _find_scalar_node(text, key)
         assert node is not None, "the caller has compared its old value"
         if "&" in text[node.start_mark.index : node.end_mark.index]:
             raise TextError(f"shares {key} through a YAML anchor", "change it there yourself")
-        text = text[: node.start_mark.index] + _scalar(value) + text[node.end_mark.index :]
+        text = text[: node.start_mark.index] + _format_scalar(value) + text[node.end_mark.index :]
     return text
 
 
-def with_table(text: str, name: str, table: Mapping[str, str]) -> str:
+def append_config_table(text: str, name: str, table: Mapping[str, str]) -> str:
     """Append a TOML table to `config`."""
-    node = _node_at(text, "config")
+    node = _find_scalar_node(text, "config")
     if node is None or node.style != "|" or not node.value.strip():
         raise TextError("has no block that begins with `config: |`", f"add the table [{name}] to `config` yourself")
     end = node.end_mark.index
