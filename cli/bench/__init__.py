@@ -1,1 +1,1 @@
-"""`garbagetruck bench`: loads, what they are run against, and the figures that come of it."""
+"""Implements `garbagetruck bench`: the workloads, the clusters that they run against, and the resulting statistics."""

@@ -1,7 +1,8 @@
-"""The scenarios in which cleanups fall due during a pause, and then all run.
+"""Benchmark scenarios for cleanup throughput: cleanups are paused until all are due, and then resumed.
 
-The time runs from the resume until the cluster has none of the resources. Releases do not engage the brake. Meanwhile a
-lease is renewed at a steady pace, to show what the cleanups cost the holders that are still alive.
+The measured time runs from the resume until the cluster has none of the resources. The leases are released, because an
+expiry could engage the brake. Meanwhile one lease is renewed at a fixed rate, to show how the cleanups affect live
+holders.
 """
 
 import asyncio
@@ -22,8 +23,8 @@ from garbagetruck.cli.bench.subject import (
     Subject,
     new_id,
     processor_s,
-    running,
-    until_usage,
+    run_program,
+    wait_for_usage,
 )
 from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
@@ -33,12 +34,12 @@ OBJECTS = 100_000
 LEASED_OBJECTS = 1_500
 PREFIX = "garbage/"
 REQUEST_KINDS = {"lists": "List", "heads": "HeadObject", "deletes": "Delete", "gets": "Get"}
-"""How MinIO's names for the requests of each kind begin."""
+"""Maps each kind of S3 request to the prefix of its names in MinIO's metrics."""
 CLEANED = "bench-cleanup"
-"""The namespace of the resources."""
+"""The namespace of the resources that these scenarios clean."""
 RENEWALS_PER_S = 20
 DELETED_PER_S_MIN = 50
-"""The wait for the end grows with the number of things, so that only a slower cluster runs out of time."""
+"""The lowest expected deletion rate. It scales the timeout with the number of things to delete."""
 WORKER_HANDLER = "idle"
 WORKER_HANDLERS = f'[handlers.{WORKER_HANDLER}]\nkind = "worker"\n'
 WORKERS = {
@@ -61,129 +62,152 @@ with garbagetruck.connect_sync(sys.argv[1]) as truck:
     truck.work(sys.argv[2], lambda task: None, on_ready=lambda: print("ready", flush=True))
 """,
 }
-"""Programs, by the kind of their function. They are text, because another checkout's Python may have to run them."""
+"""The source code of an async and a sync worker that do nothing.
+
+They are strings, because they may have to run in the Python of another checkout.
+"""
 
 
-async def files(subject: Subject, run: Run) -> list[Row]:
-    """Operations are cleanups of files; percentiles are the probe's. As many files then go without a probe."""
+async def measure_file_cleanups(subject: Subject, run: Run) -> list[Row]:
+    """Measure the cleanup of many files, once while another client acquires leases, and once undisturbed.
+
+    The row's operations are cleanups, and its percentiles are the latencies of that other client.
+    """
     count = run.operations or CLEANUPS
-    async with _due_files(subject, run, count):
-        row = await _clean_beside_probe(subject, run, count)
-    async with _due_files(subject, run, count):
-        cost, renewals = await _clean(subject, run, count)
+    async with _create_due_files(subject, run, count):
+        row = await _measure_cleanups_with_probe(subject, run, count)
+    async with _create_due_files(subject, run, count):
+        cost, renewals = await _resume_and_time_cleanups(subject, run, count)
     return [row | {"undisturbed_per_s": run.row(renewals, count, cost)["rate_per_s"]}]
 
 
 @asynccontextmanager
-async def _due_files(subject: Subject, run: Run, count: int) -> AsyncIterator[None]:
-    """Make files that are due, and check after the block that they are gone."""
-    run.note(f"making {count} files and their leases")
+async def _create_due_files(subject: Subject, run: Run, count: int) -> AsyncIterator[None]:
+    """Create files whose cleanups are due but paused. After the block, check that the files were deleted."""
+    run.print_progress(f"making {count} files and their leases")
     folder = subject.processes.files / subject.holder / secrets.token_hex(4)
     folder.mkdir(parents=True)
     for number in range(count):
         (folder / str(number)).write_bytes(b"garbage\n")
-    await _make_due(subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name))
+    await _pause_and_release(subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name))
     yield
     if left := list(folder.glob("*")):
         raise BenchError(f"the cluster reports everything as cleaned, but {len(left)} files still exist")
 
 
-async def through_worker(subject: Subject, run: Run) -> list[Row]:
-    """Operations are cleanups; percentiles are the probe's. Each row has one worker, in a process of its own."""
+async def measure_worker_cleanups(subject: Subject, run: Run) -> list[Row]:
+    """Measure cleanups through one worker process that does nothing, with one row for each kind of worker.
+
+    The operations are cleanups, and the percentiles are the latencies of a client that acquires leases meanwhile.
+    """
     count = run.operations or CLEANUPS
     cluster = subject.processes
     rows = []
     log = cluster.files.with_name("worker.log")
     for function, program in WORKERS.items():
-        run.note(f"taking {count} leases for a worker whose function is {function}")
-        with running(cluster.python, program, [cluster.endpoints, WORKER_HANDLER], log) as (pid, _):
-            await _make_due(subject, await subject.acquire_many(count, namespace=CLEANED, handler=WORKER_HANDLER))
+        run.print_progress(f"taking {count} leases for a worker whose function is {function}")
+        with run_program(cluster.python, program, [cluster.endpoints, WORKER_HANDLER], log) as (pid, _):
+            await _pause_and_release(
+                subject, await subject.acquire_many(count, namespace=CLEANED, handler=WORKER_HANDLER)
+            )
             worker_s = processor_s([pid])
-            row = await _clean_beside_probe(subject, run, count)
+            row = await _measure_cleanups_with_probe(subject, run, count)
             rows.append(row | {"function": function, "worker_cpu_s": processor_s([pid], since_s=worker_s)})
     return rows
 
 
-async def prefix(subject: Subject, run: Run) -> list[Row]:
-    """Operations are objects, all of one cleanup; percentiles are the renewals'. A probe would starve the store."""
-    return [await _clean_bucket(subject, run, run.operations or OBJECTS, [{"prefix": PREFIX}])]
+async def measure_prefix_cleanup(subject: Subject, run: Run) -> list[Row]:
+    """Measure one cleanup that deletes all objects under an S3 prefix.
+
+    The operations are objects, and the percentiles are the latencies of concurrent renewals. No probe client runs,
+    because it would take the CPU from MinIO.
+    """
+    return [await _measure_bucket_cleanup(subject, run, run.operations or OBJECTS, [{"prefix": PREFIX}])]
 
 
-async def objects(subject: Subject, run: Run) -> list[Row]:
-    """As `prefix`, with a lease for each object. The same objects are then deleted without a cluster."""
+async def measure_object_cleanups(subject: Subject, run: Run) -> list[Row]:
+    """Measure the cleanup of S3 objects that each have a lease. For comparison, also time deleting them directly."""
     count = run.operations or LEASED_OBJECTS
     store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
-    row = await _clean_bucket(subject, run, count, [{"key": f"{PREFIX}{number}"} for number in range(count)])
-    store.fill(PREFIX, count)
+    row = await _measure_bucket_cleanup(subject, run, count, [{"key": f"{PREFIX}{number}"} for number in range(count)])
+    store.create_objects(PREFIX, count)
     with run.timed() as bare:
-        store.delete(PREFIX, count)
+        store.delete_objects(PREFIX, count)
     return [row | {"bare_delete_ms": milliseconds(bare.elapsed_ns)}]
 
 
-async def _clean_bucket(subject: Subject, run: Run, count: int, places: Sequence[dict[str, str]]) -> Row:
-    """Make `count` objects, and clean them through one lease for each place."""
+async def _measure_bucket_cleanup(subject: Subject, run: Run, count: int, places: Sequence[dict[str, str]]) -> Row:
+    """Create `count` objects, and measure their cleanup. `places` has the cleanup parameters of each lease."""
     store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
-    run.note(f"making {count} objects and their leases")
-    store.fill(PREFIX, count)
+    run.print_progress(f"making {count} objects and their leases")
+    store.create_objects(PREFIX, count)
     await subject.make_namespace(CLEANED)
     leases = await subject.acquire_cleanups(CLEANED, minio.HANDLER, {str(n): each for n, each in enumerate(places)})
-    await _make_due(subject, leases)
-    before = store.requests()
+    await _pause_and_release(subject, leases)
+    before = store.request_counts()
     store_s = processor_s([store.pid])
-    cost, renewals = await _clean(subject, run, count)
+    cost, renewals = await _resume_and_time_cleanups(subject, run, count)
     more = {"cleaned_ms": milliseconds(cost.elapsed_ns), "store_cpu_s": processor_s([store.pid], since_s=store_s)}
-    sent = store.requests() - before
+    sent = store.request_counts() - before
     for kind, name in REQUEST_KINDS.items():
         more[f"{kind}_per_object"] = round(sum(sent[each] for each in sent if each.startswith(name)) / count, 3)
     if not store.is_empty():
         raise BenchError("the cluster reports everything as cleaned, but objects still exist")
-    return run.row(renewals, count, cost) | more | renewal_figures(renewals)
+    return run.row(renewals, count, cost) | more | renewal_latency_fields(renewals)
 
 
 @asynccontextmanager
-async def renewing(subject: Subject) -> AsyncIterator[Samples]:
-    """Renew a lease of its own at a steady pace while the block lasts."""
+async def renew_in_background(subject: Subject) -> AsyncIterator[Samples]:
+    """Acquire one lease and renew it at a fixed rate while the block runs. Yield the renewals' latencies."""
     (lease_id,) = await subject.acquire_many(1)
     request = lease_pb2.RenewRequest(namespace=NAMESPACE, lease_id=lease_id)
     async with paced(partial(subject.leader.lease.Renew, request, timeout=CALL_TIMEOUT_S), RENEWALS_PER_S) as renewals:
         yield renewals
 
 
-async def _make_due(subject: Subject, leases: Sequence[str]) -> None:
+async def _pause_and_release(subject: Subject, leases: Sequence[str]) -> None:
     """Pause cleanups, release the leases, and wait until the resource of each is due."""
     pause = cleanup_pb2.PauseRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     await subject.leader.cleanup.Pause(pause, timeout=SETUP_TIMEOUT_S)
     for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         request = lease_pb2.BatchReleaseRequest(namespace=CLEANED, request_id=new_id(), lease_ids=lease_ids)
         await subject.leader.lease.BatchRelease(request, timeout=SETUP_TIMEOUT_S)
-    await until_usage([subject.leader, subject.follower], CLEANED, "due", len(leases))
+    await wait_for_usage([subject.leader, subject.follower], CLEANED, "due", len(leases))
 
 
-async def _clean(subject: Subject, run: Run, things: int, probe: Probe | None = None) -> tuple[Cost, Samples]:
-    """Resume cleanups, and wait until all are done. Return their cost, and the renewals meanwhile."""
-    watched = subject.follower if subject.processes.minio else subject.leader  # an older leader may be too busy
+async def _resume_and_time_cleanups(
+    subject: Subject, run: Run, things: int, probe: Probe | None = None
+) -> tuple[Cost, Samples]:
+    """Resume cleanups, and wait until all have finished.
+
+    Return the time they took, and the concurrent renewals' latencies.
+    """
+    # With S3 a follower is polled, because the leader of an older version may be too busy to respond.
+    watched = subject.follower if subject.processes.minio else subject.leader
     resume = cleanup_pb2.ResumeRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     wait_s = LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN
-    run.note("resuming cleanups")
-    async with renewing(subject) as renewals:
-        await asyncio.sleep(CALLED_WITHIN_MS / 1_000)  # cleanups would yield to the acquire of that lease
+    run.print_progress("resuming cleanups")
+    async with renew_in_background(subject) as renewals:
+        # Cleanups slow down just after an acquire, so wait until the renewed lease's acquire is no longer recent.
+        await asyncio.sleep(CALLED_WITHIN_MS / 1_000)
         renewals.latencies_ns.clear()
-        async with in_background(*([probe.run(subject.acquire)] if probe else [])):
+        probe_loops = [probe.run(subject.acquire)] if probe else []
+        async with in_background(*probe_loops):
             with run.timed() as cost:
                 await subject.leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
-                await until_usage([watched], CLEANED, "resources", 0, wait_s=wait_s)
+                await wait_for_usage([watched], CLEANED, "resources", 0, wait_s=wait_s)
     return cost, renewals
 
 
-def renewal_figures(renewals: Samples) -> Row:
+def renewal_latency_fields(renewals: Samples) -> Row:
     return {"renewal_p99_ms": renewals.percentile_ms(0.99), "renewal_max_ms": renewals.percentile_ms(1)}
 
 
-async def _clean_beside_probe(subject: Subject, run: Run, count: int) -> Row:
+async def _measure_cleanups_with_probe(subject: Subject, run: Run, count: int) -> Row:
     probe = Probe()
-    cost, renewals = await _clean(subject, run, count, probe)
+    cost, renewals = await _resume_and_time_cleanups(subject, run, count, probe)
     samples = probe.samples([], within=False)
     samples.errors += renewals.errors
     more = {
@@ -191,4 +215,4 @@ async def _clean_beside_probe(subject: Subject, run: Run, count: int) -> Row:
         "probe_operations": len(samples.latencies_ns),
         "probe_max_ms": samples.percentile_ms(1),
     }
-    return run.row(samples, count, cost) | more | renewal_figures(renewals)
+    return run.row(samples, count, cost) | more | renewal_latency_fields(renewals)

@@ -1,6 +1,6 @@
-"""The same loads against three throw-away nodes of etcd at their defaults, for comparison.
+"""Runs the benchmark's workloads against a temporary three-node etcd cluster with default settings, for comparison.
 
-An acquire is what etcd's own recipes do: grant a lease, then create a key under it in a transaction.
+An acquire follows etcd's own recipes: grant a lease, and then create a key under it in a transaction.
 """
 
 import asyncio
@@ -28,9 +28,9 @@ from garbagetruck.cli.bench.load import (
     Samples,
     Stream,
     closed_loop,
+    fail_after,
     in_background,
     milliseconds,
-    waiting,
 )
 from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, LONG_WAIT_S_MAX, NODES, processor_s
 from garbagetruck.cluster.local.ports import free_base_port
@@ -50,7 +50,7 @@ FIELDS: Mapping[str, Mapping[str, tuple[int, str]]] = {
     "Empty": {},
     "Status": {"header": (1, "Header"), "version": (2, "string"), "leader": (4, "uint64")},
 }
-"""The numbers and types of the fields of etcd's API that are used here."""
+"""The protobuf messages of etcd's API, with the number and type of each field that the benchmark uses."""
 METHODS = {
     "Lease/LeaseGrant": ("Grant", "Lease"),
     "Lease/LeaseRevoke": ("LeaseId", "Empty"),
@@ -66,12 +66,15 @@ OPTIONS = (
 )
 FILL_IN_FLIGHT = 256
 FILLED_PER_S_MIN = 1_000
-"""A lease of etcd cannot be shortened, so the common deadline of a mass expiry is chosen before the filling."""
+"""The lowest expected rate of creating leases.
+
+An etcd lease cannot be shortened, so the common deadline of a mass expiry is estimated from this beforehand.
+"""
 COUNT_INTERVAL_S = 0.5
 
 
 @cache
-def _messages() -> dict[str, Any]:
+def _message_classes() -> dict[str, Any]:
     file = descriptor_pb2.FileDescriptorProto(name="etcd.proto")
     for name, fields in FIELDS.items():
         message = file.message_type.add(name=name)
@@ -84,7 +87,7 @@ def _messages() -> dict[str, Any]:
 
 
 class Etcd:
-    """Three processes, named by their positions, and calls to them."""
+    """A local etcd cluster of three processes, named "0" to "2", and a gRPC client for each."""
 
     def __init__(self, program: str, folder: Path) -> None:
         self._program = program
@@ -97,7 +100,9 @@ class Etcd:
         self._numbers = itertools.count()
         self._calls = {
             (position, method): channel.unary_unary(
-                f"/etcdserverpb.{method}", _messages()[request].SerializeToString, _messages()[response].FromString
+                f"/etcdserverpb.{method}",
+                _message_classes()[request].SerializeToString,
+                _message_classes()[response].FromString,
             )
             for position, channel in enumerate(self.channels)
             for method, (request, response) in METHODS.items()
@@ -128,12 +133,15 @@ class Etcd:
         return processor_s(each.pid for each in self.processes.values())
 
     def call(self, position: int, method: str, timeout_s: float = CALL_TIMEOUT_S, **fields: object) -> Any:
-        return self._calls[position, method](_messages()[METHODS[method][0]](**fields), timeout=timeout_s)
+        return self._calls[position, method](_message_classes()[METHODS[method][0]](**fields), timeout=timeout_s)
 
     async def acquire(
         self, position: int, ttl_s: int = LEASE_TTL_MS // 1_000, timeout_s: float = CALL_TIMEOUT_S
     ) -> tuple[int, int]:
-        """Return the lease's id, and the term."""
+        """Grant a lease and create a key under it, at the node with this index.
+
+        Return the lease id and the Raft term.
+        """
         key = b"bench/%d" % next(self._numbers)
         lease = await self.call(position, "Lease/LeaseGrant", timeout_s, ttl=ttl_s)
         absent = {"target": COMPARE_CREATION, "key": key, "create_revision": 0}
@@ -148,39 +156,42 @@ class Etcd:
             raise BenchError(f"etcd did not create the key {key!r}")
         return lease.id, done.header.term
 
-    async def acquire_at(self, position: int) -> int:
+    async def acquire_at_node(self, position: int) -> int:
         return (await self.acquire(position, timeout_s=scenarios.ATTEMPT_TIMEOUT_S))[1]
 
-    async def fill(self, count: int, ttl_s: Callable[[], int] = lambda: LEASE_TTL_MS // 1_000) -> list[int]:
+    async def create_leases(self, count: int, ttl_s: Callable[[], int] = lambda: LEASE_TTL_MS // 1_000) -> list[int]:
         leases: list[int] = []
 
-        async def call() -> None:
-            leases.append((await self.acquire(self.leader, ttl_s()))[0])
+        async def acquire_one() -> None:
+            lease_id, _ = await self.acquire(self.leader, ttl_s())
+            leases.append(lease_id)
 
-        if errors := (await closed_loop(call, FILL_IN_FLIGHT, count, math.inf)).errors:
-            raise BenchError(f"etcd refused leases: {dict(errors)}")
+        samples = await closed_loop(acquire_one, FILL_IN_FLIGHT, count, math.inf)
+        if samples.errors:
+            raise BenchError(f"etcd refused leases: {dict(samples.errors)}")
         return leases
 
-    async def until_healthy(self) -> tuple[str, int]:
-        async with waiting(scenarios.WAIT_S_MAX, lambda: "the nodes of etcd to agree on a leader"):
+    async def wait_until_healthy(self) -> tuple[str, int]:
+        async with fail_after(scenarios.WAIT_S_MAX, lambda: "the nodes of etcd to agree on a leader"):
             while True:
                 with contextlib.suppress(grpc.aio.AioRpcError):
                     nodes = [await self.call(position, "Maintenance/Status") for position in range(NODES)]
                     for position, node in enumerate(nodes):
                         if all(each.leader == node.header.member for each in nodes):
-                            self.leader, self.version = position, node.version
+                            self.leader = position
+                            self.version = node.version
                             return str(position), node.header.term
                 await asyncio.sleep(scenarios.SLOW_POLL_S)
 
 
 @contextlib.asynccontextmanager
-async def started() -> AsyncIterator[Etcd]:
+async def start_cluster() -> AsyncIterator[Etcd]:
     with tempfile.TemporaryDirectory(prefix="garbagetruck-bench-") as folder:
         etcd = Etcd(shutil.which("etcd") or "etcd", Path(folder))
         try:
             for position in range(NODES):
                 etcd.serve(str(position))
-            await etcd.until_healthy()
+            await etcd.wait_until_healthy()
             yield etcd
         finally:
             for name in etcd.processes:
@@ -189,80 +200,88 @@ async def started() -> AsyncIterator[Etcd]:
                 await channel.close()
 
 
-async def acquire(
-    etcd: Etcd, run: Run, levels: tuple[int, ...] = scenarios.LEVELS, beside_leader: int = 0
+async def measure_acquire(
+    etcd: Etcd, run: Run, levels: tuple[int, ...] = scenarios.LEVELS, offset_from_leader: int = 0
 ) -> list[Row]:
-    async def call() -> None:
-        await etcd.acquire((etcd.leader + beside_leader) % NODES)
+    """Measure acquires at the leader, or at a follower if `offset_from_leader` is 1."""
 
-    return [await run.measure(call, level) for level in levels]
+    async def acquire_one() -> None:
+        await etcd.acquire((etcd.leader + offset_from_leader) % NODES)
+
+    return [await run.measure(acquire_one, level) for level in levels]
 
 
-async def keep_alive(etcd: Etcd, run: Run) -> list[Row]:
-    """Its only way to renew: one lease a message, on streams."""
-    leases = enumerate(itertools.cycle(await etcd.fill(scenarios.POOL)))
-    request = _messages()["LeaseId"]
+async def measure_keep_alive(etcd: Etcd, run: Run) -> list[Row]:
+    """Measure lease renewals in etcd, whose only way to renew is a stream with one lease in each message."""
+    leases = enumerate(itertools.cycle(await etcd.create_leases(scenarios.POOL)))
+    request = _message_classes()["LeaseId"]
     method = etcd.channels[etcd.leader].stream_stream(
-        "/etcdserverpb.Lease/LeaseKeepAlive", request.SerializeToString, _messages()["Lease"].FromString
+        "/etcdserverpb.Lease/LeaseKeepAlive", request.SerializeToString, _message_classes()["Lease"].FromString
     )
     streams = [Stream(method()) for _ in range(scenarios.STREAMS)]
 
-    async def call() -> int:
+    async def renew_one() -> int:
         number, lease_id = next(leases)
-        return int((await streams[number % len(streams)].ask(request(id=lease_id))).ttl <= 0)
+        response = await streams[number % len(streams)].send_request(request(id=lease_id))
+        is_refused = response.ttl <= 0
+        return 1 if is_refused else 0
 
-    async with in_background(*(stream.read() for stream in streams)):
-        return [await run.measure(call, len(streams) * window) for window in scenarios.WINDOWS]
+    async with in_background(*(stream.read_responses() for stream in streams)):
+        return [await run.measure(renew_one, len(streams) * window) for window in scenarios.WINDOWS]
 
 
-async def release(etcd: Etcd, run: Run) -> list[Row]:
-    async def call(leases: list[int]) -> None:
+async def measure_release(etcd: Etcd, run: Run) -> list[Row]:
+    async def revoke_one(leases: list[int]) -> None:
         await etcd.call(etcd.leader, "Lease/LeaseRevoke", id=leases.pop())
 
     pool = scenarios.RELEASES_MAX if run.operations is None else 2 * run.operations
     return [
-        await run.measure(partial(call, await etcd.fill(pool)), level, calls_max=pool) for level in scenarios.LEVELS
+        await run.measure(partial(revoke_one, await etcd.create_leases(pool)), level, calls_max=pool)
+        for level in scenarios.LEVELS
     ]
 
 
-async def mass_expiry(etcd: Etcd, run: Run) -> list[Row]:
-    """TTLs are whole seconds, so the leases end within one. The time counts from its end."""
+async def measure_mass_expiry(etcd: Etcd, run: Run) -> list[Row]:
+    """Measure how long etcd takes to delete the keys of many leases that expire together.
+
+    TTLs are whole seconds, so the leases expire within one second. The time is measured from the end of that second.
+    """
     count = run.operations or scenarios.ENDING_LEASES
     deadline_s = time.perf_counter() + count / FILLED_PER_S_MIN + scenarios.EXPIRY_TTL_MS / 1_000
-    await etcd.fill(count, lambda: int(deadline_s - time.perf_counter()))
+    await etcd.create_leases(count, lambda: int(deadline_s - time.perf_counter()))
     if time.perf_counter() > deadline_s:
         raise BenchError("etcd's leases began to expire before all were granted; try again on a quiet machine")
     await asyncio.sleep(deadline_s - time.perf_counter())
     with run.timed() as cost:
-        async with waiting(LONG_WAIT_S_MAX, lambda: "etcd's keys to go"):
+        async with fail_after(LONG_WAIT_S_MAX, lambda: "etcd's keys to go"):
             every_key = partial(etcd.call, etcd.leader, "KV/Range", key=b"bench/", range_end=b"bench0", count_only=True)
             while (await every_key()).count:  # noqa: ASYNC110
                 await asyncio.sleep(COUNT_INTERVAL_S)
     return [run.row(Samples(), count, cost) | {"ended_ms": milliseconds(cost.elapsed_ns)}]
 
 
-async def failover(etcd: Etcd, run: Run) -> list[Row]:
+async def measure_failover(etcd: Etcd, run: Run) -> list[Row]:
     return await scenarios.measure_failover(run, etcd, etcd.kill, etcd.serve)
 
 
-async def growth(etcd: Etcd, run: Run) -> list[Row]:
+async def measure_growth(etcd: Etcd, run: Run) -> list[Row]:
     rows = []
     for before, leases in itertools.pairwise((0, *scenarios.GROWTH)):
-        await etcd.fill(leases - before)
-        rows += [row | {"leases": leases} for row in await acquire(etcd, run, (scenarios.GROWTH_IN_FLIGHT,))]
+        await etcd.create_leases(leases - before)
+        rows += [row | {"leases": leases} for row in await measure_acquire(etcd, run, (scenarios.GROWTH_IN_FLIGHT,))]
     return rows
 
 
 SCENARIOS: Mapping[str, Callable[[Etcd, Run], Awaitable[list[Row]]]] = {
-    "acquire": acquire,
-    "acquire-follower": partial(acquire, beside_leader=1),
-    "acquire-client": partial(acquire, levels=scenarios.CLIENT_LEVELS),
-    "renew": keep_alive,
-    "renew-batch": keep_alive,
-    "session-heartbeat": keep_alive,
-    "release": release,
-    "mass-expiry": mass_expiry,
-    "failover": failover,
-    "growth": growth,
+    "acquire": measure_acquire,
+    "acquire-follower": partial(measure_acquire, offset_from_leader=1),
+    "acquire-client": partial(measure_acquire, levels=scenarios.CLIENT_LEVELS),
+    "renew": measure_keep_alive,
+    "renew-batch": measure_keep_alive,
+    "session-heartbeat": measure_keep_alive,
+    "release": measure_release,
+    "mass-expiry": measure_mass_expiry,
+    "failover": measure_failover,
+    "growth": measure_growth,
 }
 """The scenarios that have a counterpart in etcd."""

@@ -1,7 +1,8 @@
-"""The scenario `lifecycle`: callers lease a name, create its file and forget it, and the file goes.
+"""The benchmark scenario `lifecycle`: clients create leased files, which are deleted when the leases expire.
 
-The application is the same for every target, and the files are looked at from outside. No setting is changed. The
-leases are timers, which nobody renews, so their expiry engages no brake.
+One *life* is one such file, from its lease to its deletion. The workload is the same for every benchmarked system, and
+deletions are detected by polling the file system. All settings are at their defaults. The leases are timers, which
+nobody renews, so their expiry does not engage the brake.
 """
 
 import asyncio
@@ -15,37 +16,49 @@ from pathlib import Path
 
 import garbagetruck
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.cli.bench.cleanups import DELETED_PER_S_MIN, renewal_figures, renewing
-from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, closed_loop, in_background, milliseconds, waiting
+from garbagetruck.cli.bench.cleanups import DELETED_PER_S_MIN, renew_in_background, renewal_latency_fields
+from garbagetruck.cli.bench.load import (
+    BenchError,
+    Row,
+    Run,
+    Samples,
+    closed_loop,
+    fail_after,
+    in_background,
+    milliseconds,
+)
 from garbagetruck.cli.bench.subject import LONG_WAIT_S_MAX, NAMESPACE, Subject
 
 LIVES = 100_000
 CALLERS = 64
 TTL_S = 2
 GRACE_S = 2
-"""The default of a namespace."""
+"""The grace before a deletion, which equals a namespace's default."""
 KEPT_NS = (TTL_S + GRACE_S) * NS_PER_S
-STEADY_PER_S, STEADY_SHARE = 500, 0.05
-"""The first row has this rate, and this share of the lives."""
+STEADY_PER_S = 500
+"""The number of files that are created per second under the steady load."""
+STEADY_SHARE = 0.05
+"""The number of files under the steady load, as a fraction of the number under the full load."""
 WATCHED_MAX = 1_000
-"""So many files of a row are looked at. Looking at all would take the processors from the target."""
+"""The most files whose deletion time is sampled. Polling all files would take CPU from the benchmarked system."""
 POLL_S = 0.02
 
 Lease = Callable[[str], Awaitable[object]]
-"""Has the file at a path below the root deleted after `TTL_S` and `GRACE_S`. It returns when that is durable."""
+"""A function that schedules a path for deletion after `TTL_S` plus `GRACE_S`, and returns once that is durable."""
 
 
 @dataclass(slots=True)
 class Watch:
-    """Notes how long after their deadlines files are gone."""
+    """Polls files to measure how long after their deadlines they are deleted."""
 
     coming: deque[tuple[int, Path]] = field(default_factory=deque)
-    """Deadlines and files, about in order."""
+    """The files whose deadlines have not passed yet, as (deadline, path), roughly in order of deadline."""
     overdue: list[tuple[int, Path]] = field(default_factory=list)
     overdue_max: int = 0
     lateness: Samples = field(default_factory=Samples)
 
     def look(self, now_ns: int) -> None:
+        """Check the files that are past their deadlines, and record the delay of each that has been deleted."""
         while self.coming and self.coming[0][0] <= now_ns:
             self.overdue.append(self.coming.popleft())
         watched = self.overdue
@@ -63,64 +76,69 @@ class Watch:
             self.look(time.perf_counter_ns())
 
 
-async def measure(subject: Subject, run: Run) -> list[Row]:
-    """Through the Python client at its defaults."""
+async def measure_lifecycle(subject: Subject, run: Run) -> list[Row]:
+    """Run the lifecycle scenario against GarbageTruck, using the Python client with its default settings."""
     async with garbagetruck.connect(subject.processes.endpoints, namespace=NAMESPACE) as truck:
 
-        async def lease(path: str) -> None:
+        async def acquire_lease(path: str) -> None:
             await truck.acquire(path, holder=subject.holder, ttl=TTL_S, cleanup=garbagetruck.Cleanup("file", path=path))
 
         rows = []
-        for count, rate_per_s in loads(run):
-            async with renewing(subject) as renewals:
+        for count, rate_per_s in plan_loads(run):
+            async with renew_in_background(subject) as renewals:
                 try:
-                    row = await live(run, lease, subject.processes.files, count, rate_per_s)
+                    row = await live(run, acquire_lease, subject.processes.files, count, rate_per_s)
                 except garbagetruck.GarbageTruckError as error:
                     raise BenchError(f"a lease could not be taken: {error}") from error
-            rows.append(row | renewal_figures(renewals) | {"renewal_errors": renewals.errors.total()})
+            rows.append(row | renewal_latency_fields(renewals) | {"renewal_errors": renewals.errors.total()})
         return rows
 
 
-def loads(run: Run) -> list[tuple[int, float]]:
-    """Return each row's lives and their rate: a steady load, and then as much as the callers can."""
+def plan_loads(run: Run) -> list[tuple[int, float]]:
+    """Return the number of files and their rate for each of the two loads: a steady one, and then an unlimited one."""
     count = run.operations or LIVES
     return [(math.ceil(count * STEADY_SHARE), STEADY_PER_S), (count, math.inf)]
 
 
 async def live(run: Run, lease: Lease, root: Path, count: int, rate_per_s: float) -> Row:
-    """Operations are lives; percentiles are of the leases.
+    """Lease and create `count` files at the given rate, wait until all are deleted, and return the result row.
 
-    The rate's time runs from the first lease until the last file is gone, less one TTL and grace. A file's deadline
-    counts from when its lease was asked for.
+    The percentiles are the latencies of taking a lease. The rate is computed over the time from the first lease until
+    the last deletion, minus one TTL and grace. A file's deadline is counted from when its lease was requested.
     """
     load = "steady" if math.isfinite(rate_per_s) else "full"
-    (folder := root / load).mkdir()
+    folder = root / load
+    folder.mkdir()
     samples = Samples()
     watch = Watch()
     numbers = iter(range(count))
     step = math.ceil(count / WATCHED_MAX)
 
-    async def begin_life() -> None:
+    async def lease_and_create_file() -> None:
         number = next(numbers)
-        if (early_ns := began_ns + number * NS_PER_S / rate_per_s - time.perf_counter_ns()) > 0:
+        due_ns = began_ns + number * NS_PER_S / rate_per_s
+        early_ns = due_ns - time.perf_counter_ns()
+        if early_ns > 0:
             await asyncio.sleep(early_ns / NS_PER_S)
         sent_ns = time.perf_counter_ns()
         await lease(f"{load}/{number}")
-        if (latency_ns := time.perf_counter_ns() - sent_ns) > TTL_S * NS_PER_S:
-            samples.errors["LEASE_OVER"] += 1  # a file that is created now might stay for ever
+        latency_ns = time.perf_counter_ns() - sent_ns
+        if latency_ns > TTL_S * NS_PER_S:
+            samples.errors["LEASE_OVER"] += 1  # the lease may have expired, so a new file might never be deleted
             return
         samples.latencies_ns.append(latency_ns)
-        (path := folder / str(number)).write_bytes(b"garbage\n")
+        path = folder / str(number)
+        path.write_bytes(b"garbage\n")
         if number % step == 0:
             watch.coming.append((sent_ns + KEPT_NS, path))
 
-    run.note(f"{count} lives at {load} load")
+    run.print_progress(f"{count} lives at {load} load")
     async with in_background(watch.run()):
         with run.timed() as cost:
             began_ns = time.perf_counter_ns()
-            await closed_loop(begin_life, CALLERS, count, math.inf)
+            await closed_loop(lease_and_create_file, CALLERS, count, math.inf)
             leased_ns = time.perf_counter_ns() - began_ns
-            async with waiting(LONG_WAIT_S_MAX + count / DELETED_PER_S_MIN, lambda: "the last file to go"):
+            async with fail_after(LONG_WAIT_S_MAX + count / DELETED_PER_S_MIN, lambda: "the last file to go"):
                 while watch.coming or watch.overdue or not _is_empty(folder):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
     lives = len(samples.latencies_ns)

@@ -1,8 +1,10 @@
-"""Generates load and turns its samples into rows of figures. It knows nothing of the system that it measures.
+"""Generates load, and turns the latency samples into result rows. It is independent of the system that it measures.
 
-A closed loop sends the next call when the last is answered. It misses the waits of calls that a stalled server kept
-from being sent (coordinated omission), so its worst latencies are lower bounds. A percentile is one of the samples.
-An unmeasured figure is None, never 0. Failures are counted apart from the samples.
+A *closed loop* sends the next call only when the previous one has completed. It does not measure the calls that a
+stalled server prevented from being sent (coordinated omission), so its worst latencies are lower bounds.
+
+Percentiles are actual samples, without interpolation. A value that was not measured is None, never 0. Failures are
+counted separately from the samples.
 """
 
 import asyncio
@@ -26,21 +28,21 @@ WARM_UP_S = 1.0
 WARM_UP_CALLS_MAX = 500
 
 Call = Callable[[], Awaitable[int | None]]
-"""Makes one gRPC call. A batch returns how many of its items were refused."""
+"""A function that makes one gRPC call. For a batch call, it returns the number of items that were refused."""
 Row = dict[str, object]
 Span = tuple[int, int]
-"""A beginning and an end, by `time.perf_counter_ns`."""
+"""A time interval, as (start, end) values of `time.perf_counter_ns`."""
 
 
 class BenchError(Exception):
-    """The cluster cannot be started or measured."""
+    """Raised when the benchmarked cluster cannot be started or measured."""
 
 
 @dataclass(slots=True)
 class Samples:
     latencies_ns: list[int] = field(default_factory=list)
     errors: Counter[str] = field(default_factory=Counter)
-    """Failed calls and refused items, by kind."""
+    """The number of failed calls and refused items, by kind of error."""
     calls: int = 0
 
     def percentile_ms(self, share: float) -> float | None:
@@ -51,6 +53,8 @@ class Samples:
 
 @dataclass(slots=True)
 class Cost:
+    """The elapsed time and the CPU time of one measurement."""
+
     elapsed_ns: int = 0
     client_cpu_s: float | None = None
     server_cpu_s: float | None = None
@@ -58,21 +62,24 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One scenario against one target. Without `operations`, each row is measured for `duration_s`."""
+    """The settings for running one scenario against one system, with helpers that measure it.
+
+    If `operations` is None, each row is measured for `duration_s`.
+    """
 
     scenario: str
     target: str
     operations: int | None
     duration_s: float
     server_cpu_s: Callable[[], float | None] = lambda: None
-    """Returns the servers' processor time so far; None if they are not processes of this machine."""
+    """A function that returns the servers' total CPU time so far, or None if they do not run on this machine."""
 
-    def note(self, progress: object) -> None:
+    def print_progress(self, progress: object) -> None:
         note(f"{self.scenario}: {progress}")
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[Cost]:
-        """Yield a `Cost` that is filled in when the block ends."""
+        """Measure the block's elapsed time and CPU time. The yielded `Cost` is filled in when the block ends."""
         cost = Cost()
         server_s = self.server_cpu_s()
         client_s = time.process_time()
@@ -84,7 +91,7 @@ class Run:
             cost.server_cpu_s = round(after_s - server_s, 2)
 
     def row(self, samples: Samples, operations: int, cost: Cost, in_flight: int = 1) -> Row:
-        """Return the figures that every row begins with. Scripts rely on their names."""
+        """Return a result row with the fields that all scenarios share. Scripts depend on the field names."""
         return {
             "scenario": self.scenario,
             "target": self.target,
@@ -99,7 +106,10 @@ class Run:
         }
 
     async def measure(self, call: Call, in_flight: int, *, batch: int = 1, calls_max: float = math.inf) -> Row:
-        """Warm up, then measure a closed loop. Each call does `batch` operations; `calls_max` includes the warm-up."""
+        """Warm up, and then measure `call` in a closed loop with `in_flight` concurrent calls. Return the result row.
+
+        Each call counts as `batch` operations. `calls_max` limits the total number of calls, including the warm-up.
+        """
         if self.operations is None:
             calls = math.inf
             duration_s = self.duration_s
@@ -114,15 +124,16 @@ class Run:
             samples = await closed_loop(call, in_flight, calls, duration_s)
         row = self.row(samples, len(samples.latencies_ns) * batch, cost, in_flight)
         errors = f"; errors: {dict(samples.errors)}" if samples.errors else ""
-        self.note(f"{in_flight} in flight: {row['rate_per_s']} a second, p99 {row['p99_ms']} ms{errors}")
+        self.print_progress(f"{in_flight} in flight: {row['rate_per_s']} a second, p99 {row['p99_ms']} ms{errors}")
         return row
 
 
 async def closed_loop(call: Call, in_flight: int, calls_max: float, duration_s: float) -> Samples:
+    """Run `in_flight` loops that each repeat `call`, until `calls_max` calls were made or `duration_s` has passed."""
     samples = Samples()
     deadline_ns = time.perf_counter_ns() + duration_s * NS_PER_S
 
-    async def worker() -> None:
+    async def call_repeatedly() -> None:
         while (sent_ns := time.perf_counter_ns()) < deadline_ns and samples.calls < calls_max:
             samples.calls += 1
             try:
@@ -132,17 +143,17 @@ async def closed_loop(call: Call, in_flight: int, calls_max: float, duration_s: 
             except grpc.aio.AioRpcError as failure:
                 samples.errors[failure.code().name] += 1
 
-    await together(worker() for _ in range(in_flight))
+    await together(call_repeatedly() for _ in range(in_flight))
     return samples
 
 
 @dataclass(slots=True)
 class Probe:
-    """A client that makes one call after another beside other work."""
+    """A background client that makes one call after another, to measure how other work affects its latency."""
 
     calls: list[Span] = field(default_factory=list)
     failures: list[tuple[int, str]] = field(default_factory=list)
-    """When each failed call was sent, and its status."""
+    """The failed calls, as (time sent, gRPC status name)."""
 
     async def run(self, call: Call) -> None:
         while True:
@@ -154,38 +165,39 @@ class Probe:
                 self.failures.append((sent_ns, failure.code().name))
 
     def samples(self, spans: Sequence[Span], *, within: bool = True) -> Samples:
-        """Select the calls that overlap one of the spans, or those that overlap none."""
+        """Return the samples of the calls that overlap any of the spans or, if `within` is False, that overlap none."""
 
-        def counts(sent_ns: int, answered_ns: int) -> bool:
+        def is_selected(sent_ns: int, answered_ns: int) -> bool:
             return any(answered_ns >= begin and sent_ns <= end for begin, end in spans) is within
 
-        latencies_ns = [answered - sent for sent, answered in self.calls if counts(sent, answered)]
-        return Samples(latencies_ns, Counter(kind for sent, kind in self.failures if counts(sent, sent)))
+        latencies_ns = [answered - sent for sent, answered in self.calls if is_selected(sent, answered)]
+        return Samples(latencies_ns, Counter(kind for sent, kind in self.failures if is_selected(sent, sent)))
 
 
 @contextlib.asynccontextmanager
 async def paced(call: Callable[[], Awaitable[object]], rate_per_s: float) -> AsyncIterator[Samples]:
-    """Make calls at a steady rate while the block lasts, and then wait for the last answers.
+    """Make calls at a fixed rate while the block runs, and then wait for the outstanding responses.
 
-    No call waits for another, and each latency counts from when the call was due. So a stall is seen in full.
+    This is an open loop: no call waits for another, and each latency is measured from when the call was due. So a stall
+    of the server is measured in full.
     """
     samples = Samples()
     under_way = list[asyncio.Task[None]]()
 
-    async def send(due_ns: int) -> None:
+    async def call_and_record(due_ns: int) -> None:
         try:
             await call()
             samples.latencies_ns.append(time.perf_counter_ns() - due_ns)
         except grpc.aio.AioRpcError as failure:
             samples.errors[failure.code().name] += 1
 
-    async def pace() -> None:
+    async def schedule_calls() -> None:
         for due_ns in itertools.count(time.perf_counter_ns(), round(NS_PER_S / rate_per_s)):
             await asyncio.sleep((due_ns - time.perf_counter_ns()) / NS_PER_S)
-            under_way.append(asyncio.create_task(send(due_ns)))
+            under_way.append(asyncio.create_task(call_and_record(due_ns)))
 
     try:
-        async with in_background(pace()):
+        async with in_background(schedule_calls()):
             yield samples
         await asyncio.gather(*under_way)
     finally:
@@ -195,7 +207,7 @@ async def paced(call: Callable[[], Awaitable[object]], rate_per_s: float) -> Asy
 
 @contextlib.asynccontextmanager
 async def in_background(*loops: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Run endless loops while the block lasts, and raise the error of one that failed."""
+    """Run these endless coroutines as tasks while the block runs. Then cancel them, and re-raise any task's error."""
     tasks = [asyncio.create_task(each) for each in loops]
     try:
         yield
@@ -208,8 +220,11 @@ async def in_background(*loops: Coroutine[Any, Any, None]) -> AsyncIterator[None
 
 
 @contextlib.asynccontextmanager
-async def waiting(timeout_s: float, what: Callable[[], str]) -> AsyncIterator[None]:
-    """Raise `BenchError` if the block takes too long. `what` describes what is still missing by then."""
+async def fail_after(timeout_s: float, what: Callable[[], str]) -> AsyncIterator[None]:
+    """Raise `BenchError` if the block exceeds the timeout.
+
+    `what` returns a description of what was being waited for.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             yield
@@ -218,9 +233,14 @@ async def waiting(timeout_s: float, what: Callable[[], str]) -> AsyncIterator[No
 
 
 def median_row(rounds: Sequence[Row]) -> Row:
-    """Combine the same row of several rounds: the median of each figure, the spread of some, and all errors."""
+    """Merge one row's results from several rounds.
+
+    Each number becomes its median, and `errors` becomes the sum. The rate and the percentiles also get their range.
+    """
     row = dict(rounds[0])
-    for name in rounds[0] if len(rounds) > 1 else ():
+    if len(rounds) == 1:
+        return row
+    for name in rounds[0]:
         figures = [figure for each in rounds if isinstance(figure := each.get(name), int | float)]
         if figures:
             row[name] = sum(figures) if name == "errors" else statistics.median_low(figures)
@@ -234,25 +254,26 @@ def milliseconds(nanoseconds: int) -> float:
 
 
 class Stream:
-    """Makes calls over one stream. Answers arrive in order, so each belongs to the oldest waiter."""
+    """Makes request-response calls over one gRPC stream. Responses arrive in the order of the requests."""
 
     def __init__(self, call: "grpc.aio.StreamStreamCall[Any, Any]") -> None:
         self._call = call
         self._waiting: deque[asyncio.Future[Any]] = deque()
         self._writing = asyncio.Lock()
 
-    async def ask(self, request: object) -> Any:
+    async def send_request(self, request: object) -> Any:
         waiter = asyncio.get_running_loop().create_future()
-        async with self._writing:  # gRPC takes one message at a time
+        async with self._writing:  # gRPC allows only one write at a time
             self._waiting.append(waiter)
             await self._call.write(request)
         return await waiter
 
-    async def read(self) -> None:
-        """Deliver answers. If the stream ends, the measurement fails."""
+    async def read_responses(self) -> None:
+        """Deliver each response to its waiting caller. When the stream ends, pending calls fail with `BenchError`."""
         try:
             async for answer in self._call:
-                if not (waiter := self._waiting.popleft()).done():
+                waiter = self._waiting.popleft()
+                if not waiter.done():
                     waiter.set_result(answer)
             details: str | None = await self._call.details()
         except grpc.aio.AioRpcError as failure:

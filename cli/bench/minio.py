@@ -1,4 +1,7 @@
-"""A throw-away MinIO on loopback, with one versioned bucket, for the cleanups of objects. Its methods block."""
+"""Runs a temporary MinIO server on loopback, with one versioned bucket, for the benchmarks of S3 cleanups.
+
+All methods block.
+"""
 
 import base64
 import contextlib
@@ -43,8 +46,8 @@ class Minio:
         return self._process.pid
 
     @property
-    def handlers(self) -> str:
-        """The TOML of a handler for the bucket, with only the options that have no default."""
+    def handler_toml(self) -> str:
+        """The TOML configuration of an `s3` handler for the bucket. It sets only the required options."""
         user, password = (json.dumps(str(self._folder / name), ensure_ascii=False) for name in ("user", "password"))
         return (
             f'[handlers.{HANDLER}]\nkind = "s3"\nendpoint_url = "http://{self._address}"\nfence = "version"\n'
@@ -53,7 +56,7 @@ class Minio:
         )
 
     def start(self) -> None:
-        """Return when the bucket exists. Raises `BenchError`."""
+        """Start MinIO, and create the versioned bucket. Raise `BenchError` if that fails."""
         self._folder.mkdir(mode=0o700)
         (self._folder / "user").write_text(USER, encoding="ascii")
         (self._folder / "password").write_text(self._password, encoding="ascii")
@@ -84,28 +87,36 @@ class Minio:
             self._process.kill()
             self._process.wait()
 
-    def fill(self, prefix: str, count: int) -> None:
-        """Upload one small object, and copy the file in which MinIO keeps it. Uploading each would take minutes."""
+    def create_objects(self, prefix: str, count: int) -> None:
+        """Create `count` small objects under the prefix.
+
+        Only the first is uploaded. The others are copies of MinIO's file on disk, because uploading each would take
+        minutes.
+        """
         self._request("PUT", f"/{BUCKET}/{prefix}0", b"garbage\n")
         stored = (self._bucket / prefix / "0" / "xl.meta").read_bytes()
         for number in range(1, count):
-            (folder := self._bucket / f"{prefix}{number}").mkdir()
+            folder = self._bucket / f"{prefix}{number}"
+            folder.mkdir()
             (folder / "xl.meta").write_bytes(stored)
 
-    def delete(self, prefix: str, count: int) -> None:
-        """Delete what `fill` has made with bare `DeleteObjects` of the most allowed. Its objects share a version id."""
+    def delete_objects(self, prefix: str, count: int) -> None:
+        """Delete the objects that `create_objects` created, directly with `DeleteObjects` requests of the maximum size.
+
+        The objects are copies of one file, so they all have the same version id.
+        """
         version = re.findall("<VersionId>.*?</VersionId>", self._request("GET", f"/{BUCKET}?versions=").decode())[0]
         for numbers in batched(range(count), 1_000):
             objects = "".join(f"<Object><Key>{prefix}{number}</Key>{version}</Object>" for number in numbers)
             self._request("POST", f"/{BUCKET}?delete=", f"<Delete>{objects}</Delete>".encode())
 
-    def requests(self) -> Counter[str]:
-        """How many requests MinIO has answered, by its names for them."""
+    def request_counts(self) -> Counter[str]:
+        """Return how many requests MinIO has served, by its name for each S3 operation."""
         metrics = self._request("GET", "/minio/metrics/v3/api/requests").decode()
         return Counter({name: int(float(count)) for name, count in _REQUESTS.findall(metrics)})
 
     def is_empty(self) -> bool:
-        """Whether the bucket lists no version of anything, and has none on its disk."""
+        """Return True if the bucket has no object versions, neither in its listing nor on disk."""
         listed = self._request("GET", f"/{BUCKET}?versions=")
         return b"<Key>" not in listed and not any(files for _, _, files in os.walk(self._bucket))
 
@@ -115,8 +126,11 @@ class Minio:
         return False
 
     def _request(self, method: str, path: str, body: bytes = b"") -> bytes:
-        """Only the signing is botocore's: its client would also read the user's own AWS settings."""
-        from botocore import auth, awsrequest, credentials  # it comes with the extra `s3`
+        """Send a signed HTTP request to MinIO, and return the response body.
+
+        botocore is used only for signing, because its client would also read the user's own AWS settings.
+        """
+        from botocore import auth, awsrequest, credentials  # botocore is optional: it is in the extra `s3`
 
         digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         request = awsrequest.AWSRequest(method, f"http://{self._address}{path}", {"Content-MD5": digest}, body)

@@ -1,8 +1,10 @@
-"""The scenario `lifecycle` against what a team would write instead: a table with `expires_at`, and a reaper.
+"""Runs the scenario `lifecycle` against a home-made alternative: a PostgreSQL table with `expires_at`, and a reaper.
 
-Every commit waits for the disk, as is PostgreSQL's default. It is measured alone, and with the promise of three nodes:
-two standbys, one of which must have each commit on its disk, too. It has no failover, and no fence that keeps a slow
-reaper from deleting a file that was created again.
+The *reaper* is a process that deletes the files of expired rows. Every commit waits for the disk, as is PostgreSQL's
+default. The server is measured alone, and then with the durability of three nodes: two standbys, one of which must also
+have each commit on its disk.
+
+This alternative has no failover, and no fencing to stop a slow reaper from deleting a file that was created again.
 """
 
 import asyncio
@@ -21,7 +23,7 @@ import uvloop
 
 from garbagetruck.cli.bench import lifecycle
 from garbagetruck.cli.bench.load import Row, Run
-from garbagetruck.cli.bench.subject import processor_s, running, with_descendants
+from garbagetruck.cli.bench.subject import processor_s, run_program, with_descendants
 from garbagetruck.cli.exits import interrupted_by_termination
 from garbagetruck.storage.embedded.server import (
     START_TIMEOUT_S,
@@ -32,14 +34,14 @@ from garbagetruck.storage.embedded.server import (
 )
 
 OPTIONS = {"shared_buffers": "128MB", "max_connections": "100"}
-"""PostgreSQL's own defaults, which the embedded server lowers."""
+"""Settings that restore PostgreSQL's own defaults, which the embedded server lowers."""
 STANDBYS = 2
 ONE_CONFIRMS = {"synchronous_standby_names": "ANY 1 (*)"}
 CONFIRMING = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum' AND state = 'streaming'"
 CONNECTIONS = 32
-"""Of the callers' pool. Both 10 and 64 were slower."""
+"""The size of the clients' connection pool. Both 10 and 64 connections were slower."""
 REAPED_MAX = 1_000
-"""Rows in one transaction of the reaper."""
+"""The most expired rows that the reaper deletes in one transaction."""
 IDLE_S = 0.05
 """How long the reaper sleeps when it has caught up."""
 SCHEMA = """
@@ -55,47 +57,60 @@ REAPER = "import sys; from garbagetruck.cli.bench.postgres import serve; serve(s
 
 
 async def measure(run: Run) -> list[Row]:
-    """The servers' processor time is that of PostgreSQL and the reaper."""
-    return await _measure(run, 0) + await _measure(replace(run, target="postgres-standbys"), STANDBYS)
+    """Run the lifecycle scenario against PostgreSQL alone, and then with standbys.
+
+    Server CPU time includes the reaper.
+    """
+    return await _measure_with_standbys(run, 0) + await _measure_with_standbys(
+        replace(run, target="postgres-standbys"), STANDBYS
+    )
 
 
-async def _measure(run: Run, standbys: int) -> list[Row]:
+async def _measure_with_standbys(run: Run, standbys: int) -> list[Row]:
     kept = timedelta(seconds=lifecycle.TTL_S + lifecycle.GRACE_S)
     with tempfile.TemporaryDirectory(prefix="garbagetruck-bench-") as name:
         folder = Path(name)
         folder.chmod(0o711)  # noqa: ASYNC240  # the server may run under another account
         (folder / "files").mkdir()
-        with running(sys.executable, REAPER, [folder, standbys], folder / "reaper.log") as (pid, dsn):
+        with run_program(sys.executable, REAPER, [folder, standbys], folder / "reaper.log") as (pid, dsn):
             run = replace(run, server_cpu_s=lambda: processor_s(with_descendants(pid)))
             password = (folder / "server" / "password").read_text(encoding="ascii")
             async with asyncpg.create_pool(
-                dsn, password=password, min_size=CONNECTIONS, max_size=CONNECTIONS, reset=_keep_session
+                dsn, password=password, min_size=CONNECTIONS, max_size=CONNECTIONS, reset=_skip_connection_reset
             ) as pool:
-                run.note(f"measuring PostgreSQL {await pool.fetchval('SHOW server_version')} with {standbys} standbys")
+                run.print_progress(
+                    f"measuring PostgreSQL {await pool.fetchval('SHOW server_version')} with {standbys} standbys"
+                )
 
-                async def lease(path: str) -> None:
+                async def insert_lease(path: str) -> None:
                     await pool.execute(INSERT, path, "bench", kept)
 
-                return [await lifecycle.live(run, lease, folder / "files", *load) for load in lifecycle.loads(run)]
+                return [
+                    await lifecycle.live(run, insert_lease, folder / "files", *load)
+                    for load in lifecycle.plan_loads(run)
+                ]
 
 
-async def _keep_session(_: asyncpg.Connection) -> None:
-    """By default the pool resets a connection after each use, which would double the round trips."""
+async def _skip_connection_reset(_: asyncpg.Connection) -> None:
+    """Do nothing. This replaces the pool's reset of a connection after each use, which doubles the round trips."""
 
 
 def serve(folder: str, standbys: int = 0) -> None:
-    """Run the servers and the reaper until SIGTERM. Print `ready` and the primary's address when the table exists."""
+    """Run the PostgreSQL servers and the reaper until SIGTERM.
+
+    Print `ready` and the primary's DSN once the table exists.
+    """
     try:
-        with interrupted_by_termination(), _servers(Path(folder), standbys) as server:
+        with interrupted_by_termination(), _start_servers(Path(folder), standbys) as server:
             os.chdir(Path(folder, "files"))
-            uvloop.run(_reap(server.dsn, server.password_file.read_text(encoding="ascii"), standbys))
+            uvloop.run(_delete_expired_files(server.dsn, server.password_file.read_text(encoding="ascii"), standbys))
     except EmbeddedPostgresError as error:
         sys.exit(str(error))
 
 
 @contextlib.contextmanager
-def _servers(folder: Path, standbys: int) -> Iterator[EmbeddedPostgres]:
-    """Yield the primary. A standby begins as a copy of it, made while it is stopped."""
+def _start_servers(folder: Path, standbys: int) -> Iterator[EmbeddedPostgres]:
+    """Start a primary and its standbys, and yield the primary. Each standby starts from a cold copy of the primary."""
     binaries = find_binaries()
     account = account_for_server()
     copies = [folder / str(n) for n in range(standbys)]
@@ -120,8 +135,8 @@ def _servers(folder: Path, standbys: int) -> Iterator[EmbeddedPostgres]:
         yield primary
 
 
-async def _reap(dsn: str, password: str, standbys: int) -> None:
-    # The planner knows nothing of a table that is seconds old, and might read all of it.
+async def _delete_expired_files(dsn: str, password: str, standbys: int) -> None:
+    # A table that is only seconds old has no statistics, so the planner might choose a sequential scan.
     connection = await asyncpg.connect(dsn, password=password, server_settings={"enable_seqscan": "off"})
     async with asyncio.timeout(START_TIMEOUT_S):
         await connection.execute(SCHEMA)

@@ -13,7 +13,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-import uvloop  # as on the nodes: a slower loop in the client would count as latency of the cluster
+import uvloop  # a slower event loop in the client would be measured as latency of the cluster
 
 from garbagetruck.cli.bench import etcd
 from garbagetruck.cli.bench.load import Row, Run, median_row
@@ -29,8 +29,9 @@ TARGETS = ("self", "etcd", "postgres", "closed")
 
 
 def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
-    """Validate the scenario names, and return them in order without duplicates. With no names, return the short
-    scenarios.
+    """Validate the scenario names, and return them in order without duplicates.
+
+    With no names, return the short scenarios.
     """
     if target == "postgres":
         names = names or ["lifecycle"]
@@ -51,9 +52,7 @@ def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
 
 
 def _check_requirements(names: Sequence[str], target: str) -> None:
-    """Raise `UsageError` up front if a scenario needs a missing program or package, or a newer version of the
-    target.
-    """
+    """Raise `UsageError` if a scenario needs a missing program or package, or a newer version of the target."""
     if target == "etcd" and shutil.which("etcd") is None:
         raise UsageError("--target etcd needs the program `etcd` on the PATH; install it")
     if target == "postgres" and set(names) != {"lifecycle"}:
@@ -69,8 +68,9 @@ def _check_requirements(names: Sequence[str], target: str) -> None:
 
 
 def _python_for_target(target: str) -> str:
-    """Return the Python that runs a target's nodes. Symbolic links are not resolved, as that would leave the
-    virtualenv.
+    """Return the Python that runs a target's nodes.
+
+    Symbolic links are not resolved, as that would leave the virtualenv.
     """
     if target in TARGETS:
         return sys.executable

@@ -1,4 +1,4 @@
-"""The scenarios of `garbagetruck bench`. Each prepares a cluster, hands its calls to `load`, and returns rows."""
+"""The scenarios of `garbagetruck bench`. Each prepares the cluster, puts load on it, and returns result rows."""
 
 import asyncio
 import itertools
@@ -25,9 +25,9 @@ from garbagetruck.cli.bench.load import (
     Samples,
     Span,
     Stream,
+    fail_after,
     in_background,
     milliseconds,
-    waiting,
 )
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
@@ -41,8 +41,8 @@ from garbagetruck.cli.bench.subject import (
     Throwaway,
     new_id,
     processor_s,
-    read_locally,
-    until_usage,
+    read_namespace_stale,
+    wait_for_usage,
 )
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2, resource_pb2, session_pb2
@@ -56,17 +56,19 @@ WAIT_S_MAX = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
+    """A benchmark scenario: its measuring function, its description, and what it requires."""
+
     measure: Measure
     summary: str
     throwaway_only: bool = False
-    """It harms the cluster, so it never runs against --endpoints."""
+    """True if the scenario could harm a real cluster, so that it is refused with --endpoints."""
     by_name_only: bool = False
-    """It takes minutes and gigabytes, or needs another program."""
+    """True if the scenario runs only when it is named, because it is slow or needs another program."""
     storage: str = "directory"
     handlers: str = ""
     minio: bool = False
     version_min: tuple[int, ...] = ()
-    """The first version that has what it needs."""
+    """The oldest version of GarbageTruck that can run the scenario."""
 
 
 # -- Single calls ------------------------------------------------------------------------------------------------------
@@ -74,89 +76,97 @@ class Scenario:
 LEVELS = (1, 64)
 CLIENT_LEVELS = (1, 64, 512)
 BATCHES = ((100, 1), (100, 8), (100, 64), (1_000, 8))
-"""Leases in a call, and calls in flight."""
+"""The cases of `renew-batch`, as (leases in each call, concurrent calls)."""
 POOL = 10_000
-"""Leases that renewals choose from in turn."""
+"""The number of leases that the renewal scenarios cycle through."""
 RELEASES_MAX = 15_000
-"""How many leases each row of `release` prepares, unless --operations is given."""
+"""The number of leases that the scenario `release` prepares for each row, unless --operations is given."""
 STREAMS = 10
 WINDOWS = (1, 32)
-"""Messages in flight on each stream. A window of one measures latency; a wider one, the leader's throughput."""
+"""The numbers of outstanding messages on each stream. One measures latency, and more measures throughput."""
 SESSIONS = 100
 LEASES_PER_SESSION = 100
 
 
-async def acquire(subject: Subject, run: Run) -> list[Row]:
+async def measure_acquire(subject: Subject, run: Run) -> list[Row]:
     return [await run.measure(subject.acquire, level) for level in LEVELS]
 
 
-async def acquire_follower(subject: Subject, run: Run) -> list[Row]:
+async def measure_acquire_at_follower(subject: Subject, run: Run) -> list[Row]:
     return [await run.measure(partial(subject.acquire, subject.follower), level) for level in LEVELS]
 
 
-async def acquire_client(subject: Subject, run: Run) -> list[Row]:
-    """Through the Python client, which sends concurrent calls as batches. Its retries count as latency."""
+async def measure_acquire_through_client(subject: Subject, run: Run) -> list[Row]:
+    """Measure acquires through the Python client, which batches concurrent calls. Its retries count as latency."""
     async with garbagetruck.connect(subject.processes.endpoints, namespace=NAMESPACE) as truck:
 
-        async def call() -> None:
+        async def acquire_one() -> None:
             name = f"{subject.holder}/{next(subject.numbers)}"
             await truck.acquire(
                 name, holder=subject.holder, ttl=LEASE_TTL_MS / 1_000, cleanup=garbagetruck.Cleanup("file", path=name)
             )
 
-        return [await run.measure(call, level) for level in CLIENT_LEVELS]
+        return [await run.measure(acquire_one, level) for level in CLIENT_LEVELS]
 
 
-async def renew(subject: Subject, run: Run) -> list[Row]:
+async def measure_renew(subject: Subject, run: Run) -> list[Row]:
     leases = enumerate(itertools.cycle(await subject.acquire_many(POOL)))
 
-    async def call() -> None:
+    async def renew_one() -> None:
         number, lease_id = next(leases)
         request = lease_pb2.RenewRequest(namespace=NAMESPACE, request_id=f"renew-{number}", lease_id=lease_id)
         await subject.leader.lease.Renew(request, timeout=CALL_TIMEOUT_S)
 
-    return [await run.measure(call, level) for level in LEVELS]
+    return [await run.measure(renew_one, level) for level in LEVELS]
 
 
-async def renew_batch(subject: Subject, run: Run) -> list[Row]:
-    """Operations are leases; percentiles are of calls."""
+async def measure_batch_renew(subject: Subject, run: Run) -> list[Row]:
+    """Measure batch renewals.
+
+    The row's operations count leases, and its percentiles are the latencies of whole calls.
+    """
     leases = await subject.acquire_many(POOL)
 
-    async def call(parts: Iterator[tuple[int, Sequence[str]]]) -> int:
+    async def renew_next_batch(parts: Iterator[tuple[int, Sequence[str]]]) -> int:
         number, lease_ids = next(parts)
         request = lease_pb2.BatchRenewRequest(namespace=NAMESPACE, request_id=f"renew-{number}", lease_ids=lease_ids)
         return len((await subject.leader.lease.BatchRenew(request, timeout=CALL_TIMEOUT_S)).errors)
 
     return [
-        await run.measure(partial(call, enumerate(itertools.cycle(batched(leases, size)))), level, batch=size)
+        await run.measure(
+            partial(renew_next_batch, enumerate(itertools.cycle(batched(leases, size)))), level, batch=size
+        )
         | {"batch": size}
         for size, level in BATCHES
     ]
 
 
-async def release(subject: Subject, run: Run) -> list[Row]:
-    """A row ends early when its leases are used up."""
+async def measure_release(subject: Subject, run: Run) -> list[Row]:
+    """Measure releases of leases that were acquired beforehand. A row ends early if it runs out of leases."""
     pool = RELEASES_MAX if run.operations is None else run.operations + min(run.operations, WARM_UP_CALLS_MAX)
 
-    async def call(leases: deque[str]) -> None:
+    async def release_one(leases: deque[str]) -> None:
         request = lease_pb2.ReleaseRequest(namespace=NAMESPACE, request_id=new_id(), lease_id=leases.popleft())
         await subject.leader.lease.Release(request, timeout=CALL_TIMEOUT_S)
 
     return [
-        await run.measure(partial(call, deque(await subject.acquire_many(pool))), level, calls_max=pool)
+        await run.measure(partial(release_one, deque(await subject.acquire_many(pool))), level, calls_max=pool)
         for level in LEVELS
     ]
 
 
-async def session_heartbeat(subject: Subject, run: Run) -> list[Row]:
-    """Operations are heartbeats; each renews `leases_per_session` leases."""
+async def measure_session_heartbeat(subject: Subject, run: Run) -> list[Row]:
+    """Measure session heartbeats on streams.
+
+    Each operation is one heartbeat, which renews `LEASES_PER_SESSION` leases.
+    """
     stub = subject.leader.session
     sessions: list[str] = []
 
-    async def call() -> int:
+    async def send_heartbeat() -> int:
         number = next(subject.numbers)
         request = session_pb2.KeepSessionAliveRequest(namespace=NAMESPACE, session_ids=[sessions[number % SESSIONS]])
-        return len((await streams[number % STREAMS].ask(request)).errors)
+        return len((await streams[number % STREAMS].send_request(request)).errors)
 
     try:
         for _ in range(SESSIONS):
@@ -167,8 +177,8 @@ async def session_heartbeat(subject: Subject, run: Run) -> list[Row]:
         await subject.acquire_many(SESSIONS * LEASES_PER_SESSION, sessions=sessions)
         streams = [Stream(stub.KeepSessionAlive()) for _ in range(STREAMS)]
         more = {"streams": STREAMS, "leases_per_session": LEASES_PER_SESSION}
-        async with in_background(*(stream.read() for stream in streams)):
-            return [await run.measure(call, STREAMS * window) | more for window in WINDOWS]
+        async with in_background(*(stream.read_responses() for stream in streams)):
+            return [await run.measure(send_heartbeat, STREAMS * window) | more for window in WINDOWS]
     finally:
         for session_id in sessions:
             closing = session_pb2.CloseSessionRequest(namespace=NAMESPACE, request_id=new_id(), session_id=session_id)
@@ -181,40 +191,41 @@ ENDING_LEASES = 10_000
 EXPIRY_TTL_MS = 4_000
 POLL_BEFORE_S = 0.2
 PROBED_NS = 2 * NS_PER_S
-"""How long the probe's calls count from the deadline on; longer if the leases take longer to end."""
+"""The minimum time after the leases' deadline during which the probe's latency is sampled."""
 BYSTANDER = "bench-bystander"
 
 
-async def mass_expiry(subject: Subject, run: Run) -> list[Row]:
-    """Operations are ended leases; percentiles are the probe's.
+async def measure_mass_expiry(subject: Subject, run: Run) -> list[Row]:
+    """Measure how fast many leases expire together, and the latency of a probe client that acquires meanwhile.
 
-    In the first row each lease has its own holder, as after a network cut, so the brake engages. In the second all have
-    one holder, as after a crash, so everything is cleaned. A lease has ended when no node's own state counts it.
+    In the first row each lease has its own holder, as after a network outage, so the brake engages. In the second row
+    all have one holder, as after a crash, so everything is cleaned. The leases count as ended when no node's local
+    state has them.
     """
     count = run.operations or ENDING_LEASES
     cases = (("bench-many-holders", count), ("bench-one-holder", 1))
-    return [await _expire(subject, run, namespace, count, holders) for namespace, holders in cases]
+    return [await _measure_expiry_case(subject, run, namespace, count, holders) for namespace, holders in cases]
 
 
-async def _expire(subject: Subject, run: Run, namespace: str, count: int, holders: int) -> Row:
-    run.note(f"taking {count} leases of {holders} holders")
+async def _measure_expiry_case(subject: Subject, run: Run, namespace: str, count: int, holders: int) -> Row:
+    run.print_progress(f"taking {count} leases of {holders} holders")
     leases = await subject.acquire_many(count, namespace=namespace, holders=holders)
     probe = Probe()
     nodes = list(subject.nodes.values())
     sent_ns: list[int] = []
 
-    async def shorten(lease_ids: Sequence[str]) -> None:
+    async def shorten_batch(lease_ids: Sequence[str]) -> None:
         sent_ns.append(time.perf_counter_ns())
-        await subject.shorten(namespace, lease_ids, EXPIRY_TTL_MS)
+        await subject.shorten_leases(namespace, lease_ids, EXPIRY_TTL_MS)
 
     async with in_background(probe.run(subject.acquire)):
         with run.timed() as cost:
-            await asyncio.gather(*map(shorten, batched(leases, BATCH_ITEMS_MAX)))
+            await asyncio.gather(*map(shorten_batch, batched(leases, BATCH_ITEMS_MAX)))
             deadline_ns = max(sent_ns) + EXPIRY_TTL_MS * NS_PER_MS  # the earliest time at which the last lease may end
-            bystander = asyncio.create_task(_release_meanwhile(subject, namespace, deadline_ns))
-            async with cleanups.renewing(subject) as renewals:
+            bystander = asyncio.create_task(_measure_bystander_delays(subject, namespace, deadline_ns))
+            async with cleanups.renew_in_background(subject) as renewals:
                 await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S - POLL_BEFORE_S)
-                ended_ns = await until_usage(nodes, namespace, "leases", 0, poll_s=POLL_S)
+                ended_ns = await wait_for_usage(nodes, namespace, "leases", 0, poll_s=POLL_S)
             probed_until_ns = max(ended_ns, deadline_ns + PROBED_NS)
             await asyncio.sleep(max(0, probed_until_ns - time.perf_counter_ns()) / NS_PER_S)
         samples = probe.samples([(deadline_ns, probed_until_ns)])
@@ -224,32 +235,35 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
             "deadlines_spread_ms": milliseconds(max(sent_ns) - min(sent_ns)),
             "bystander_waited_ms_max": milliseconds(max(await bystander)),
         }
-        if (await read_locally(subject.leader, namespace)).brake_state.engaged:
+        if (await read_namespace_stale(subject.leader, namespace)).brake_state.engaged:
             row["brake"] = "engaged"
         else:
-            run.note("waiting until everything is cleaned")
-            cleaned_ns = await until_usage(nodes, namespace, "resources", 0, poll_s=0.1)
+            run.print_progress("waiting until everything is cleaned")
+            cleaned_ns = await wait_for_usage(nodes, namespace, "resources", 0, poll_s=0.1)
             row["cleaned_ms"] = milliseconds(cleaned_ns - deadline_ns)
     return row | {
         "probe_operations": len(samples.latencies_ns),
         "probe_p99_ms": row["p99_ms"],
         "probe_max_ms": samples.percentile_ms(1),
-        **cleanups.renewal_figures(renewals),
+        **cleanups.renewal_latency_fields(renewals),
     }
 
 
-async def _release_meanwhile(subject: Subject, expiring: str, deadline_ns: int) -> list[int]:
-    """Release resources of another namespace, one after another. Return how long each outlasted its grace."""
+async def _measure_bystander_delays(subject: Subject, expiring: str, deadline_ns: int) -> list[int]:
+    """During a mass expiry, release resources of another namespace one by one, to see if their cleanups are delayed.
+
+    Return how long after the end of its grace each was cleaned, in nanoseconds.
+    """
     await subject.make_namespace(BYSTANDER)
-    grace_ns = (await read_locally(subject.leader, BYSTANDER)).cleanup.grace_ms_min * NS_PER_MS
+    grace_ns = (await read_namespace_stale(subject.leader, BYSTANDER)).cleanup.grace_ms_min * NS_PER_MS
     await asyncio.sleep((deadline_ns - grace_ns - time.perf_counter_ns()) / NS_PER_S)
     waited_ns: list[int] = []
-    while not waited_ns or (await read_locally(subject.leader, expiring)).usage.leases:
+    while not waited_ns or (await read_namespace_stale(subject.leader, expiring)).usage.leases:
         (lease_id,) = await subject.acquire_many(1, namespace=BYSTANDER)
         request = lease_pb2.ReleaseRequest(namespace=BYSTANDER, request_id=new_id(), lease_id=lease_id)
         due_ns = time.perf_counter_ns() + grace_ns
         await subject.leader.lease.Release(request, timeout=SETUP_TIMEOUT_S)
-        waited_ns.append(await until_usage([subject.leader], BYSTANDER, "resources", 0) - due_ns)
+        waited_ns.append(await wait_for_usage([subject.leader], BYSTANDER, "resources", 0) - due_ns)
     return waited_ns
 
 
@@ -259,59 +273,62 @@ FAILOVER_CALLERS = 16
 RETRY_DELAY_S = 0.02
 KILLS = 5
 ATTEMPT_TIMEOUT_S = 0.25
-"""Short, because a call that was forwarded to the dead leader may wait out its time and hide the recovery."""
+"""The timeout of each acquire. It is short, because a call stuck at the dead leader would hide the recovery."""
 LOADED_S = 1.5
-"""For how long the load runs on a healthy cluster before each kill."""
+"""How long the load runs on a healthy cluster before each kill."""
 
 
 class Killable(Protocol):
-    """What `measure_failover` needs of a cluster."""
+    """The interface through which `measure_failover` uses a GarbageTruck or etcd cluster."""
 
-    async def acquire_at(self, position: int) -> int:
-        """Acquire at one of the nodes, and return the answer's term."""
+    async def acquire_at_node(self, position: int) -> int:
+        """Acquire a lease at the node with this index, and return the Raft term of the response."""
 
-    async def until_healthy(self) -> tuple[str, int]:
+    async def wait_until_healthy(self) -> tuple[str, int]:
         """Wait until every node serves, and return the leader and its term."""
 
 
 async def measure_failover(
     run: Run, cluster: Killable, kill: Callable[[str], None], serve: Callable[[str], None]
 ) -> list[Row]:
-    """Operations are kills of the leader; percentiles are outages; the rate is that of the acquires meanwhile.
+    """Repeatedly kill the leader under load, and measure each outage.
 
-    An outage lasts until the first success of a later term: one of the old term may have been on its way already.
+    The row's operations are kills, its percentiles are outage durations, and its rate is that of the acquires. An
+    outage lasts until the first success in a later term, because a response from the old term may already have been in
+    transit.
     """
     outages = Samples()
     acknowledged = 0
     first_success_ns: dict[int, int] = {}  # by term
 
-    async def caller(first: int) -> None:
+    async def acquire_repeatedly(first: int) -> None:
         nonlocal acknowledged
         for position in itertools.count(first):
             try:
-                first_success_ns.setdefault(await cluster.acquire_at(position % NODES), time.perf_counter_ns())
+                first_success_ns.setdefault(await cluster.acquire_at_node(position % NODES), time.perf_counter_ns())
                 acknowledged += 1
             except grpc.aio.AioRpcError as failure:
                 outages.errors[failure.code().name] += 1
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    async with in_background(*map(caller, range(FAILOVER_CALLERS))):
+    async with in_background(*map(acquire_repeatedly, range(FAILOVER_CALLERS))):
         with run.timed() as cost:
             for _ in range(min(run.operations or KILLS, KILLS)):
-                await cluster.until_healthy()
+                await cluster.wait_until_healthy()
                 await asyncio.sleep(LOADED_S)
-                (leader, last_term), killed_ns = await cluster.until_healthy(), time.perf_counter_ns()
+                leader, last_term = await cluster.wait_until_healthy()
+                killed_ns = time.perf_counter_ns()
                 first_success_ns.clear()
                 kill(leader)
-                async with waiting(WAIT_S_MAX, lambda: "a success after the leader was killed"):
+                async with fail_after(WAIT_S_MAX, lambda: "a success after the leader was killed"):
                     while not (later := [at for term, at in first_success_ns.items() if term > last_term]):  # noqa: ASYNC110
                         await asyncio.sleep(POLL_S)
                 serve(leader)
                 outages.latencies_ns.append(min(later) - killed_ns)
-                run.note(f"next success after {milliseconds(outages.latencies_ns[-1])} ms")
+                run.print_progress(f"next success after {milliseconds(outages.latencies_ns[-1])} ms")
     more = {
         "operations": len(outages.latencies_ns),
-        "server_cpu_s": None,  # it is lost with the nodes that were killed
+        "server_cpu_s": None,  # the CPU time of the killed nodes cannot be read
         "failover_ms": list(map(milliseconds, outages.latencies_ns)),
         "failover_max_ms": outages.percentile_ms(1),
         "load_operations": acknowledged,
@@ -319,28 +336,32 @@ async def measure_failover(
     return [run.row(outages, acknowledged, cost, FAILOVER_CALLERS) | more]
 
 
-async def failover(subject: Subject, run: Run) -> list[Row]:
-    return await measure_failover(run, _Ours(subject), subject.processes.kill, subject.processes.serve)
+async def measure_garbagetruck_failover(subject: Subject, run: Run) -> list[Row]:
+    return await measure_failover(
+        run, _FailoverAdapter(subject), subject.processes.kill, subject.processes.restart_node
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class _Ours:
+class _FailoverAdapter:
+    """Adapts a GarbageTruck cluster to the `Killable` interface."""
+
     subject: Subject
 
-    async def acquire_at(self, position: int) -> int:
+    async def acquire_at_node(self, position: int) -> int:
         node = list(self.subject.nodes.values())[position]
         return (await node.lease.Acquire(self.subject.acquire_request(), timeout=ATTEMPT_TIMEOUT_S)).header.term
 
-    async def until_healthy(self) -> tuple[str, int]:
-        status = await _status(self.subject)
-        async with waiting(WAIT_S_MAX, lambda: f"a healthy cluster: {'; '.join(status.warnings) or 'no leader'}"):
+    async def wait_until_healthy(self) -> tuple[str, int]:
+        status = await _fetch_status(self.subject)
+        async with fail_after(WAIT_S_MAX, lambda: f"a healthy cluster: {'; '.join(status.warnings) or 'no leader'}"):
             while not status.healthy or len(status.nodes) < NODES:
                 await asyncio.sleep(SLOW_POLL_S)
-                status = await _status(self.subject)
+                status = await _fetch_status(self.subject)
         return status.leader_id, status.term
 
 
-async def _status(subject: Subject) -> cluster_pb2.ClusterStatus:
+async def _fetch_status(subject: Subject) -> cluster_pb2.ClusterStatus:
     """Return the status from the first node that answers and knows a leader."""
     for node in subject.nodes.values():
         try:
@@ -357,33 +378,36 @@ async def _status(subject: Subject) -> cluster_pb2.ClusterStatus:
 BULK_LEASES = 1_000_000
 BULK_NAMESPACE = "bench-bulk"
 CALM_NS = 10 * NS_PER_S
-"""How long the probe is measured while no node writes a snapshot."""
+"""How long the probe's baseline latency is measured, while no node is writing a snapshot."""
 GROWTH = (1_000, 100_000, 250_000, 500_000)
-"""Leases that there are already when `growth` measures."""
+"""The numbers of existing leases at which the scenario `growth` measures acquires."""
 GROWTH_IN_FLIGHT = 64
 LISTED = 100_000
 PAGE_SIZES = (100, 1_000)
 RENEWERS = 2
 RENEWALS_PER_S = 20_000
-"""The total of all renewers. It stays below saturation, so that queueing is not measured."""
+"""The combined renewal rate in the scenario `memory`. It is below saturation, so that queueing is not measured."""
 
 
-async def _fill(subject: Subject, run: Run) -> tuple[list[str], Cost]:
+async def _acquire_bulk_leases(subject: Subject, run: Run) -> tuple[list[str], Cost]:
     count = run.operations or BULK_LEASES
-    run.note(f"taking {count} leases")
+    run.print_progress(f"taking {count} leases")
     with run.timed() as cost:
         return await subject.acquire_many(count, namespace=BULK_NAMESPACE), cost
 
 
-async def memory(subject: Subject, run: Run) -> list[Row]:
-    """Operations are the leases taken; percentiles cover all calls of the probe."""
+async def measure_memory(subject: Subject, run: Run) -> list[Row]:
+    """Measure the memory that many leases need, and how snapshots affect the latency of a probe client.
+
+    The row's operations are the acquired leases, and its percentiles cover all of the probe's calls.
+    """
     empty_mib = subject.processes.resident_mib_max()
-    leases, cost = await _fill(subject, run)
+    leases, cost = await _acquire_bulk_leases(subject, run)
     filled_mib = subject.processes.resident_mib_max()
     parts = list(batched(leases, BATCH_ITEMS_MAX))
     probe = Probe()
 
-    async def renewer(number: int) -> None:
+    async def renew_repeatedly(number: int) -> None:
         due_s = time.perf_counter()
         for lease_ids in itertools.cycle(parts[number::RENEWERS]):
             request = lease_pb2.BatchRenewRequest(namespace=BULK_NAMESPACE, lease_ids=lease_ids)
@@ -391,8 +415,8 @@ async def memory(subject: Subject, run: Run) -> list[Row]:
             due_s = max(due_s + RENEWERS * len(lease_ids) / RENEWALS_PER_S, time.perf_counter())
             await asyncio.sleep(due_s - time.perf_counter())
 
-    run.note("renewing them until every node has taken a snapshot, while another client acquires")
-    async with in_background(probe.run(subject.acquire), *map(renewer, range(RENEWERS))):
+    run.print_progress("renewing them until every node has taken a snapshot, while another client acquires")
+    async with in_background(probe.run(subject.acquire), *map(renew_repeatedly, range(RENEWERS))):
         spans = await _watch_snapshots(subject.processes)
     more = {
         "bytes_per_lease": round((filled_mib - empty_mib) * 2**20 / len(leases)),
@@ -403,22 +427,23 @@ async def memory(subject: Subject, run: Run) -> list[Row]:
         "probe_p99_ms_within": probe.samples(spans).percentile_ms(0.99),
         "probe_max_ms_within": probe.samples(spans).percentile_ms(1),
         "probe_p99_ms_without": probe.samples(spans, within=False).percentile_ms(0.99),
-        "leader_changed": await subject.leader_now() != subject.leader_id,
+        "leader_changed": await subject.fetch_leader_id() != subject.leader_id,
     }
     return [run.row(probe.samples([], within=False), len(leases), cost) | more]
 
 
-async def restart(subject: Subject, run: Run) -> list[Row]:
-    """Operations are restarts; percentiles are of the times from starting the process to a linearizable answer."""
-    leases, _ = await _fill(subject, run)
-    run.note("waiting until no node writes a snapshot")  # a node that is killed sooner has more to replay
-    await _until_calm(subject.processes)
+async def measure_restart(subject: Subject, run: Run) -> list[Row]:
+    """Measure how long one follower, and then all nodes, take to serve reads after a restart with many leases."""
+    leases, _ = await _acquire_bulk_leases(subject, run)
+    run.print_progress("waiting until no node writes a snapshot")  # a node that is killed sooner has more to replay
+    await _wait_for_no_snapshots(subject.processes)
     took_ns = []
-    for node_ids in ([min(subject.nodes.keys() - {subject.leader_id})], list(subject.nodes)):
+    follower_id = min(subject.nodes.keys() - {subject.leader_id})
+    for node_ids in ([follower_id], list(subject.nodes)):
         for node_id in node_ids:
             subject.processes.kill(node_id)
-        took_ns.append(await _start_again(subject, node_ids, len(leases)))
-        run.note(f"{', '.join(node_ids)} answered after {milliseconds(took_ns[-1])} ms")
+        took_ns.append(await _restart_and_time(subject, node_ids, len(leases)))
+        run.print_progress(f"{', '.join(node_ids)} answered after {milliseconds(took_ns[-1])} ms")
     more = {
         "leases": len(leases),
         "follower_ms": milliseconds(took_ns[0]),
@@ -428,23 +453,26 @@ async def restart(subject: Subject, run: Run) -> list[Row]:
     return [run.row(Samples(took_ns), len(took_ns), Cost(sum(took_ns))) | more]
 
 
-async def growth(subject: Subject, run: Run) -> list[Row]:
+async def measure_growth(subject: Subject, run: Run) -> list[Row]:
     rows = []
     for before, leases in itertools.pairwise((0, *GROWTH)):
-        run.note(f"filling up to {leases} leases")
+        run.print_progress(f"filling up to {leases} leases")
         await subject.acquire_many(leases - before, namespace=BULK_NAMESPACE)
-        await _until_calm(subject.processes, NS_PER_S)  # the filling causes snapshots
+        await _wait_for_no_snapshots(subject.processes, NS_PER_S)  # acquiring that many leases triggers snapshots
         rows.append(await run.measure(subject.acquire, GROWTH_IN_FLIGHT) | {"leases": leases})
     return rows
 
 
-async def pages(subject: Subject, run: Run) -> list[Row]:
-    """Operations are listed items; percentiles are of pages, which one caller reads from the first to the last."""
+async def measure_listing(subject: Subject, run: Run) -> list[Row]:
+    """Measure how fast one client lists all leases and resources.
+
+    Operations are items, and percentiles are per page.
+    """
     count = run.operations or LISTED
     leader = subject.leader
     rows = []
-    await _fill(subject, replace(run, operations=count))
-    await _until_calm(subject.processes, NS_PER_S)
+    await _acquire_bulk_leases(subject, replace(run, operations=count))
+    await _wait_for_no_snapshots(subject.processes, NS_PER_S)
     lists: dict[str, tuple[Any, Any]] = {
         "leases": (leader.lease.ListLeases, lease_pb2.ListLeasesRequest),
         "resources": (leader.resource.ListResources, resource_pb2.ListResourcesRequest),
@@ -460,7 +488,7 @@ async def pages(subject: Subject, run: Run) -> list[Row]:
                     request(namespace=BULK_NAMESPACE, page_size=size, page_token=token), timeout=CALL_TIMEOUT_S
                 )
                 samples.latencies_ns.append(time.perf_counter_ns() - sent_ns)
-                listed = listed + len(getattr(page, kind))
+                listed += len(getattr(page, kind))
                 token = page.next_page_token
         if listed != count:
             raise BenchError(f"{listed} of {count} {kind} were listed")
@@ -468,18 +496,19 @@ async def pages(subject: Subject, run: Run) -> list[Row]:
     return rows
 
 
-async def copies(subject: Subject, run: Run) -> list[Row]:
-    """Operations are the leases taken; percentiles cover the probe's calls while each node copies a snapshot.
+async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
+    """Measure copying snapshots to PostgreSQL, and then restoring the cluster from PostgreSQL alone.
 
-    Then every node is killed, and the manual's commands restore the cluster from PostgreSQL alone.
+    The row's operations are the acquired leases, and its percentiles are a probe client's latencies during the copies.
+    For the restore, every node is killed, and the commands from the manual are run.
     """
-    leases, filling = await _fill(subject, run)
+    leases, filling = await _acquire_bulk_leases(subject, run)
     probe = Probe()
     processes = subject.processes
     founder = min(subject.nodes)
     async with in_background(probe.run(subject.acquire)):
-        calm = await _until_calm(processes)
-        run.note("asking each node for a snapshot, while another client acquires")
+        calm = await _wait_for_no_snapshots(processes)
+        run.print_progress("asking each node for a snapshot, while another client acquires")
         with run.timed() as cost:
             spans, sizes = zip(*[await subject.copy_snapshot(each) for each in sorted(subject.nodes)], strict=True)
     row = run.row(probe.samples(spans), len(leases), replace(cost, elapsed_ns=filling.elapsed_ns))
@@ -490,12 +519,12 @@ async def copies(subject: Subject, run: Run) -> list[Row]:
         "probe_p99_ms_without": probe.samples([calm]).percentile_ms(0.99),
         "resident_peak_mib_max": processes.resident_mib_max(peak=True),
     }
-    run.note(row)
-    run.note("killing every node, and restoring from the server")
+    run.print_progress(row)
+    run.print_progress("killing every node, and restoring from the server")
     for node_id in subject.nodes:
         processes.kill(node_id)
     restored_ns, restored_cpu_s, peak_mib = await asyncio.to_thread(processes.restore, founder)
-    serving_ns = await _start_again(subject, [founder], len(leases))
+    serving_ns = await _restart_and_time(subject, [founder], len(leases))
     row |= {
         "restored_ms": milliseconds(restored_ns),
         "restored_cpu_s": restored_cpu_s,
@@ -508,39 +537,45 @@ async def copies(subject: Subject, run: Run) -> list[Row]:
 
 
 async def _watch_snapshots(processes: Throwaway) -> list[Span]:
-    """Wait for a snapshot on each node and `CALM_NS` without one. Return when each snapshot began and ended."""
+    """Wait until every node has written a snapshot, and none was writing for a total of `CALM_NS`.
+
+    Return the start and end time of each snapshot.
+    """
     spans: list[Span] = []
     began_ns: dict[str, int] = {}
     missing = set(processes.nodes)
     calm_ns = 0.0
-    async with waiting(LONG_WAIT_S_MAX, lambda: f"snapshots of {', '.join(sorted(missing)) or 'all nodes'} to finish"):
+    async with fail_after(
+        LONG_WAIT_S_MAX, lambda: f"snapshots of {', '.join(sorted(missing)) or 'all nodes'} to finish"
+    ):
         while began_ns or missing or calm_ns < CALM_NS:
-            writing = processes.writing_snapshots()
+            writing = processes.nodes_writing_snapshots()
             now_ns = time.perf_counter_ns()
             for node_id in began_ns.keys() - writing:
                 spans.append((began_ns[node_id], now_ns))
                 missing.discard(node_id)
             began_ns = {node_id: began_ns.get(node_id, now_ns) for node_id in writing}
-            calm_ns += 0 if writing else POLL_S * NS_PER_S
+            if not writing:
+                calm_ns += POLL_S * NS_PER_S
             await asyncio.sleep(POLL_S)
     return spans
 
 
-async def _until_calm(processes: Throwaway, calm_ns: int = CALM_NS) -> Span:
-    """Wait until no node has written a snapshot for so long, and return that span."""
+async def _wait_for_no_snapshots(processes: Throwaway, calm_ns: int = CALM_NS) -> Span:
+    """Wait until no node has been writing a snapshot for `calm_ns`, and return that time span."""
     began_ns = time.perf_counter_ns()
-    async with waiting(LONG_WAIT_S_MAX, lambda: "the nodes to stop writing snapshots"):
+    async with fail_after(LONG_WAIT_S_MAX, lambda: "the nodes to stop writing snapshots"):
         while (now_ns := time.perf_counter_ns()) - began_ns < calm_ns:
-            if processes.writing_snapshots():
+            if processes.nodes_writing_snapshots():
                 began_ns = now_ns
             await asyncio.sleep(SLOW_POLL_S)
     return began_ns, now_ns
 
 
-async def _start_again(subject: Subject, node_ids: list[str], leases: int) -> int:
+async def _restart_and_time(subject: Subject, node_ids: list[str], leases: int) -> int:
     """Start killed nodes. Return the nanoseconds until each gives a linearizable answer that counts all leases."""
     for node_id in node_ids:
-        subject.processes.serve(node_id)
+        subject.processes.restart_node(node_id)
     request = namespace_pb2.NamespaceServiceGetRequest(namespace=BULK_NAMESPACE)
     began_ns = time.perf_counter_ns()
 
@@ -551,45 +586,67 @@ async def _start_again(subject: Subject, node_ids: list[str], leases: int) -> in
             except grpc.aio.AioRpcError:
                 await asyncio.sleep(POLL_S)
 
-    async with waiting(LONG_WAIT_S_MAX, lambda: f"{', '.join(node_ids)} to answer"):
+    async with fail_after(LONG_WAIT_S_MAX, lambda: f"{', '.join(node_ids)} to answer"):
         found = min(await asyncio.gather(*(count_leases(subject.nodes[node_id]) for node_id in node_ids)))
     if found < leases:
         raise BenchError(f"after a restart there are {found} of {leases} leases")
     return time.perf_counter_ns() - began_ns
 
 
-_harmful = partial(Scenario, throwaway_only=True)
-_large = partial(_harmful, by_name_only=True)
+_throwaway_scenario = partial(Scenario, throwaway_only=True)
+_large_scenario = partial(_throwaway_scenario, by_name_only=True)
 SCENARIOS = {
-    "acquire": Scenario(acquire, "leases on new resources, one a call, at the leader"),
-    "acquire-follower": Scenario(acquire_follower, "leases on new resources, forwarded by a follower"),
-    "acquire-client": _harmful(acquire_client, "leases on new resources, through the Python client"),
-    "renew": Scenario(renew, "one lease a call, at the leader"),
-    "renew-batch": Scenario(renew_batch, "a hundred or a thousand leases a call, at the leader"),
-    "session-heartbeat": Scenario(session_heartbeat, "sessions of a hundred leases each, on streams"),
-    "release": Scenario(release, "one lease a call, at the leader"),
-    "mass-expiry": _harmful(mass_expiry, "ten thousand leases end together, while another client acquires"),
-    "cleanup": _harmful(cleanups.files, "ten thousand files fall due at once, while another client acquires"),
-    "failover": _harmful(failover, "kill -9 of the leader, to the next success"),
-    "memory": _large(memory, "a million leases, and snapshots of them while another client acquires"),
-    "restart": _large(restart, "kill -9 of nodes that have a million leases, to the next answer"),
-    "growth": _large(growth, "acquires at the leader, among ever more leases"),
-    "copies": _large(copies, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"),
-    "keeps": _large(
-        keeps.measure, "acquires among a million keeps, in turns with none", storage=keeps.STORAGE, version_min=(0, 3)
+    "acquire": Scenario(measure_acquire, "leases on new resources, one a call, at the leader"),
+    "acquire-follower": Scenario(measure_acquire_at_follower, "leases on new resources, forwarded by a follower"),
+    "acquire-client": _throwaway_scenario(
+        measure_acquire_through_client, "leases on new resources, through the Python client"
     ),
-    "workers": _large(
-        workers.measure, "idle workers, and orphans of absent hosts", handlers=workers.HANDLERS, version_min=(0, 3)
+    "renew": Scenario(measure_renew, "one lease a call, at the leader"),
+    "renew-batch": Scenario(measure_batch_renew, "a hundred or a thousand leases a call, at the leader"),
+    "session-heartbeat": Scenario(measure_session_heartbeat, "sessions of a hundred leases each, on streams"),
+    "release": Scenario(measure_release, "one lease a call, at the leader"),
+    "mass-expiry": _throwaway_scenario(
+        measure_mass_expiry, "ten thousand leases end together, while another client acquires"
     ),
-    "cleanup-worker": _large(
-        cleanups.through_worker,
+    "cleanup": _throwaway_scenario(
+        cleanups.measure_file_cleanups, "ten thousand files fall due at once, while another client acquires"
+    ),
+    "failover": _throwaway_scenario(measure_garbagetruck_failover, "kill -9 of the leader, to the next success"),
+    "memory": _large_scenario(measure_memory, "a million leases, and snapshots of them while another client acquires"),
+    "restart": _large_scenario(measure_restart, "kill -9 of nodes that have a million leases, to the next answer"),
+    "growth": _large_scenario(measure_growth, "acquires at the leader, among ever more leases"),
+    "copies": _large_scenario(
+        measure_backup_and_restore, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"
+    ),
+    "keeps": _large_scenario(
+        keeps.measure_keeps,
+        "acquires among a million keeps, in turns with none",
+        storage=keeps.STORAGE,
+        version_min=(0, 3),
+    ),
+    "workers": _large_scenario(
+        workers.measure_workers,
+        "idle workers, and orphans of absent hosts",
+        handlers=workers.HANDLERS,
+        version_min=(0, 3),
+    ),
+    "cleanup-worker": _large_scenario(
+        cleanups.measure_worker_cleanups,
         "ten thousand cleanups through one worker that does nothing",
         handlers=cleanups.WORKER_HANDLERS,
         version_min=(0, 3),
     ),
-    "cleanup-prefix": _large(cleanups.prefix, "a hundred thousand objects below one prefix on MinIO", minio=True),
-    "cleanup-objects": _large(cleanups.objects, "1,500 objects on MinIO, each with a lease of its own", minio=True),
-    "lifecycle": _large(lifecycle.measure, "files are leased, created and forgotten, until the last is gone"),
-    "list": _large(pages, "every page of a hundred thousand leases, and of their resources"),
-    "temp-file": _large(temporary.measure, "temp_file blocks, in turns with session.lease blocks", version_min=(0, 4)),
+    "cleanup-prefix": _large_scenario(
+        cleanups.measure_prefix_cleanup, "a hundred thousand objects below one prefix on MinIO", minio=True
+    ),
+    "cleanup-objects": _large_scenario(
+        cleanups.measure_object_cleanups, "1,500 objects on MinIO, each with a lease of its own", minio=True
+    ),
+    "lifecycle": _large_scenario(
+        lifecycle.measure_lifecycle, "files are leased, created and forgotten, until the last is gone"
+    ),
+    "list": _large_scenario(measure_listing, "every page of a hundred thousand leases, and of their resources"),
+    "temp-file": _large_scenario(
+        temporary.measure_temp_file, "temp_file blocks, in turns with session.lease blocks", version_min=(0, 4)
+    ),
 }

@@ -1,7 +1,7 @@
-"""The cluster under measurement: calls to it, its processes if it is a throw-away one, and what they consume.
+"""The cluster that is being benchmarked: calls to it, its processes if it is temporary, and their CPU and memory use.
 
-Calls use the generated gRPC stubs, because the retries of `garbagetruck.client` would hide failures as latency. The
-figures still include what gRPC costs a Python client.
+Calls use the generated gRPC stubs, because the retries of `garbagetruck.client` would turn failures into latency. The
+results still include gRPC's overhead in a Python client.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.units import KIB
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
-from garbagetruck.cli.bench.load import BenchError, Span, waiting
+from garbagetruck.cli.bench.load import BenchError, Span, fail_after
 from garbagetruck.cli.bench.minio import Minio
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.access.grants import new_token, proof_line
@@ -39,16 +39,20 @@ from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, header_pb2, lease_pb2
 
 
 def resident_mib(pid: int, *, peak: bool = False) -> float | None:
-    """Return a process's current or peak memory. None if the process or /proc is missing. psutil knows no peak."""
+    """Return a process's current or peak resident memory in MiB, or None if the process or /proc does not exist.
+
+    This reads /proc directly, because psutil does not report the peak.
+    """
     with contextlib.suppress(OSError):
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace")
-        if found := re.search(rf"^{'VmHWM' if peak else 'VmRSS'}:\s*(\d+)", status, re.MULTILINE):
+        key = "VmHWM" if peak else "VmRSS"
+        if found := re.search(rf"^{key}:\s*(\d+)", status, re.MULTILINE):
             return round(int(found[1]) / KIB, 1)
     return None
 
 
 def processor_s(pids: Iterable[int], *, since_s: float | None = None) -> float:
-    """Return the user and system time of the processes that still exist, less `since_s`."""
+    """Return the total CPU time (user and system) of those processes that still exist, minus `since_s`."""
     times = (each for pid in pids for each in proc.read(pid, "cpu_times").values())
     return round(float(sum(each.user + each.system for each in times)) - (since_s or 0), 2)
 
@@ -62,12 +66,15 @@ def with_descendants(pid: int) -> list[int]:
 ENDS_WITH_PARENT = (
     f"import ctypes, sys; sys.platform == 'linux' and ctypes.CDLL(None).prctl({PR_SET_PDEATHSIG}, {signal.SIGTERM:d})\n"
 )
-"""Begins a program that stops when this process is gone, even by `kill -9`. It needs nothing of any one version."""
+"""Python code to prepend to a child's program, so that the child exits when this process dies, even by `kill -9`.
+
+It uses only the standard library, so it works with any version of GarbageTruck.
+"""
 MAIN = "from garbagetruck.cli.main import main; main()"
 GARBAGETRUCK = (*children.python(), "-c", ENDS_WITH_PARENT + MAIN)
-"""The command itself, whatever PATH says."""
+"""The command line that runs this installation's `garbagetruck` command, regardless of PATH."""
 FILES_ONLY = "[handlers.file]\ndirectories = false\n"
-"""The default of a node, which `up` changes."""
+"""Configuration that restores a node's default of not deleting folders, which `garbagetruck up` overrides."""
 GRANT = '[bench]\nrole = "admin"\nnamespaces = ["bench"]\ncleanups = ["file:/"]\n'
 NODES = 3
 STOP_TIMEOUT_S = 60.0
@@ -76,7 +83,7 @@ POLL_S = 0.02
 
 @dataclass(slots=True)
 class LocalNode:
-    """One node, as `cluster.json` names it, and its present process."""
+    """One node of a temporary cluster: its address and paths from `cluster.json`, and its current process."""
 
     api: str
     data_dir: Path
@@ -84,28 +91,28 @@ class LocalNode:
     log: Path
     pid: int
     process: subprocess.Popen[bytes] | None = None
-    """Set once `Throwaway.serve` has restarted it."""
+    """The node's process if `Throwaway.restart_node` has restarted it, and None while `garbagetruck up` runs it."""
 
 
 @dataclass(eq=False)
 class Throwaway:
-    """A cluster of three, run by `garbagetruck up` for one measurement. Its methods block.
+    """A temporary three-node cluster, which `garbagetruck up` runs for one measurement. All methods block.
 
-    It signals only processes that it started or that its own `cluster.json` names. Call `start` once. `stop` removes
-    all processes and the folder, and is safe at any time, also twice. If this process is killed first, the nodes end by
-    themselves and the temporary folder stays.
+    It signals only the processes that it started, or that its own `cluster.json` names. Call `start` once. `stop` ends
+    all processes and removes the folder, and is safe to call at any time, even twice. If this process is killed first,
+    the nodes exit by themselves, but the temporary folder remains.
     """
 
     storage: str = "directory"
-    """That of `up`. With `postgres` it runs a server of its own."""
+    """The value of --storage for `garbagetruck up`. With `postgres`, `up` starts its own PostgreSQL server."""
     closed: bool = False
-    """With TLS and grants."""
+    """True to run the cluster with TLS and access control."""
     handlers: str = ""
-    """The TOML of further handlers."""
+    """The TOML configuration of additional handlers."""
     with_minio: bool = False
-    """It also runs a MinIO, and has a handler for it."""
+    """True to also start a MinIO server, and configure an `s3` handler for it."""
     python: str = sys.executable
-    """It runs the nodes, with its own version of them."""
+    """The Python interpreter that runs the nodes. It may have another version of GarbageTruck installed."""
 
     def __post_init__(self) -> None:
         self.token = new_token() if self.closed else ""
@@ -115,7 +122,7 @@ class Throwaway:
         self._up: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Return when every node serves. Raises `BenchError`, `NoFreePorts`."""
+        """Start the cluster, and wait until every node is serving. Raises `BenchError` and `NoFreePorts`."""
         self._folder = Path(tempfile.mkdtemp(prefix="garbagetruck-bench-"))
         if self.storage == "postgres":
             self._folder.chmod(0o711)  # the server may run under another account
@@ -123,7 +130,7 @@ class Throwaway:
         if self.with_minio:
             self.minio = Minio(self._folder / "minio")
             self.minio.start()
-            handlers += self.minio.handlers
+            handlers += self.minio.handler_toml
         log = self._folder / "up.log"
         data_dir = self._folder / "cluster"
         flags = ["--data-dir", data_dir, "--base-port", str(free_base_port(NODES)), "--storage", self.storage]
@@ -133,7 +140,7 @@ class Throwaway:
         (self._folder / "handlers.toml").write_text(handlers, encoding="utf-8")
         flags += ["--handlers", self._folder / "handlers.toml"]
         self._up = _spawn(self.python, MAIN, ["up", *flags], log, piped=True)
-        _until_ready(self._up, log)
+        _wait_until_ready(self._up, log)
         for node in json.loads((data_dir / "cluster.json").read_bytes())["nodes"]:
             paths = Path(node["data_dir"]), Path(node["config"]), Path(node["log"])
             self.nodes[node["id"]] = LocalNode(node["api_tls" if self.token else "api"], *paths, node["pid"])
@@ -148,22 +155,22 @@ class Throwaway:
             raise BenchError("this machine does not report the memory of processes")
         return largest
 
-    def writing_snapshots(self) -> set[str]:
+    def nodes_writing_snapshots(self) -> set[str]:
         """Return the ids of the nodes that are writing a snapshot now."""
         return {node_id for node_id, node in self.nodes.items() if any(node.data_dir.glob("raft/snapshots/*.tmp"))}
 
     @property
     def files(self) -> Path:
-        """The root of its handler, `file`. Once it was started."""
+        """The root folder of the cluster's `file` handler. It is available only after `start`."""
         assert self._folder is not None, "it was started"
         return self._folder / "cluster" / "files"
 
     def kill(self, node_id: str) -> None:
-        """End a node as `kill -9` does."""
+        """Kill a node with SIGKILL."""
         os.kill(self.nodes[node_id].pid, signal.SIGKILL)
 
-    def serve(self, node_id: str, *flags: str) -> None:
-        """Start a node again that was killed, with `garbagetruck serve --config`."""
+    def restart_node(self, node_id: str, *flags: str) -> None:
+        """Restart a killed node with `garbagetruck serve --config`."""
         node = self.nodes[node_id]
         if node.process is not None:
             node.process.wait(STOP_TIMEOUT_S)
@@ -171,23 +178,23 @@ class Throwaway:
         node.pid = node.process.pid
 
     def require_running(self) -> None:
-        """Raise `BenchError` with the last log line of a node that `serve` started, and that has ended."""
+        """Raise `BenchError`, with the node's last log line, if a restarted node has exited."""
         for node in self.nodes.values():
             if node.process is not None and node.process.poll() is not None:
                 raise BenchError(node.log.read_text(encoding="utf-8", errors="replace").strip().rpartition("\n")[2])
 
-    def join(self, node_id: str, *, incarnation: int) -> None:
+    def rejoin_node(self, node_id: str, *, incarnation: int) -> None:
         """Start a killed node with an empty folder, as a new member of a restored cluster."""
         node = self.nodes[node_id]
         shutil.rmtree(node.data_dir)
         config = node.config.read_text(encoding="utf-8")
         node.config.write_text(config.replace("[cluster]", f"[cluster]\nincarnation = {incarnation}"), encoding="utf-8")
-        self.serve(node_id, "--join")
+        self.restart_node(node_id, "--join")
 
     def restore(self, node_id: str, source: str = "") -> tuple[int, float, float]:
         """Restore the killed cluster onto one node, by default from PostgreSQL.
 
-        Return nanoseconds, processor time and peak MiB.
+        Return the restore command's elapsed nanoseconds, its CPU seconds, and its peak memory in MiB.
         """
         node = self.nodes[node_id]
         config = node.config.read_text(encoding="utf-8")
@@ -198,8 +205,8 @@ class Throwaway:
         began_ns = time.perf_counter_ns()
         peak_mib = 0.0
         process = _spawn(self.python, MAIN, ["snapshot", "restore", *flags, "--yes"], log)
-        while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 gives this process's own usage
-            # Keep the last reading: the first ones still show the parent's memory.
+        while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 also returns the child's CPU time
+            # The last reading is used, because the first readings may still show the parent's memory.
             peak_mib = resident_mib(process.pid, peak=True) or peak_mib
             time.sleep(POLL_S)
         _, status, used = ended
@@ -215,9 +222,9 @@ class Throwaway:
         try:
             for node in self.nodes.values():
                 if node.process is not None:
-                    _end(node.process)
+                    _stop_process(node.process)
             if self._up is not None:
-                _end(self._up)
+                _stop_process(self._up)
                 if self._up.stdout is not None:
                     self._up.stdout.close()
             for node in self.nodes.values():  # if `up` had to be killed, its nodes are still running
@@ -232,13 +239,13 @@ class Throwaway:
 
 
 @contextlib.contextmanager
-def running(python: str, program: str, arguments: Sequence[object], log: Path) -> Iterator[tuple[int, str]]:
-    """Run the text of a program while the block lasts. Yield its pid, and what it has printed after `ready`."""
+def run_program(python: str, program: str, arguments: Sequence[object], log: Path) -> Iterator[tuple[int, str]]:
+    """Run Python source code in a child process during the block. Yield its pid, and what it printed after `ready`."""
     with _spawn(python, program, arguments, log, piped=True) as process:
         try:
-            yield process.pid, _until_ready(process, log)
+            yield process.pid, _wait_until_ready(process, log)
         finally:
-            _end(process)
+            _stop_process(process)
 
 
 def _spawn(
@@ -253,23 +260,27 @@ def _spawn(
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE if piped else output,
             stderr=output,
-            cwd="/",  # in a checkout, any Python would import that checkout's version
-            start_new_session=True,  # Ctrl-C must not reach it: it is ended after the load has ended
+            cwd="/",  # if it ran inside a checkout, Python would import that checkout's version
+            start_new_session=True,  # Ctrl-C must not reach the child, which is stopped only after the load
             env=variables | {"AWS_EC2_METADATA_DISABLED": "true"},
         )
 
 
-def _until_ready(process: subprocess.Popen[bytes], log: Path) -> str:
-    """Return the rest of the line `ready`. Raises `BenchError` with the log of a process that ends instead."""
+def _wait_until_ready(process: subprocess.Popen[bytes], log: Path) -> str:
+    """Wait until the process prints `ready`, and return the rest of that line.
+
+    Otherwise raise `BenchError` with its log.
+    """
     assert process.stdout is not None
-    if not (line := os.fsdecode(process.stdout.readline())).startswith("ready"):
+    line = os.fsdecode(process.stdout.readline())
+    if not line.startswith("ready"):
         process.wait(STOP_TIMEOUT_S)
         raise BenchError(log.read_text(encoding="utf-8", errors="replace").strip())
     return line.removeprefix("ready").strip()
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """SIGTERM, then SIGKILL after a bound. A process that has ended gets neither."""
+def _stop_process(process: subprocess.Popen[bytes]) -> None:
+    """Stop a process with SIGTERM, and with SIGKILL if it has not exited after `STOP_TIMEOUT_S`."""
     process.terminate()
     try:
         process.wait(STOP_TIMEOUT_S)
@@ -286,20 +297,20 @@ SETUP_TIMEOUT_S = 30.0
 LONG_WAIT_S_MAX = 300.0
 BATCH_ITEMS_MAX = 1_000
 LEASE_TTL_MS = 3_600_000
-"""Long enough that nothing ends by itself while it is measured."""
+"""The TTL of the benchmark's leases. It is long enough that none expires during a measurement."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subject:
-    """A cluster and what a scenario needs to know of it."""
+    """A connection to the cluster that is being benchmarked, with helpers that the scenarios share."""
 
     nodes: Mapping[str, Stubs]
-    """By node id, those that were given as endpoints."""
+    """The gRPC stubs of the nodes that were given as endpoints, by node id."""
     leader_id: str
     holder: str
-    """The unique holder of all leases of this run."""
+    """The holder name for this run's leases, which is unique to the run."""
     throwaway: Throwaway | None
-    """None for a cluster given by --endpoints."""
+    """The temporary cluster's processes, or None for an existing cluster given with --endpoints."""
     numbers: Iterator[int] = field(default_factory=itertools.count)
 
     @property
@@ -313,14 +324,14 @@ class Subject:
 
     @property
     def follower(self) -> Stubs:
-        """One and the same follower each time. Raises `BenchError`."""
+        """The stubs of one follower, which is always the same node. Raises `BenchError` if no follower is known."""
         for node_id, stubs in sorted(self.nodes.items()):
             if node_id != self.leader_id:
                 return stubs
         raise BenchError("no endpoint of a follower was given")
 
     def processor_s(self) -> float | None:
-        """Processor time of all nodes so far; None unless the cluster is a throw-away one."""
+        """Return the total CPU time of all nodes so far, or None if the cluster was given with --endpoints."""
         if self.throwaway is None:
             return None
         return processor_s(node.pid for node in self.throwaway.nodes.values())
@@ -334,7 +345,7 @@ class Subject:
             resource=name,
             holder=self.holder,
             ttl_ms=LEASE_TTL_MS,
-            cleanup=self._cleanup(name),
+            cleanup=self._cleanup_spec(name),
         )
 
     async def acquire(self, node: Stubs | None = None) -> None:
@@ -343,16 +354,16 @@ class Subject:
     async def status(self) -> cluster_pb2.ClusterStatus:
         return (await self.leader.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=SETUP_TIMEOUT_S)).status
 
-    async def leader_now(self) -> str:
+    async def fetch_leader_id(self) -> str:
         """Return the current leader's id; empty if none is known."""
         return (await self.status()).leader_id
 
     async def make_namespace(self, name: str, cleanup: namespace_pb2.CleanupSettings | None = None) -> None:
-        """With every other setting at its default."""
+        """Create or update a namespace, with default settings except for `cleanup`."""
         request = namespace_pb2.NamespaceServiceSetRequest(namespace=name, request_id=new_id(), cleanup=cleanup)
         await self.leader.namespace.Set(request, timeout=SETUP_TIMEOUT_S)
 
-    async def shorten(self, namespace: str, lease_ids: Sequence[str], ttl_ms: int) -> None:
+    async def shorten_leases(self, namespace: str, lease_ids: Sequence[str], ttl_ms: int) -> None:
         request = lease_pb2.BatchRenewRequest(namespace=namespace, lease_ids=lease_ids, ttl_ms=ttl_ms)
         if errors := (await self.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
             raise BenchError(f"a renewal was refused: {errors[0].status.message}")
@@ -374,23 +385,25 @@ class Subject:
         await self.make_namespace(namespace)
         group = group or secrets.token_hex(4)
 
-        def item(number: int) -> lease_pb2.AcquireItem:
-            made = self._item(f"{self.holder}/{group}/{number}", handler)
+        def make_numbered_item(number: int) -> lease_pb2.AcquireItem:
+            item = self._make_acquire_item(f"{self.holder}/{group}/{number}", handler)
             if holders:
-                made.holder = f"{self.holder}-{number % holders}"
+                item.holder = f"{self.holder}-{number % holders}"
             if sessions:
-                made.session_id = sessions[number % len(sessions)]
-                made.ttl_ms = 0
-            return made
+                item.session_id = sessions[number % len(sessions)]
+                item.ttl_ms = 0
+            return item
 
-        return await self.acquire_items(namespace, map(item, range(count)))
+        return await self.acquire_items(namespace, map(make_numbered_item, range(count)))
 
     async def acquire_batch(self, count: int) -> None:
-        await self.acquire_items(NAMESPACE, [self._item(f"{self.holder}/{next(self.numbers)}") for _ in range(count)])
+        await self.acquire_items(
+            NAMESPACE, [self._make_acquire_item(f"{self.holder}/{next(self.numbers)}") for _ in range(count)]
+        )
 
-    def _item(self, name: str, handler: str = "file") -> lease_pb2.AcquireItem:
+    def _make_acquire_item(self, name: str, handler: str = "file") -> lease_pb2.AcquireItem:
         return lease_pb2.AcquireItem(
-            resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup(name, handler)
+            resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup_spec(name, handler)
         )
 
     async def acquire_items(self, namespace: str, items: Iterable[lease_pb2.AcquireItem]) -> list[str]:
@@ -407,17 +420,23 @@ class Subject:
     async def acquire_cleanups(
         self, namespace: str, handler: str, parameters: Mapping[str, dict[str, str]]
     ) -> list[str]:
-        """Lease each resource with a cleanup that has its parameters."""
+        """Acquire leases with cleanups for `handler`.
+
+        `parameters` maps each resource's name to its cleanup's parameters.
+        """
         item = partial(lease_pb2.AcquireItem, holder=self.holder, ttl_ms=LEASE_TTL_MS)
         cleanup = partial(cleanup_spec_pb2.CleanupSpec, handler=handler)
         items = (item(resource=name, cleanup=cleanup(parameters=each)) for name, each in parameters.items())
         return await self.acquire_items(namespace, items)
 
     async def copy_snapshot(self, node_id: str) -> tuple[Span, int]:
-        """Repeat one request until the snapshot is durable, as `snapshot create` does. Return its span and bytes."""
+        """Have a node create a snapshot, retrying until it is durable, as `snapshot create` does.
+
+        Return the time span that this took, and the snapshot's size in bytes.
+        """
         request = cluster_pb2.CreateSnapshotRequest(request_id=new_id())
         began_ns = time.perf_counter_ns()
-        async with waiting(LONG_WAIT_S_MAX, lambda: "a snapshot to be copied"):
+        async with fail_after(LONG_WAIT_S_MAX, lambda: "a snapshot to be copied"):
             while True:
                 try:
                     answer = await self.nodes[node_id].cluster.CreateSnapshot(request, timeout=CALL_TIMEOUT_S)
@@ -427,8 +446,8 @@ class Subject:
                         raise
                 await asyncio.sleep(POLL_S)
 
-    def _cleanup(self, name: str, handler: str = "file") -> cleanup_spec_pb2.CleanupSpec | None:
-        """Only a throw-away cluster gets cleanups: a benchmark must not be able to delete real data."""
+    def _cleanup_spec(self, name: str, handler: str = "file") -> cleanup_spec_pb2.CleanupSpec | None:
+        """Return the cleanup for a resource, or None on a user's cluster, where nothing must ever be deleted."""
         if self.throwaway is None:
             return None
         return cleanup_spec_pb2.CleanupSpec(handler=handler, parameters={"path": name})
@@ -438,7 +457,7 @@ def new_id() -> str:
     return secrets.token_hex(16)
 
 
-async def until_usage(
+async def wait_for_usage(
     nodes: list[Stubs],
     namespace: str,
     counter: str,
@@ -447,24 +466,27 @@ async def until_usage(
     poll_s: float = POLL_S,
     wait_s: float = LONG_WAIT_S_MAX,
 ) -> int:
-    """Wait until a counter of the namespace's usage has this value on every node, and return the time."""
+    """Wait until a usage counter of the namespace equals `wanted` on each node.
 
-    async def poll(node: Stubs) -> None:
-        async with waiting(wait_s, lambda: f"{namespace} to have {wanted} {counter}"):
-            while getattr((await read_locally(node, namespace)).usage, counter) != wanted:  # noqa: ASYNC110
+    Return `time.perf_counter_ns()` then.
+    """
+
+    async def poll_node(node: Stubs) -> None:
+        async with fail_after(wait_s, lambda: f"{namespace} to have {wanted} {counter}"):
+            while getattr((await read_namespace_stale(node, namespace)).usage, counter) != wanted:  # noqa: ASYNC110
                 await asyncio.sleep(poll_s)
 
-    await asyncio.gather(*map(poll, nodes))
+    await asyncio.gather(*map(poll_node, nodes))
     return time.perf_counter_ns()
 
 
-async def read_locally(node: Stubs, namespace: str) -> namespace_pb2.Namespace:
+async def read_namespace_stale(node: Stubs, namespace: str) -> namespace_pb2.Namespace:
     stale = header_pb2.READ_CONSISTENCY_STALE
     request = namespace_pb2.NamespaceServiceGetRequest(namespace=namespace, consistency=stale)
     return (await node.namespace.Get(request, timeout=CALL_TIMEOUT_S)).namespace
 
 
-async def _stubs(stack: contextlib.AsyncExitStack, endpoint: str, throwaway: Throwaway | None) -> Stubs:
+async def _open_stubs(stack: contextlib.AsyncExitStack, endpoint: str, throwaway: Throwaway | None) -> Stubs:
     if throwaway is None or not throwaway.token:
         return Stubs(await stack.enter_async_context(grpc.aio.insecure_channel(endpoint, CHANNEL_OPTIONS)))
     tls = grpc.ssl_channel_credentials((throwaway.files.parent / "tls" / "api-ca.pem").read_bytes())
@@ -477,12 +499,15 @@ async def _stubs(stack: contextlib.AsyncExitStack, endpoint: str, throwaway: Thr
 
 @contextlib.asynccontextmanager
 async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> AsyncIterator[Subject]:
-    """Find the leader and create the namespace. On a user's cluster, release the run's leases at the end."""
+    """Connect to the nodes, find the leader, and create the benchmark's namespace.
+
+    On a user's cluster, the run's leases are released when the block ends.
+    """
     async with contextlib.AsyncExitStack() as stack:
         nodes = {}
         leader_id = ""
         for endpoint in endpoints:
-            node = await _stubs(stack, endpoint, throwaway)
+            node = await _open_stubs(stack, endpoint, throwaway)
             try:
                 answer = await node.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=SETUP_TIMEOUT_S)
             except grpc.aio.AioRpcError as failure:
@@ -506,10 +531,11 @@ async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> Asyn
 
 @contextlib.asynccontextmanager
 async def second_cluster(first: Subject) -> AsyncIterator[Subject]:
-    """Another throw-away cluster like the first, for a scenario that compares two."""
+    """Start a second temporary cluster with the settings of the first, for a scenario that compares two clusters."""
     processes = replace(first.processes, closed=False)
     try:
-        processes.start()  # on this thread, because its processes end with the thread that started them
+        # This blocks on purpose: with PR_SET_PDEATHSIG, the nodes would die when a helper thread ended.
+        processes.start()
         async with connect([node.api for node in processes.nodes.values()], processes) as subject:
             yield subject
     finally:

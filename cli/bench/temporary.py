@@ -1,6 +1,7 @@
-"""The scenario `temp-file`: a `temp_file` block against the `session.lease` block that it replaces.
+"""The benchmark scenario `temp-file`: compares a `temp_file` block with the equivalent `session.lease` block.
 
-One caller takes turns block by block, in every order, so that a busy moment of the machine hits all kinds alike.
+One client alternates between the kinds of block in every order, so that a load spike on the machine affects all kinds
+equally.
 """
 
 import asyncio
@@ -17,51 +18,58 @@ from garbagetruck.cli.bench.subject import NAMESPACE, Subject, new_id
 KINDS = ("temp_file", "lease", "lease_without_file")
 
 
-async def measure(subject: Subject, run: Run) -> list[Row]:
-    """Operations and percentiles are of the `temp_file` blocks: under `async with`, and then under `with`."""
+async def measure_temp_file(subject: Subject, run: Run) -> list[Row]:
+    """Measure `temp_file` blocks with the async client, and then with the sync client, and return one row for each."""
     endpoints = subject.processes.endpoints
     root = subject.processes.files
 
-    async def async_block(kind: str, name: str) -> int:
+    async def time_async_block(kind: str, name: str) -> int:
         began_ns = time.perf_counter_ns()
-        async with truck.temp_file() if kind == "temp_file" else session.lease(name, cleanup=_cleanup(name)):
+        async with truck.temp_file() if kind == "temp_file" else session.lease(name, cleanup=_file_cleanup(name)):
             if kind == "lease":
                 (root / name).touch(exist_ok=False)
         return time.perf_counter_ns() - began_ns
 
-    def sync_block(kind: str, name: str) -> int:
+    def time_sync_block(kind: str, name: str) -> int:
         began_ns = time.perf_counter_ns()
-        with sync_truck.temp_file() if kind == "temp_file" else sync_session.lease(name, cleanup=_cleanup(name)):
+        with sync_truck.temp_file() if kind == "temp_file" else sync_session.lease(name, cleanup=_file_cleanup(name)):
             if kind == "lease":
                 (root / name).touch(exist_ok=False)
         return time.perf_counter_ns() - began_ns
 
     try:
         async with garbagetruck.connect(endpoints, namespace=NAMESPACE) as truck, truck.session() as session:
-            first = await _in_turns(run, "async", async_block)
+            first = await _measure_alternately(run, "async", time_async_block)
         sync_truck = garbagetruck.connect_sync(endpoints, namespace=NAMESPACE)
         with sync_truck, sync_truck.session() as sync_session:
-            return [first, await _in_turns(run, "sync", lambda *given: asyncio.to_thread(sync_block, *given))]
+            return [
+                first,
+                await _measure_alternately(run, "sync", lambda *given: asyncio.to_thread(time_sync_block, *given)),
+            ]
     except garbagetruck.GarbageTruckError as error:
         raise BenchError(f"a block failed: {error}") from error
 
 
-def _cleanup(name: str) -> garbagetruck.Cleanup:
+def _file_cleanup(name: str) -> garbagetruck.Cleanup:
     return garbagetruck.Cleanup("file", path=name)
 
 
-async def _in_turns(run: Run, style: str, block: Callable[[str, str], Awaitable[int]]) -> Row:
-    """`block` gets a kind and a new name, and returns its time in nanoseconds."""
+async def _measure_alternately(run: Run, style: str, block: Callable[[str, str], Awaitable[int]]) -> Row:
+    """Run the kinds of block alternately, and return the row for `temp_file`, with its ratio to the other kinds.
+
+    `block` takes a kind and a new resource name, runs one block, and returns its duration in nanoseconds.
+    """
     samples = {kind: Samples() for kind in KINDS}
     orders = itertools.cycle(itertools.permutations(KINDS))
 
-    async def turn() -> None:
+    async def run_each_kind_once() -> None:
         for kind in next(orders):
             samples[kind].latencies_ns.append(await block(kind, new_id()))
 
-    await closed_loop(turn, 1, math.inf, WARM_UP_S)
+    await closed_loop(run_each_kind_once, 1, math.inf, WARM_UP_S)
     samples = {kind: Samples() for kind in KINDS}
-    await closed_loop(turn, 1, run.operations or math.inf, math.inf if run.operations else run.duration_s)
+    duration_s = math.inf if run.operations else run.duration_s
+    await closed_loop(run_each_kind_once, 1, run.operations or math.inf, duration_s)
     own_ns = samples["temp_file"].latencies_ns
     row = run.row(samples.pop("temp_file"), len(own_ns), Cost(sum(own_ns))) | {"block": style}
     for kind, other in samples.items():

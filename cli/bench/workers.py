@@ -1,7 +1,8 @@
-"""The scenario `workers`: what idle workers and the orphans of absent hosts cost the leader, and whom they delay.
+"""The benchmark scenario `workers`: measures the leader's overhead from idle workers and from offline hosts' orphans.
 
-Each worker is the Python client's, with a host and a connection of its own. They all run in this process, so that one
-clock times a release and the start of its cleanup. A second cluster has neither workers nor orphans.
+It also measures whether they delay other cleanups. Each worker uses the Python client, with its own host id and
+connection. All run in this process, so that one clock can time both a release and the start of its cleanup. A second
+cluster, without workers or orphans, is the baseline.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ import garbagetruck
 from garbagetruck.base.batching import batched
 from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, in_background, milliseconds, waiting
+from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, fail_after, in_background, milliseconds
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
     NAMESPACE,
@@ -36,111 +37,122 @@ HANDLER = "scratch"
 HANDLERS = f'[handlers.{HANDLER}]\nkind = "worker"\nper_host = true\n'
 ORPHANS = 100_000
 ORPHANS_PER_HOST = 100
-WORKERS, RELEASING_S, REST_S, SHORTENING_S = 200, 20.0, 60.0, 10.0
-"""For `ORPHANS`. A smaller run has less of each, in proportion."""
+# These four values are for a run with `ORPHANS` orphans. A run with fewer orphans scales them down in proportion.
+WORKERS = 200
+RELEASING_S = 20.0
+REST_S = 60.0
+SHORTENING_S = 10.0
 HOLDERS = 8
 PAUSE_S = 0.2
 ABSENT = "bench-absent"
-"""The namespace of the orphans."""
+"""The namespace of the orphans whose hosts have no running worker."""
 WAIT_S_MAX = 300.0
 POLL_S = 0.2
 
 
 @dataclass(slots=True)
 class Hosts:
-    """The hosts whose workers run, and when each path's function started."""
+    """The simulated hosts that have a running worker, and the time at which each path's cleanup started."""
 
     subject: Subject
     stack: AsyncExitStack
     ids: list[str] = field(default_factory=list)
     started_ns: dict[str, asyncio.Future[int]] = field(default_factory=dict)
 
-    def root(self, name: str) -> Path:
+    def make_root(self, name: str) -> Path:
         folder = self.subject.processes.files.with_name("hosts") / name
         folder.mkdir(parents=True, exist_ok=True)
         return folder
 
-    async def start(self, name: str) -> None:
-        """Start a worker at the next node in turn, where it stays."""
+    async def start_worker(self, name: str) -> None:
+        """Start a worker for a host.
+
+        Workers are spread over the nodes round-robin, and each stays connected to its node.
+        """
         nodes = list(self.subject.processes.nodes.values())
-        root = self.root(name)
+        root = self.make_root(name)
         ready = asyncio.Event()
         client = garbagetruck.connect(nodes[len(self.ids) % NODES].api, prefer_leader=False, token="", tls=False)
         truck = await self.stack.enter_async_context(client)
-        work = truck.work(HANDLER, self._note, root=root, name=name, on_ready=ready.set)
+        work = truck.work(HANDLER, self._record_cleanup_start, root=root, name=name, on_ready=ready.set)
         await self.stack.enter_async_context(in_background(work))
-        async with waiting(SETUP_TIMEOUT_S, lambda: f"the worker {name} to be accepted"):
+        async with fail_after(SETUP_TIMEOUT_S, lambda: f"the worker {name} to be accepted"):
             await ready.wait()
         self.ids.append(garbagetruck.host_id(root))
 
-    def start_of(self, path: str) -> asyncio.Future[int]:
+    def cleanup_start_future(self, path: str) -> asyncio.Future[int]:
         return self.started_ns.setdefault(path, asyncio.get_running_loop().create_future())
 
-    async def _note(self, task: garbagetruck.Task) -> None:
-        if not (started := self.start_of(task.path)).done():
+    async def _record_cleanup_start(self, task: garbagetruck.Task) -> None:
+        started = self.cleanup_start_future(task.path)
+        if not started.done():
             started.set_result(time.perf_counter_ns())
 
 
-async def measure(subject: Subject, run: Run) -> list[Row]:
-    """Percentiles are of the time until a function starts: from a release, or from the start of a returning worker."""
+async def measure_workers(subject: Subject, run: Run) -> list[Row]:
+    """Run the scenario `workers`, and return a row for each of its three phases.
+
+    The percentiles are the delays until a worker starts a cleanup, measured from the release or, in the last phase,
+    from the start of the returning host's worker.
+    """
     count = run.operations or ORPHANS
     share = min(1.0, count / ORPHANS)
     term = (await subject.status()).term
     async with AsyncExitStack() as stack:
         twin = await stack.enter_async_context(second_cluster(subject))
         hosts = Hosts(subject, stack)
-        absent = [ensure_host_id(hosts.root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
+        absent = [ensure_host_id(hosts.make_root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
         for namespace in (NAMESPACE, ABSENT):
             await subject.make_namespace(namespace, namespace_pb2.CleanupSettings(grace_ms_min=0))
-        run.note(f"taking {count} leases of {len(absent)} absent hosts, and starting the workers of others")
+        run.print_progress(f"taking {count} leases of {len(absent)} absent hosts, and starting the workers of others")
         places = ({"host": absent[n // ORPHANS_PER_HOST], "path": f"orphan-{n}"} for n in range(count))
         leases = await subject.acquire_cleanups(ABSENT, HANDLER, {each["path"]: each for each in places})
         for number in range(max(NODES, round(WORKERS * share))):
-            await hosts.start(f"present-{number}")
-        falling = await _while_falling_due(hosts, run, leases, max(1.0, SHORTENING_S * share))
-        facts = await _count(hosts, orphans=count, absent_hosts=len(absent))
-        rest = await _at_rest([twin, subject], run, max(1.0, REST_S * share))
-        run.note("releasing leases of the present hosts")
+            await hosts.start_worker(f"present-{number}")
+        falling = await _measure_during_expiry(hosts, run, leases, max(1.0, SHORTENING_S * share))
+        facts = await _verify_counts(hosts, orphans=count, absent_hosts=len(absent))
+        rest = await _measure_idle_leaders([twin, subject], run, max(1.0, REST_S * share))
+        run.print_progress("releasing leases of the present hosts")
         with run.timed() as cost:
-            async with _releasing(hosts) as samples:
+            async with _release_in_background(hosts) as samples:
                 await asyncio.sleep(max(1.0, RELEASING_S * share))
-        resting = run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | _phase("at rest", samples)
-        rows = [resting | facts | rest, falling, await _returning(hosts, run, count)]
+        resting = run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | _phase_fields("at rest", samples)
+        rows = [resting | facts | rest, falling, await _measure_returning_host(hosts, run, count)]
         if (await subject.status()).term != term:
-            run.note("Warning: there was an election: discard these figures")
+            run.print_progress("Warning: there was an election: discard these figures")
         return rows
 
 
-async def _while_falling_due(hosts: Hosts, run: Run, leases: Sequence[str], shortening_s: float) -> Row:
-    """Let all leases expire at one moment. Releases count from then until all their resources are due.
+async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], shortening_s: float) -> Row:
+    """Let the absent hosts' leases expire together, and measure other cleanups' delays until all those orphans are due.
 
-    Nothing is claimed while expiries are being swept, whatever its handler, so the releases wait for that.
+    No cleanup of any handler is claimed while the expiries are being processed, so the other cleanups have to wait.
     """
-    run.note("letting them expire together, while leases of the present hosts are released")
+    run.print_progress("letting them expire together, while leases of the present hosts are released")
     subject = hosts.subject
     deadline_ns = time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
     for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         ttl_ms = max(1_000, (deadline_ns - time.perf_counter_ns()) // NS_PER_MS)
-        await subject.shorten(ABSENT, lease_ids, ttl_ms)
+        await subject.shorten_leases(ABSENT, lease_ids, ttl_ms)
     await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S)
     with run.timed() as cost:
-        async with _releasing(hosts) as samples:
-            await _until_due(subject, len(leases))
+        async with _release_in_background(hosts) as samples:
+            await _wait_until_due(subject, len(leases))
             due_ms = milliseconds(time.perf_counter_ns() - deadline_ns)
-    more = _phase("falling due", samples) | {"all_due_ms": due_ms}
+    more = _phase_fields("falling due", samples) | {"all_due_ms": due_ms}
     return run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | more
 
 
-async def _at_rest(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
-    """Compare the two leaders over the same time, in which nobody calls them but the workers."""
-    run.note(f"leaving both clusters alone for {rest_s:g} s, after a while")
-    await asyncio.sleep(rest_s / 4)  # for the snapshots that the orphans have caused
-    pair = [replace(each, leader_id=await each.leader_now()) for each in pair]
+async def _measure_idle_leaders(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
+    """Compare the two leaders' CPU use and log growth during a period in which only the idle workers call them."""
+    run.print_progress(f"leaving both clusters alone for {rest_s:g} s, after a while")
+    await asyncio.sleep(rest_s / 4)  # this lets the snapshots that the orphans triggered finish
+    pair = [replace(each, leader_id=await each.fetch_leader_id()) for each in pair]
     first_indexes = [await _applied_index(each) for each in pair]
-    before_s = [_leader_s(each) for each in pair]
+    before_s = [_leader_cpu_s(each) for each in pair]
     began_s = time.perf_counter()
     await asyncio.sleep(rest_s)
-    after_s = [_leader_s(each) for each in pair]
+    after_s = [_leader_cpu_s(each) for each in pair]
     elapsed_s = time.perf_counter() - began_s
     without, among = (100 * (after - before) / elapsed_s for before, after in zip(before_s, after_s, strict=True))
     entries = [await _applied_index(each) - first for each, first in zip(pair, first_indexes, strict=True)]
@@ -153,23 +165,26 @@ async def _at_rest(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
     }
 
 
-async def _returning(hosts: Hosts, run: Run, count: int) -> Row:
-    run.note("starting the worker of an absent host")
+async def _measure_returning_host(hosts: Hosts, run: Run, count: int) -> Row:
+    run.print_progress("starting the worker of an absent host")
     paths = [f"orphan-{number}" for number in range(min(count, ORPHANS_PER_HOST))]
     with run.timed() as cost:
         began_ns = time.perf_counter_ns()
-        await hosts.start("absent-0")
-        async with waiting(WAIT_S_MAX, lambda: "the cleanups of a host that has returned"):
-            samples = Samples([await hosts.start_of(path) - began_ns for path in paths])
-    await _until_due(hosts.subject, count - len(paths))
+        await hosts.start_worker("absent-0")
+        async with fail_after(WAIT_S_MAX, lambda: "the cleanups of a host that has returned"):
+            samples = Samples([await hosts.cleanup_start_future(path) - began_ns for path in paths])
+    await _wait_until_due(hosts.subject, count - len(paths))
     if strays := {path for path in hosts.started_ns if path.startswith("orphan-")}.difference(paths):
         raise BenchError(f"workers were given {len(strays)} cleanups of absent hosts, such as {min(strays)}")
-    return run.row(samples, len(paths), cost) | _phase("a host returns", samples)
+    return run.row(samples, len(paths), cost) | _phase_fields("a host returns", samples)
 
 
 @asynccontextmanager
-async def _releasing(hosts: Hosts) -> AsyncIterator[Samples]:
-    """Lease and release on each host in turn, in a closed loop with pauses. The last cleanups are waited for."""
+async def _release_in_background(hosts: Hosts) -> AsyncIterator[Samples]:
+    """During the block, repeatedly acquire and release leases on each host, and sample the delay until each cleanup.
+
+    When the block ends, wait for the outstanding cleanups.
+    """
     subject = hosts.subject
     samples = Samples()
     in_turn = itertools.cycle(hosts.ids)
@@ -181,9 +196,9 @@ async def _releasing(hosts: Hosts) -> AsyncIterator[Samples]:
         request = lease_pb2.ReleaseRequest(namespace=NAMESPACE, request_id=new_id(), lease_id=lease_id)
         sent_ns = time.perf_counter_ns()
         await subject.leader.lease.Release(request, timeout=SETUP_TIMEOUT_S)
-        samples.latencies_ns.append(await hosts.start_of(path) - sent_ns)
+        samples.latencies_ns.append(await hosts.cleanup_start_future(path) - sent_ns)
 
-    async def holder(number: int) -> None:
+    async def release_repeatedly(number: int) -> None:
         await asyncio.sleep(PAUSE_S * number / HOLDERS)
         while not is_over.is_set():
             try:
@@ -192,23 +207,26 @@ async def _releasing(hosts: Hosts) -> AsyncIterator[Samples]:
                 samples.errors[failure.code().name] += 1
             await asyncio.sleep(PAUSE_S)
 
-    holding = asyncio.gather(*map(holder, range(HOLDERS)))
+    holding = asyncio.gather(*map(release_repeatedly, range(HOLDERS)))
     try:
         yield samples
         is_over.set()
-        async with waiting(WAIT_S_MAX, lambda: "the cleanups of present hosts"):
+        async with fail_after(WAIT_S_MAX, lambda: "the cleanups of present hosts"):
             await holding
     finally:
         holding.cancel()
         await asyncio.gather(holding, return_exceptions=True)
 
 
-def _phase(name: str, samples: Samples) -> Row:
+def _phase_fields(name: str, samples: Samples) -> Row:
     return {"max_ms": samples.percentile_ms(1), "phase": name}
 
 
-async def _count(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
-    """Return the size of the run. Raises `BenchError` unless the leader reports the same."""
+async def _verify_counts(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
+    """Return the numbers of workers, orphans and absent hosts.
+
+    Raise `BenchError` if the leader reports other numbers.
+    """
     answer = await hosts.subject.leader.cleanup.ListHandlers(cleanup_pb2.ListHandlersRequest(), timeout=SETUP_TIMEOUT_S)
     (handler,) = (each for each in answer.handlers if each.name == HANDLER)
     wanted: Row = {"workers": len(hosts.ids), "orphans": orphans, "absent_hosts": absent_hosts}
@@ -218,10 +236,10 @@ async def _count(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
     return wanted
 
 
-async def _until_due(subject: Subject, count: int) -> None:
-    """Wait until the orphans' namespace has so many resources, and all are due."""
+async def _wait_until_due(subject: Subject, count: int) -> None:
+    """Wait until the orphans' namespace has exactly `count` resources, and all of them are due."""
     request = namespace_pb2.NamespaceServiceGetRequest(namespace=ABSENT)
-    async with waiting(WAIT_S_MAX, lambda: f"{count} orphans to be due"):
+    async with fail_after(WAIT_S_MAX, lambda: f"{count} orphans to be due"):
         while True:
             await asyncio.sleep(POLL_S)
             usage = (await subject.leader.namespace.Get(request, timeout=SETUP_TIMEOUT_S)).namespace.usage
@@ -233,5 +251,5 @@ async def _applied_index(subject: Subject) -> int:
     return max(node.applied_index for node in (await subject.status()).nodes)
 
 
-def _leader_s(subject: Subject) -> float:
+def _leader_cpu_s(subject: Subject) -> float:
     return processor_s([subject.processes.nodes[subject.leader_id].pid])
