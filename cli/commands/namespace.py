@@ -65,6 +65,10 @@ COLUMNS = (
     Column("SCRATCH GRACE", _format_scratch_grace, wide=True),
 )
 Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
+ScratchGrace = Annotated[int | None, duration_option(help="The grace of finished, unshared temporary files.")]
+BrakeSwitch = Annotated[
+    bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
+]
 Revision = Annotated[
     int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: at any.")
 ]
@@ -112,15 +116,11 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     silence_wait: Annotated[
         int | None, duration_option(help="How long a silent holder is waited for. 0: not at all.")
     ] = None,
-    scratch_grace: Annotated[
-        int | None, duration_option(help="The grace of finished, unshared temporary files.")
-    ] = None,
+    scratch_grace: ScratchGrace = None,
     attempts_max: Annotated[int | None, _count_option("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration_option(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration_option(help="Longest delay between attempts.")] = None,
-    brake: Annotated[
-        bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
-    ] = None,
+    brake: BrakeSwitch = None,
     brake_holders_min: Annotated[int | None, _count_option("At least this many holders must be silent.")] = None,
     brake_share: Share = None,
     brake_window: Annotated[int | None, duration_option(help="The holders must go silent within this time.")] = None,
