@@ -806,7 +806,7 @@ def discard(
         'garbagetruck cleanup finish uploads/42 --abandoned --reason "its handler is no more" --yes',
     ],
 )
-def finish(  # noqa: PLR0917  # typer reads flags from parameters
+def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     resource: Name,
     reason: Reason,

@@ -71,7 +71,7 @@ data_dir = "n1"
 @app.command(
     "check", context_settings=TAKES_SETTINGS, epilog=format_examples("garbagetruck config check --config n1.toml")
 )
-def check(context: typer.Context, config: ConfigFile) -> None:
+def check_config(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
     from garbagetruck.cluster.node.preflight import check_configuration
 
@@ -101,7 +101,7 @@ def _exit_on_check_timeout() -> None:
     context_settings=TAKES_SETTINGS,
     epilog=format_examples("garbagetruck config show --config n1.toml --origin"),
 )
-def show(
+def show_config(
     context: typer.Context,
     config: ConfigFile,
     origin: Annotated[bool, typer.Option("--origin", help="Show where each value came from.")] = False,

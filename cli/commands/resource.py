@@ -368,7 +368,7 @@ def forget(
 
 
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
-def stories(
+def set_explain_retention(
     invocation: Invocation, keep: Annotated[int, duration_option(help="How far back, from a minute to ten years.")]
 ) -> None:
     """Set how far back `resource explain` can look.
