@@ -561,8 +561,8 @@ class Peering:
     `members` are all nodes, voters or not, including this one. A member whose address is unsafe without TLS is left out
     and logged. `make_admission` builds the admission for a set of peers. `on_bug` receives unexpected exceptions.
 
-    The node with the greater id dials first. The other one dials after `unheard_ms_max`, because its peer may have a
-    wrong address for it, or none.
+    The node with the greater id dials first. The other node dials too after `unheard_ms_max`, because its
+    peer may have a wrong address for it, or none.
     """
 
     def __init__(

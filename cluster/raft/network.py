@@ -140,9 +140,9 @@ class Link(asyncio.Protocol):
     @override
     def data_received(self, data: bytes) -> None:
         self.read_ns = self._monotonic_ns()
-        self._call_reporting_errors(self._read, data)
+        self._call_reporting_errors(self._dispatch_messages, data)
 
-    def _read(self, data: bytes) -> None:
+    def _dispatch_messages(self, data: bytes) -> None:
         assert self._transport is not None
         try:
             for message in self._reader.feed(data):

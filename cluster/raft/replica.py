@@ -180,7 +180,7 @@ class Replica:
         self._require_running()
         if len(payload) > self._settings.proposal_bytes_max:
             raise ProposalTooLarge(len(payload), self._settings.proposal_bytes_max)
-        self._open_engine.submit(Propose(payload, term))
+        self._running_engine.submit(Propose(payload, term))
 
     async def confirm(self) -> Confirmation:
         loop = self._require_running()
@@ -196,7 +196,7 @@ class Replica:
         loop = self._require_running()
         if self._transfer is None:
             self._transfer = loop.create_future()
-            self._open_engine.submit(Transfer(to))
+            self._running_engine.submit(Transfer(to))
         return await asyncio.shield(self._transfer)
 
     def set_members(self, members: Sequence[RaftMember]) -> None:
@@ -209,7 +209,7 @@ class Replica:
         sequence = self._sequence
         future = loop.create_future()
         self._changes[sequence] = future
-        self._open_engine.submit(ChangeVoters(sequence, change, term))
+        self._running_engine.submit(ChangeVoters(sequence, change, term))
         await future
 
     # -- Metrics and the cursor ----------------------------------------------------------------------------------------
@@ -246,7 +246,7 @@ class Replica:
         results.
         """
         self._call_on_raft_thread(lambda engine: engine.check(number))
-        return self._open_engine.vitals
+        return self._running_engine.vitals
 
     @property
     def cursor(self) -> LogCursor:
@@ -304,7 +304,7 @@ class Replica:
     # -- The main loop -------------------------------------------------------------------------------------------------
 
     @property
-    def _open_engine(self) -> "Engine":
+    def _running_engine(self) -> "Engine":
         assert self._engine is not None
         return self._engine
 
@@ -313,7 +313,7 @@ class Replica:
         running.
         """
         if self._raft_loop is not None:
-            self._raft_loop.call_in(lambda: callback(self._open_engine))
+            self._raft_loop.call_in(lambda: callback(self._running_engine))
 
     async def _query_raft_thread(self, query: "Callable[[Engine], ResultT]") -> ResultT:
         """Run `query` on the Raft thread, and return its result."""
@@ -399,8 +399,8 @@ class Replica:
                 self._capturing = asyncio.get_running_loop().create_task(self._write_snapshot(), name="snapshot")
 
     async def _write_snapshot(self) -> None:
-        store = self._open_engine.store
-        schedule = self._open_engine.schedule
+        store = self._running_engine.store
+        schedule = self._running_engine.schedule
         assert self._snapshots is not None
         try:
             header = await write_capture(
@@ -415,7 +415,7 @@ class Replica:
         self._asking = self._waiting
         self._waiting = []
         self._sequence += 1
-        self._open_engine.submit(Confirm(self._sequence))
+        self._running_engine.submit(Confirm(self._sequence))
 
     def _die(self, error: BaseException) -> None:
         assert self._listener is not None
@@ -550,7 +550,7 @@ class Engine:
         )
         self.store = SnapshotStore(storage.disk, storage.snapshots_folder, cluster_id=identity.cluster_id)
         self.journal = storage.create_journal(identity, settings, random, self._on_journal_progress)
-        restored = open_log(self.store, self.journal, self._decode)
+        restored = open_log(self.store, self.journal, self._decode_snapshot)
         if restored is not None:
             voters.restore(restored.header.index, restored.header.voters)
         self.membership.origin.begin(at_first=restored is None)
@@ -615,7 +615,7 @@ class Engine:
             transport=self.transport,
             store=self.store,
             background=self._run_in_background,
-            decode=self._decode,
+            decode=self._decode_snapshot,
             offer_interval_ns=self._settings.heartbeat_ms * NS_PER_MS,
             monotonic_ns=self._monotonic_ns,
             on_restored=self.exchange.restore,
@@ -727,6 +727,6 @@ class Engine:
         future = self._snapshots.executor.submit(job)
         future.add_done_callback(lambda _: self._loop.call_in(lambda: done(future.result())))
 
-    def _decode(self, chunks: Iterator[bytes]) -> object:
+    def _decode_snapshot(self, chunks: Iterator[bytes]) -> object:
         assert self._snapshots is not None, "there is a snapshot, and no machine to restore"
         return self._snapshots.machine.decode(chunks)

@@ -342,7 +342,11 @@ class SnapshotTransfer(SnapshotListener):
         self._on_unfit = on_unfit
         self._ready: Restored | None = None
         self._receiver = Receiver(
-            store=store, background=background, decode=decode, refusals=self._refusals, on_ready=self._on_ready
+            store=store,
+            background=background,
+            decode=decode,
+            refusals=self._refusals,
+            on_ready=self._on_snapshot_received,
         )
         self._sender = Sender(
             store=store,
@@ -353,7 +357,7 @@ class SnapshotTransfer(SnapshotListener):
             monotonic_ns=monotonic_ns,
         )
 
-    def _on_ready(self, restored: Restored) -> None:
+    def _on_snapshot_received(self, restored: Restored) -> None:
         """Install a received snapshot that is now durable, or keep it until it can be installed."""
         self._ready = restored
         self._install_if_ready()
