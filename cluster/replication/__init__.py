@@ -1,1 +1,1 @@
-"""The way of a write through a node, from the leader's queue to the applied entry, and what only the leader does."""
+"""The write path of a node, from the leader's commit queue to the applied entry, and the leader's other duties."""

@@ -1,18 +1,23 @@
-"""Cluster time as the leader keeps it: milliseconds of *available* time.
+"""The leader's clock for cluster time, which counts only the milliseconds in which the cluster is *available*.
 
     clock(now) = credited + min((now - credited_at) * (1 - drift), grant)
 
-A credit moves `credited` up to the clock of that moment. It is earned by a probe that went the way of a renewal, and
-came back with a majority's echo. So while renewals do not get through (no majority, a full queue, a stopped process)
-the clock stops within one grant. A grant is one step. Probes overlap, but their answers can be a round trip apart, so
-where every probe takes more than half a step, a grant is up to two.
+The leader regularly sends a *probe*, which takes the same path as a lease renewal and must be confirmed by a majority.
+Each successful probe *credits* the clock: `credited` is set to the clock's current value. The clock may then advance by
+at most the *grant* until the next credit. So the clock stops within one grant when renewals cannot get through, for
+example without a majority, with a full queue, or while the process is paused.
 
-Invariants (I7): between any two reads the clock advances by no more than the time that passed, less the drift
-assumed; it never goes back while it leads. Reads are cut to whole milliseconds, so that two reads may differ by less
-than one millisecond more than the time between them: code that grants a span from one stamp and ends it by another
-leaves that millisecond to the holder.
+The grant is normally one step (`clock.step`). Probes overlap, but their responses can still be a round trip apart. So
+if every probe takes more than half a step, the grant grows to at most two steps.
 
-Must not know: the loop, the queue, the log. It starts nothing and waits for nothing.
+Invariants (I7):
+- Between any two reads, the clock advances by no more than the real time that passed, minus the assumed drift.
+- The clock never goes back while this node leads.
+
+Reads are truncated to whole milliseconds, so two reads may differ by almost a millisecond more than the real time
+between them. Code that starts a period at one timestamp and ends it at another must allow the holder that millisecond.
+
+This module must not depend on the event loop, the commit queue or the log. It starts no tasks and never waits.
 """
 
 from collections import deque
@@ -22,19 +27,24 @@ from garbagetruck.base.units import NS_PER_MS
 
 PPM = 1_000_000
 LATE_STEPS = 4
-"""A probe that takes longer shows a stall or an overload, not a distance. Cluster time must not keep up with that."""
+"""A probe counts as late if it takes longer than this many clock steps.
+
+Such a delay indicates a stall or an overload rather than network latency, so cluster time must not keep up with it.
+"""
 RECENT_PROBES = 8
+"""The number of recent probes from which the round-trip time is estimated."""
 
 
 class NotLeadingError(AssertionError):
-    """The clock was used while this node does not lead: a bug of the caller."""
+    """The cluster clock was used while this node is not the leader, which is a bug in the caller."""
 
 
 class ClusterClock:
-    """One node's cluster clock. Runs on the node's main loop.
+    """The clock that advances cluster time while this node is the leader. It runs on the node's main loop.
 
-    `monotonic_ns` is read afresh at every call: a cached time would be early after a pause (a stamp from before it).
-    `step_ms` is what one credit grants; `drift_ppm` is how fast this machine's oscillator may be.
+    `monotonic_ns` is read again on every call, because a cached value could date from before a pause of the process.
+    `step_ms` is how far the clock may advance after each successful probe. `drift_ppm` is how much too fast this
+    machine's hardware clock may run, in parts per million.
     """
 
     def __init__(self, *, monotonic_ns: Callable[[], int], step_ms: int, drift_ppm: int) -> None:
@@ -47,9 +57,12 @@ class ClusterClock:
         self._credited_ns = 0
         self._credited_at_ns = 0
         self._proved_at_ns = 0
-        """When the last successful probe was sent. Its arrival proves less: this process may have been paused."""
-        self._recent_ns = deque([0], maxlen=RECENT_PROBES)
-        """How long the latest probes took; 0 for a late one."""
+        """When the last successful probe was sent.
+
+        The response's arrival time would not prove leadership, because this process may have been paused in between.
+        """
+        self._recent_round_trips_ns = deque([0], maxlen=RECENT_PROBES)
+        """The round-trip times of the most recent probes. A late probe is recorded as 0."""
         self._grant_ns = self._step_ns
 
     @property
@@ -58,49 +71,57 @@ class ClusterClock:
 
     @property
     def round_trip_ns(self) -> int:
-        """How long even the quickest of the latest probes took, up to one step."""
-        return min(*self._recent_ns, self._step_ns)
+        """The shortest round-trip time among the recent probes, capped at one clock step."""
+        return min(*self._recent_round_trips_ns, self._step_ns)
 
     def lead(self, clock_ms: int) -> None:
-        """Begin at `clock_ms`, the replicated clock when this leader's own epoch entry was applied."""
+        """Start the clock at `clock_ms`, which is the state machine's time after this leader's `EnterEpoch` entry."""
         assert not self._leading, "a clock leads one epoch at a time"
         self._leading = True
         self._credited_ns = clock_ms * NS_PER_MS
         self._credited_at_ns = self._proved_at_ns = self._monotonic_ns()
-        self._recent_ns.append(0)
+        self._recent_round_trips_ns.append(0)
         self._grant_ns = self._step_ns
 
     def stop(self) -> None:
-        """Stop leading. Idempotent."""
+        """Stop the clock, because this node no longer leads. This is idempotent."""
         self._leading = False
 
     def now_ms(self) -> int:
-        """Cluster time now, in whole milliseconds. Raises `NotLeadingError`."""
+        """Return the current cluster time in whole milliseconds. Raise `NotLeadingError` if this node does not lead."""
         return self._now_ns(self._monotonic_ns()) // NS_PER_MS
 
     def out_of_credit(self) -> bool:
-        """Whether the clock has used up its credit and waits for the next. Raises `NotLeadingError`."""
+        """Return True if the clock has advanced as far as the last probe allows, and is stopped until the next one.
+
+        Raise `NotLeadingError` if this node does not lead.
+        """
         now_ns = self._monotonic_ns()
         return self._now_ns(now_ns) >= self._credited_ns + self._grant_ns
 
     def uncredited_ms(self) -> int:
-        """How long ago a majority last proved that this node leads, in milliseconds. Raises `NotLeadingError`."""
+        """Return the milliseconds since a majority last confirmed that this node is the leader.
+
+        Raise `NotLeadingError` if this node does not lead.
+        """
         now_ns = self._monotonic_ns()
-        self._now_ns(now_ns)
+        self._now_ns(now_ns)  # this raises if the node does not lead
         return (now_ns - self._proved_at_ns) // NS_PER_MS
 
     def credit(self, sent_ns: int) -> bool:
-        """Credit a successful probe. `sent_ns` is the `monotonic_ns` at which it was sent.
+        """Record a successful probe, which lets the clock advance further. `sent_ns` is when the probe was sent.
 
-        False, and nothing changes, when it was sent before the last credited probe, or is late and was sent before the
-        last credit. Raises `NotLeadingError`.
+        Return False, and change nothing, if the probe is outdated. A probe is outdated if it was sent before the last
+        credited probe was sent, or if it is late and was sent before the last credit. Raise `NotLeadingError` if this
+        node does not lead.
         """
         now_ns = self._monotonic_ns()
         clock_ns = self._now_ns(now_ns)
         is_late = now_ns - sent_ns > LATE_STEPS * self._step_ns
-        if sent_ns < (self._credited_at_ns if is_late else self._proved_at_ns):
+        earliest_valid_ns = self._credited_at_ns if is_late else self._proved_at_ns
+        if sent_ns < earliest_valid_ns:
             return False
-        self._recent_ns.append(0 if is_late else now_ns - sent_ns)
+        self._recent_round_trips_ns.append(0 if is_late else now_ns - sent_ns)
         self._grant_ns = max(self._step_ns, 2 * self.round_trip_ns)
         self._credited_ns = clock_ns
         self._credited_at_ns = now_ns

@@ -1,17 +1,21 @@
-"""Station 3 of a write: the leader admits operations, batches them, stamps the batch, and proposes it.
+"""The leader's commit queue, which groups operations into batches and proposes each batch as one log entry.
 
-`CommitQueue.submit` puts operations into the `WaitingRoom`. `_seal` makes a batch of those that wait, and `Proposer`
-encodes it for the log (`raft/replica.py`). `on_applied` gives each caller its outcomes.
+This is station 3 of a write in ARCHITECTURE.md. `CommitQueue.submit` puts operations into the `WaitingRoom`. The queue
+then *seals* a batch: it takes waiting operations, stamps them with the cluster time, and has the `Proposer` encode them
+for the log (`raft/replica.py`). When the batch has been applied, `on_applied` returns the outcomes to the callers.
+
+Under load, the queue waits a few milliseconds for more calls before it seals the next batch. This is called
+*gathering*.
 
 Invariants:
-- At most `batches_in_flight_max` batches are in flight. A lone caller never waits for company.
-- A renewal waits for no more than one slice of other work in each batch that is ahead of it.
-- The stamp is read after the batch is closed, so no operation entered after its stamp.
+- At most `batches_in_flight_max` batches are in flight. A single caller is never delayed to wait for more calls.
+- In each batch ahead of a renewal, the work other than heartbeats is limited to about `SLICE_ITEMS`.
+- The timestamp is read after the batch is closed, so no operation in a batch arrived later than its timestamp.
 - An operation that fails before it is sealed was not applied (`NotSealed`, `NotLeader`, `Overloaded`).
-- A sealed operation is `OutcomeUnknown` at its deadline. It is `NotLeader` once an entry of a later epoch was applied
-  before it, because `apply` would then refuse it.
+- A sealed operation fails with `OutcomeUnknown` at its deadline. It fails with `NotLeader` if an entry of a later epoch
+  is applied first, because `apply` would then refuse it.
 
-Must not know: what operations mean, where callers are, or why the epoch began.
+This module must not depend on what operations mean, where the callers are, or why the epoch began.
 """
 
 import asyncio
@@ -59,44 +63,62 @@ from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.log import ReplicatedLog
 
 HEARTBEATS = (NoteRefusal, RenewLeases, RenewSessions)
-"""The operations that pass all others."""
+"""The operations that have a lane of their own in the commit queue, so that they never wait behind other operations."""
 RENEWALS = (*HEARTBEATS, ReleaseLeases)
-"""The operations that may use the reserved room. They keep leases alive, or free space."""
+"""The operations that may use the queue's reserved capacity, because they keep leases alive or free up space."""
 
 CALLS = frozenset(get_args(NamespaceOperation)) - {*HEARTBEATS, NoteStreamClosed}
-"""The operations for which an application waits. Cleanups yield to them."""
+"""The operations that an application is waiting for. Cleanups slow down while such operations arrive."""
 
 BEGINNINGS = (AcquireLease, OpenSession)
-"""The operations that make the state, and so every snapshot, larger."""
+"""The operations that create a lease or a session, and therefore make the state and every snapshot larger."""
 
 OperationT = TypeVar("OperationT", bound=Operation)
 
 ENVELOPE_BYTES_MAX = 256
-"""Room in a batch for the proposer's name (a node id of up to 64 bytes) and a few numbers.
+"""The space reserved in each batch for the proposer's id (with a node id of up to 64 bytes) and a few numbers.
 
-The log refuses a whole entry that is one byte too large.
+The log rejects the whole entry if it is even one byte too large.
 """
 WAITING_BATCHES_MAX = 64
-"""The bytes that may wait, in full batches. At it, more is refused, as at the bound on operations."""
+"""The limit on the total size of the waiting operations, as a number of full batches. Further calls are refused."""
 SLICE_ITEMS = 256
-"""The items other than heartbeats in one batch. Applying them holds the loop of every node for some 15 ms."""
-GATHER_STEP_S = 0.004
-GATHER_STEPS_MAX = 6
-"""An entry costs as much as several calls. So under load the next batch stays open, while each step brings a caller."""
-LATE_S, LATE_STEP_REFUND = 0.0005, 0.5
-"""A step that ends late counts half: the loop is busy then, so the callers would wait anyway."""
-GATHERED_MIN = 8
-SMALL_BATCHES_MAX = 4
-GATHER_TRIAL_BATCHES = 16
-"""A few callers would only wait for each other. So gathering ends after a few smaller batches in a row, and is then
-tried once in so many batches whose calls overlap.
+"""The amount of work (see `_count_work_items`) at which a batch takes no more operations, except for heartbeats.
+
+Applying this much blocks the event loop of every node for about 15 ms.
 """
-WORTH_AN_ENTRY = 16
-"""A call with so many operations waits for no company, and nobody waits for company after it."""
+GATHER_STEP_S = 0.004
+"""The interval at which the queue checks for new calls, while it keeps a batch open for them."""
+GATHER_STEPS_MAX = 6
+"""The most steps of `GATHER_STEP_S` for which a batch is kept open to gather more calls.
+
+A log entry costs as much as several calls. So under load, the next batch stays open as long as new calls keep arriving.
+"""
+LATE_S = 0.0005
+"""A gathering step counts as late if its timer fires more than this many seconds after it was due."""
+LATE_STEP_REFUND = 0.5
+"""The fraction of a late gathering step that does not count against `GATHER_STEPS_MAX`.
+
+A late step means that the event loop is busy, so the callers would have had to wait anyway.
+"""
+GATHERED_MIN = 8
+"""A batch with fewer calls than this counts as small, which means that waiting for more calls did not pay off."""
+SMALL_BATCHES_MAX = 4
+"""After this many small batches in a row, the queue stops keeping batches open for more calls.
+
+With only a few callers, that would just make them wait for each other.
+"""
+GATHER_TRIAL_BATCHES = 16
+"""After this many batches with concurrent calls, the queue tries again to keep a batch open for more calls."""
+OWN_ENTRY_OPERATIONS_MIN = 16
+"""A call with at least this many operations is large enough to get its own log entry.
+
+Neither its batch nor the next batch is kept open to gather more calls.
+"""
 
 
 class Submission:
-    """One caller's operations, and their outcomes so far."""
+    """One call to `CommitQueue.submit`: its progress through the queue, and the outcomes received so far."""
 
     __slots__ = ("expected", "future", "outcomes", "parts", "sealed")
 
@@ -105,18 +127,18 @@ class Submission:
         self.future = future
         self.outcomes: list[Outcome] = []
         self.parts: list[Part] = []
-        """Those that wait."""
+        """The parts of this submission that are still waiting to be put into a batch."""
         self.sealed = 0
-        """How many of its parts were sealed into a batch and may have been, or may yet be, applied."""
+        """The number of parts that were put into a batch, and so may have been applied or may still be."""
 
 
 Lane = tuple[str, bool] | None
-"""A namespace, and whether the call is a large one; None for heartbeats."""
+"""The key of one FIFO queue in the `WaitingRoom`: (namespace, whether the calls are large), or None for heartbeats."""
 
 
 @dataclass(slots=True, eq=False)
 class Part:
-    """What goes into one batch together: a whole submission, or as much of a large one as fits."""
+    """A group of one caller's operations that goes into one batch. A large submission is split into several parts."""
 
     submission: Submission
     operations: tuple[Operation, ...]
@@ -127,26 +149,33 @@ class Part:
 
 
 Probe = asyncio.Future[None]
-"""Waits in line like a renewal, takes no room and leaves no trace in the log."""
+"""A marker that waits in the queue like a renewal, to test whether renewals get through.
+
+It uses no queue capacity, and is not written to the log.
+"""
 
 
 @dataclass(slots=True)
 class _Batch:
-    """A batch that was proposed and is not applied yet."""
+    """A batch that has been proposed to the log, but not applied yet."""
 
     epoch: int
     parts: list[Part]
     probes: list[Probe]
-    metered: Callable[[], None]
-    """To call once it has been applied."""
+    record_latency: Callable[[], None]
+    """The callback that records the commit latency. It is called once the batch has been applied."""
 
 
 class CommitQueue:
-    """Runs on the node's main loop. Until `open`, and after `close`, it refuses everything with `NotLeader`.
+    """Batches the leader's operations, proposes them to the log, and returns their outcomes to the callers.
 
-    A bug while sealing goes to `on_fatal`. `low_on_space` and `low_on_memory` name the nodes that are almost full.
-    `not_enabled` refuses operations above the cluster's feature level. `meter` is called when a batch is sealed, and
-    its result when that batch is applied. `call_after_pause` is that of `TurnBudget`.
+    The queue runs on the node's main loop. Before `open` and after `close`, it refuses every call with `NotLeader`.
+
+    - `on_fatal` is called with any unexpected exception while a batch is being sealed.
+    - `low_on_space` and `low_on_memory` return the ids of the nodes whose disk or memory is almost full.
+    - `not_enabled` returns a refusal for operations that need a higher feature level than the cluster has.
+    - `meter` is called when a batch is sealed. It returns a callback, which is called when that batch is applied.
+    - `after_rest` is `TurnBudget.after_rest`, which pauses bulk work so that the event loop can accept new calls.
     """
 
     def __init__(
@@ -163,9 +192,9 @@ class CommitQueue:
         call_after_pause: Callable[[Callable[[], None]], None],
     ) -> None:
         self.called_ms = -math.inf
-        """The stamp of the latest batch with one of the `CALLS`."""
+        """The cluster time of the latest batch that contained an application's call (one of `CALLS`)."""
         self._after_rest = call_after_pause
-        self._is_resting = False
+        self._is_proposing_paused = False
         self._not_enabled = not_enabled
         self._meter = meter
         self._alarms = ((low_on_space, "disk", StorageLow), (low_on_memory, "memory", MemoryLow))
@@ -176,16 +205,24 @@ class CommitQueue:
         self._epoch = 0
         self._in_flight: dict[int, _Batch] = {}
         self._outcome_unknown: dict[int, _Batch] = {}
-        """Batches of epochs that are over here, by sequence: they may be applied, be refused, or never come."""
+        """The batches that were still in flight when this node stopped leading, by sequence number.
+
+        Each of them may still be applied, may be refused, or may never appear in the log.
+        """
         self._tick_wanted = False
         self._stamped_ms = 0
         self._full_sequence = 0
+        """The sequence number of the latest batch that is expensive to apply.
+
+        While it is in flight, no other is sent.
+        """
         self._sweep_behind = False
-        self._overlaps = 0
+        self._concurrent_batches = 0
+        """The number of batches with concurrent calls since a batch was last kept open or contained a large call."""
         self._small_batches = SMALL_BATCHES_MAX
         self._gathering: asyncio.TimerHandle | None = None
-        self._pump_scheduled = False
-        self._pump_or_die = make_exceptions_fatal(self._pump, on_fatal)
+        self._batch_scheduled = False
+        self._propose_or_die = make_exceptions_fatal(self._propose_waiting_batches, on_fatal)
 
     @property
     def waiting_operations(self) -> int:
@@ -193,69 +230,80 @@ class CommitQueue:
 
     @property
     def batches_in_flight(self) -> int:
-        """Batches of the present epoch that were proposed and not yet applied."""
+        """The number of batches in the current epoch that have been proposed but not applied yet."""
         return len(self._in_flight)
 
     def stamped_ms(self) -> int | None:
-        """The latest stamp in flight, which the machine's clock will soon show; None when nothing is in flight."""
+        """Return the cluster time of the newest batch in flight, or None if no batch is in flight.
+
+        The state machine's clock will advance to this time when that batch is applied.
+        """
         return self._stamped_ms if self._in_flight else None
 
     def open(self, epoch: int) -> None:
-        """Accept operations for `epoch`. Its first entry is applied, and the clock runs."""
+        """Start accepting operations for `epoch`. Its first entry must have been applied, and the clock must be
+        running.
+        """
         assert self._epoch == 0 < epoch, "a queue serves one epoch at a time"
         self._epoch = epoch
 
     def close(self) -> None:
-        """Stop accepting. Waiting operations fail with `NotLeader`; sealed ones await their outcome. Idempotent."""
+        """Stop accepting operations, and fail the waiting ones with `NotLeader`. This is idempotent.
+
+        Operations that have already been proposed keep waiting for their outcome.
+        """
         self._epoch = 0
         self._tick_wanted = False
         self._stop_gathering()
         parts, probes = self._room.clear()
         for part in parts:
-            self._fail(part.submission, _lost)
+            self._fail_submission(part.submission, _leadership_lost_error)
         for batch in self._in_flight.values():
             probes.extend(batch.probes)
             batch.probes.clear()
-        _fail_all(probes, _lost)
+        _fail_probes(probes, _leadership_lost_error)
         self._outcome_unknown.update(self._in_flight)
         self._in_flight.clear()
 
     async def submit(self, operations: Sequence[Operation], *, timeout_s: float) -> tuple[Outcome, ...]:
-        """Commit the operations in order, in one batch if they are few. Returns one outcome for each.
+        """Commit the operations in order, and return one outcome for each. A small call is committed in a single batch.
 
-        Raises `NotLeader`, `Overloaded`, `StorageLow`, `FeatureNotEnabled`, `NotSealed` (nothing was applied) or
-        `OutcomeUnknown`. A caller that is cancelled withdraws what is not sealed.
+        Raise `NotLeader`, `Overloaded`, `StorageLow`, `MemoryLow`, `FeatureNotEnabled` or `NotSealed` if nothing was
+        applied, and `OutcomeUnknown` if the operations may have been applied. If the caller is cancelled, its
+        operations that are not in a batch yet are removed from the queue.
         """
         self._check_open()
         if not operations:
             return ()
         try:
             self._check_space(operations)
-            submission = self._admit(operations)
+            submission = self._enqueue(operations)
         except (StorageLow, MemoryLow, Overloaded) as no_room:
-            # Only the machine knows who comes back, so it is told to refuse everybody else (I12).
+            # A holder that returns after an expiry must not be refused (I12). Only the state machine can identify
+            # such holders, so the operations are marked with `only_comeback`, and the machine refuses all others.
             marked = [
                 replace(each, only_comeback=True) if isinstance(each, BEGINNINGS) else each for each in operations
             ]
             if not any(map(may_be_comeback, operations)) or self._not_enabled(marked):
                 raise
-            outcomes = await self._outcomes(self._admit(marked), timeout_s)
+            outcomes = await self._wait_for_outcomes(self._enqueue(marked), timeout_s)
             if all(each == NO_ROOM for each in outcomes):
                 raise no_room from None
             return outcomes
-        return await self._outcomes(submission, timeout_s)
+        return await self._wait_for_outcomes(submission, timeout_s)
 
-    def _admit(self, operations: Sequence[Operation]) -> Submission:
+    def _enqueue(self, operations: Sequence[Operation]) -> Submission:
+        """Add the operations to the waiting room. Raise `FeatureNotEnabled` or `Overloaded` if they are refused."""
         refusal = self._not_enabled(operations)
         if refusal is not None:
             raise FeatureNotEnabled(f"{refusal.message}; nothing was applied")
         return self._room.admit(tuple(operations), asyncio.get_running_loop().create_future())
 
-    async def _outcomes(self, submission: Submission, timeout_s: float) -> tuple[Outcome, ...]:
-        if submission.expected >= WORTH_AN_ENTRY:
+    async def _wait_for_outcomes(self, submission: Submission, timeout_s: float) -> tuple[Outcome, ...]:
+        if submission.expected >= OWN_ENTRY_OPERATIONS_MIN:
             self._stop_gathering()
-        self._schedule_pump()
-        timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, submission, timeout_s)
+        self._schedule_next_batch()
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._time_out_submission, submission, timeout_s)
         try:
             return await submission.future
         except asyncio.CancelledError:
@@ -265,41 +313,47 @@ class CommitQueue:
             timer.cancel()
 
     def tick(self) -> None:
-        """Propose a batch soon, even an empty one, to advance cluster time. Call it only while open."""
+        """Request a batch soon, even an empty one, to advance cluster time. The queue must be open."""
         assert self._epoch, "only a leader ticks"
         self._tick_wanted = True
-        self._schedule_pump()
+        self._schedule_next_batch()
 
     async def probe(self) -> None:
-        """Wait in line like a renewal, and return when that renewal would have been applied.
+        """Wait in the queue as a renewal would, and return when that renewal would have been applied.
 
-        Nothing is logged for it: it rides in the batch that the renewal would be in, or on the last one in flight.
-        Raises `Overloaded` where a renewal would be refused, `NotLeader` when leadership is lost on the way.
+        Nothing is written to the log. The probe completes together with the batch that the renewal would have joined,
+        or with the last batch in flight. Raise `Overloaded` if a renewal would be refused, and `NotLeader` if
+        leadership is lost meanwhile.
         """
         self._check_open()
         probe: Probe = asyncio.get_running_loop().create_future()
         self._room.admit_probe(probe)
-        self._schedule_pump()
+        self._schedule_next_batch()
         await probe
 
     def on_applied(self, applied: Applied, epoch: int) -> None:
-        """Answer the callers if the applied batch is this process's. `epoch` is the machine's after the batch."""
+        """Return the outcomes to the waiting callers, if the applied batch was proposed by this process.
+
+        `epoch` is the state machine's epoch after the batch. Pending batches of earlier epochs fail with `NotLeader`.
+        """
         self._sweep_behind = applied.sweep_behind
         if applied.proposer == self._proposer.id:
             batch = self._in_flight.pop(applied.sequence, None) or self._outcome_unknown.pop(applied.sequence, None)
             if batch is not None:
-                self._answer(batch, applied)
+                self._deliver_outcomes(batch, applied)
                 is_full = applied.sequence == self._full_sequence
                 if is_full and (applied.sweep_behind or any(part.lane is None for part in batch.parts)):
-                    self._is_resting = True  # more heartbeats may be waiting in gRPC, where no lane helps them
-                    self._after_rest(self._end_rest)
+                    # More heartbeats may be waiting inside gRPC, where they have no priority. Pause to let them in.
+                    self._is_proposing_paused = True
+                    self._after_rest(self._resume_proposing)
         if self._outcome_unknown:
-            for sequence in [number for number, batch in self._outcome_unknown.items() if batch.epoch < epoch]:
-                self._refuse(self._outcome_unknown.pop(sequence), _lost)
-        self._schedule_pump()
+            superseded = [number for number, batch in self._outcome_unknown.items() if batch.epoch < epoch]
+            for sequence in superseded:
+                self._fail_batch(self._outcome_unknown.pop(sequence), _leadership_lost_error)
+        self._schedule_next_batch()
 
     def lose_track(self) -> None:
-        """Fail sealed operations as `OutcomeUnknown`: a snapshot was installed, which may or may not cover them."""
+        """Fail all proposed operations with `OutcomeUnknown`, after a snapshot that may include them was installed."""
         assert not self._in_flight, "a leader's log is never replaced"
         unknown = self._outcome_unknown
         self._outcome_unknown = {}
@@ -311,7 +365,7 @@ class CommitQueue:
                         "this node lost track of it when it caught up from a snapshot; it may or may not be applied"
                     )
                     part.submission.future.set_exception(OutcomeUnknown(message))
-            _fail_all(batch.probes, _lost)
+            _fail_probes(batch.probes, _leadership_lost_error)
 
     # -- sealing ----------------------------------------------------------------------------------------------
 
@@ -320,7 +374,10 @@ class CommitQueue:
             raise NotLeader("this node does not lead; nothing was applied")
 
     def _check_space(self, operations: Sequence[Operation]) -> None:
-        """Refuse new leases and sessions while a node is almost full. Renewals and releases pass."""
+        """Raise an error for new leases and sessions while any node's disk or memory is almost full.
+
+        Other operations, such as renewals and releases, are still accepted.
+        """
         for nodes, what, error in self._alarms:
             if (low := nodes()) and any(isinstance(operation, BEGINNINGS) for operation in operations):
                 raise error(
@@ -328,30 +385,47 @@ class CommitQueue:
                     " is space again; renewals and releases go on; nothing was applied"
                 )
 
-    def _schedule_pump(self) -> None:
-        """Seal after everything that is ready on the loop has entered, and not before."""
-        if not self._pump_scheduled and self._may_seal():
-            self._pump_scheduled = True
-            asyncio.get_running_loop().call_soon(self._pump_or_die)
+    def _schedule_next_batch(self) -> None:
+        """Schedule the next batch to run after the event loop's ready callbacks, so that their calls can still join
+        it.
+        """
+        if not self._batch_scheduled and self._can_propose_batch():
+            self._batch_scheduled = True
+            asyncio.get_running_loop().call_soon(self._propose_or_die)
 
-    def _may_seal(self) -> bool:
+    def _can_propose_batch(self) -> bool:
+        """Return True if there is something to propose, and another batch may be proposed now."""
         if not self._epoch or len(self._in_flight) >= self._batches_in_flight_max:
             return False
-        if self._is_resting or self._full_sequence in self._in_flight:
-            return False  # applying full batches back to back would leave the loop no turns to accept calls
-        return self._tick_wanted or (self._room.operations >= SLICE_ITEMS if self._gathering else bool(self._room))
+        if self._is_proposing_paused or self._full_sequence in self._in_flight:
+            return False  # applying full batches back to back would leave the event loop no time to accept calls
+        if self._tick_wanted:
+            return True
+        if self._gathering:
+            return self._room.operations >= SLICE_ITEMS
+        return bool(self._room)
 
-    def _end_rest(self) -> None:
-        self._is_resting = False
-        self._schedule_pump()
+    def _resume_proposing(self) -> None:
+        self._is_proposing_paused = False
+        self._schedule_next_batch()
 
-    def _gather(self, steps: float = GATHER_STEPS_MAX, waiting_before: int = -1, due_s: float = math.inf) -> None:
+    def _gather_more_calls(
+        self, steps: float = GATHER_STEPS_MAX, waiting_before: int = -1, due_s: float = math.inf
+    ) -> None:
+        """Keep the next batch open for another step, if new calls have arrived or a batch is still in flight.
+
+        `steps` is the number of steps left. `waiting_before` is the number of operations that were waiting at the
+        previous step, and `due_s` is when this step was scheduled to run.
+        """
         waiting = self._room.operations
         loop = asyncio.get_running_loop()
         now_s = loop.time()
-        steps += LATE_STEP_REFUND * (now_s - due_s > LATE_S)
+        if now_s - due_s > LATE_S:
+            steps += LATE_STEP_REFUND
         if steps >= 1 and (waiting > waiting_before or self._in_flight):
-            self._gathering = loop.call_later(GATHER_STEP_S, self._gather, steps - 1, waiting, now_s + GATHER_STEP_S)
+            self._gathering = loop.call_later(
+                GATHER_STEP_S, self._gather_more_calls, steps - 1, waiting, now_s + GATHER_STEP_S
+            )
         else:
             self._stop_gathering()
 
@@ -359,20 +433,26 @@ class CommitQueue:
         if self._gathering is not None:
             self._gathering.cancel()
             self._gathering = None
-            self._schedule_pump()
+            self._schedule_next_batch()
 
-    def _pump(self) -> None:
-        self._pump_scheduled = False
-        while self._may_seal():
+    def _propose_waiting_batches(self) -> None:
+        """Build and propose batches from the waiting operations for as long as that is allowed.
+
+        Probes alone do not cause a batch. They join the newest batch in flight, or complete immediately.
+        """
+        self._batch_scheduled = False
+        while self._can_propose_batch():
             parts, probes = self._room.take()
             if parts or self._tick_wanted:
-                self._seal(parts, probes)
+                self._seal_and_propose(parts, probes)
             elif self._in_flight:
-                next(reversed(self._in_flight.values())).probes.extend(probes)
+                newest_batch = next(reversed(self._in_flight.values()))
+                newest_batch.probes.extend(probes)
             else:
-                _resolve(probes)
+                _complete_probes(probes)
 
-    def _seal(self, parts: list[Part], probes: list[Probe]) -> None:
+    def _seal_and_propose(self, parts: list[Part], probes: list[Probe]) -> None:
+        """Make a batch of `parts`, stamp it with the current cluster time, and propose it to the log."""
         self._tick_wanted = False
         batch = _Batch(self._epoch, parts, probes, self._meter())
         at_ms = self._now_ms()
@@ -381,7 +461,7 @@ class CommitQueue:
             sequence = self._proposer.propose(epoch=self._epoch, at_ms=at_ms, operations=operations)
         except RaftError as error:
             message = f"the log did not take the batch: {error}; nothing was applied"
-            self._refuse(batch, lambda: NotSealed(message))
+            self._fail_batch(batch, lambda: NotSealed(message))
             return
         self._stamped_ms = at_ms
         if not CALLS.isdisjoint(map(type, operations)):
@@ -390,25 +470,29 @@ class CommitQueue:
         if self._sweep_behind or sum(part.items for part in parts) > SLICE_ITEMS // 2:
             self._full_sequence = sequence
         self._stop_gathering()
-        self._gather_after(parts)
+        self._start_gathering_if_busy(parts)
 
-    def _gather_after(self, parts: list[Part]) -> None:
-        """Keep the next batch open if the one just sealed suggests that many single calls will come."""
-        if any(len(part.operations) >= WORTH_AN_ENTRY for part in parts):
-            self._overlaps = 0
+    def _start_gathering_if_busy(self, parts: list[Part]) -> None:
+        """Keep the next batch open for more calls, if the batch just proposed suggests that many small calls are
+        coming.
+        """
+        if any(len(part.operations) >= OWN_ENTRY_OPERATIONS_MIN for part in parts):
+            self._concurrent_batches = 0
             return
-        self._overlaps += len(parts) > 1 or len(self._in_flight) > 1
+        if len(parts) > 1 or len(self._in_flight) > 1:
+            self._concurrent_batches += 1
         self._small_batches = 0 if len(parts) >= GATHERED_MIN else self._small_batches + 1
-        if self._small_batches < SMALL_BATCHES_MAX or self._overlaps >= GATHER_TRIAL_BATCHES:
-            self._overlaps = 0
-            self._gather()
+        if self._small_batches < SMALL_BATCHES_MAX or self._concurrent_batches >= GATHER_TRIAL_BATCHES:
+            self._concurrent_batches = 0
+            self._gather_more_calls()
 
     # -- outcomes ---------------------------------------------------------------------------------------------
 
-    def _answer(self, batch: _Batch, applied: Applied) -> None:
+    def _deliver_outcomes(self, batch: _Batch, applied: Applied) -> None:
+        """Give each caller in an applied batch its outcomes, or fail all callers if the batch's epoch was stale."""
         if applied.refused is not None:
-            assert applied.refused.reason is Reason.STALE_EPOCH, f"an own batch was refused: {applied.refused}"
-            self._refuse(batch, _lost)
+            assert applied.refused.reason is Reason.STALE_EPOCH, f"this node's batch was refused: {applied.refused}"
+            self._fail_batch(batch, _leadership_lost_error)
             return
         start = 0
         for part in batch.parts:
@@ -418,19 +502,22 @@ class CommitQueue:
             if len(submission.outcomes) == submission.expected and not submission.future.done():
                 submission.future.set_result(tuple(submission.outcomes))
             start = end
-        batch.metered()
+        batch.record_latency()
         assert start == len(applied.outcomes), "there is one outcome for each operation"
-        _resolve(batch.probes)
+        _complete_probes(batch.probes)
 
-    def _refuse(self, batch: _Batch, error: Callable[[], OperatingError]) -> None:
-        """Nothing of this batch was applied, nor will be."""
+    def _fail_batch(self, batch: _Batch, error: Callable[[], OperatingError]) -> None:
+        """Fail the callers of a batch that was not applied and never will be."""
         for part in batch.parts:
             part.submission.sealed -= 1
-            self._fail(part.submission, error)
-        _fail_all(batch.probes, error)
+            self._fail_submission(part.submission, error)
+        _fail_probes(batch.probes, error)
 
-    def _fail(self, submission: Submission, error: Callable[[], OperatingError]) -> None:
-        """Fail a submission with an unapplied part. If another part is sealed, the outcome is unknown."""
+    def _fail_submission(self, submission: Submission, error: Callable[[], OperatingError]) -> None:
+        """Fail a submission with `error`, because one of its parts will not be applied.
+
+        If another part has already been proposed, fail the submission with `OutcomeUnknown` instead.
+        """
         self._room.withdraw(submission)
         if submission.future.done():
             return
@@ -440,7 +527,10 @@ class CommitQueue:
         else:
             submission.future.set_exception(error())
 
-    def _expire(self, submission: Submission, timeout_s: float) -> None:
+    def _time_out_submission(self, submission: Submission, timeout_s: float) -> None:
+        """Fail a submission whose timeout has passed: with `OutcomeUnknown` if any part was proposed, else
+        `NotSealed`.
+        """
         if submission.future.done():
             return
         self._room.withdraw(submission)
@@ -454,22 +544,26 @@ class CommitQueue:
 
 
 def may_be_comeback(operation: Operation) -> bool:
+    """Return True if the operation may come from a holder that is returning after its lease or session expired.
+
+    Operations that use a ticket count too. Only the state machine can tell for certain.
+    """
     if isinstance(operation, AcquireLease):
         return bool(operation.generation or operation.lost_generation or operation.ticket_id)
     return isinstance(operation, OpenSession) and (operation.resumes or bool(operation.ticket_id))
 
 
-def _lost() -> NotLeader:
+def _leadership_lost_error() -> NotLeader:
     return NotLeader("this node lost leadership before the operation was applied; nothing was applied")
 
 
-def _fail_all(probes: Iterable[Probe], error: Callable[[], OperatingError]) -> None:
+def _fail_probes(probes: Iterable[Probe], error: Callable[[], OperatingError]) -> None:
     for probe in probes:
         if not probe.done():
             probe.set_exception(error())
 
 
-def _resolve(probes: Iterable[Probe]) -> None:
+def _complete_probes(probes: Iterable[Probe]) -> None:
     for probe in probes:
         if not probe.done():
             probe.set_result(None)
@@ -479,21 +573,24 @@ def _resolve(probes: Iterable[Probe]) -> None:
 
 
 class WaitingRoom:
-    """Holds operations until the next batch, in lanes that take turns. Runs on the node's main loop.
+    """Holds the operations that wait for a batch, in FIFO queues (*lanes*) that are served round-robin.
 
-    Heartbeats have a lane of their own. Each namespace has two, for large calls and for small ones, so that nobody
-    waits behind another's bulk work. Within a lane, and within a batch, operations keep the order of their arrival.
+    Heartbeats have their own lane. Each namespace has one lane for large calls and one for small calls, so that no call
+    waits behind another's bulk work. Within a lane, and within a batch, operations stay in their order of arrival.
 
-    At most `operations_max` operations and `WAITING_BATCHES_MAX` batches of bytes wait. The share `renewals_reserved`
-    of both is for renewals and comebacks, so that load deletes nothing. A small call whose lane is empty may use half.
+    The capacity is `operations_max` operations, and the size of `WAITING_BATCHES_MAX` full batches. The fraction
+    `renewals_reserved` of both limits is reserved for renewals and for holders that return after an expiry, so that
+    overload cannot cause a deletion. A small call whose lane is empty may use half of that reserve.
+
+    This class is used only on the node's main loop.
     """
 
     def __init__(self, bounds: QueueSection) -> None:
         self.operations = 0
-        """How many operations wait."""
+        """The number of operations that are waiting."""
         self._bounds = bounds
         self._batch_bytes_max = bounds.batch_bytes_max - ENVELOPE_BYTES_MAX
-        """What the operations of one batch may take."""
+        """The maximum encoded size of the operations in one batch."""
         self._lanes: OrderedDict[Lane, OrderedDict[Part, None]] = OrderedDict()
         self._probes: deque[tuple[int, Probe]] = deque()
         self._serials = itertools.count()
@@ -503,54 +600,65 @@ class WaitingRoom:
         return bool(self._lanes or self._probes)
 
     def admit(self, operations: tuple[Operation, ...], future: "asyncio.Future[tuple[Outcome, ...]]") -> Submission:
-        """Let the operations wait, in one part if they are few. Raises `Overloaded`."""
+        """Queue the operations, split into several parts if they do not fit into one batch.
+
+        Raise `Overloaded` if there is not enough capacity for them.
+        """
         size_bytes = size_bytes_max(operations)
-        items = _items(operations)
+        items = _count_work_items(operations)
         large = items > SLICE_ITEMS
         lane: Lane = (getattr(operations[0], "namespace", ""), large)
-        reserved = self._bounds.renewals_reserved / (1 if large or lane in self._lanes else 2)
+        reserved = self._bounds.renewals_reserved
+        if not large and lane not in self._lanes:
+            reserved /= 2
         if all(isinstance(each, RENEWALS) or getattr(each, "only_comeback", False) for each in operations):
             reserved = 0
-            lane = None if all(isinstance(each, HEARTBEATS) for each in operations) else lane
-        self._check_room(len(operations), size_bytes, 1 - reserved)
+            if all(isinstance(each, HEARTBEATS) for each in operations):
+                lane = None
+        self._check_capacity(len(operations), size_bytes, 1 - reserved)
         pieces = [(operations, size_bytes)]
-        most = min(self._bounds.batch_operations_max, SLICE_ITEMS)
-        if len(operations) > most or size_bytes > self._batch_bytes_max:
-            pieces = cut(operations, most, self._batch_bytes_max)
+        piece_operations_max = min(self._bounds.batch_operations_max, SLICE_ITEMS)
+        if len(operations) > piece_operations_max or size_bytes > self._batch_bytes_max:
+            pieces = cut(operations, piece_operations_max, self._batch_bytes_max)
         submission = Submission(len(operations), future)
-        for some, some_bytes in pieces:
-            part = Part(
-                submission, some, some_bytes, items if some is operations else _items(some), lane, next(self._serials)
-            )
+        for piece, piece_bytes in pieces:
+            piece_items = items if piece is operations else _count_work_items(piece)
+            part = Part(submission, piece, piece_bytes, piece_items, lane, next(self._serials))
             self._lanes.setdefault(lane, OrderedDict())[part] = None
             submission.parts.append(part)
-            self._count(part, 1)
+            self._update_totals(part, 1)
         return submission
 
     def admit_probe(self, probe: Probe) -> None:
-        """Let a probe wait where a renewal that came now would. Raises `Overloaded` where that would be refused."""
-        self._check_room(1, 0, 1)
+        """Queue a probe at the position that a new renewal would get.
+
+        Raise `Overloaded` if a renewal would be refused.
+        """
+        self._check_capacity(1, 0, 1)
         self._probes.append((next(self._serials), probe))
 
     def withdraw(self, submission: Submission) -> None:
-        """Remove the submission's waiting parts."""
+        """Remove those parts of the submission that are still waiting."""
         while submission.parts:
             self._remove(submission.parts[0])
 
     def take(self) -> tuple[list[Part], list[Probe]]:
-        """Close a batch: remove what fits into one, and the probes that no heartbeat is ahead of any more."""
+        """Remove and return the parts that fit into one batch, and the probes that have no heartbeat left ahead of
+        them.
+        """
         parts: list[Part] = []
         operations = size_bytes = items = 0
-        turns = deque(self._lanes)
-        while turns:
-            part = next(iter(self._lanes[lane := turns.popleft()]))
+        lanes_to_serve = deque(self._lanes)
+        while lanes_to_serve:
+            lane = lanes_to_serve.popleft()
+            part = next(iter(self._lanes[lane]))
             more_items = 0 if lane is None else part.items
             if parts and (
                 operations + len(part.operations) > self._bounds.batch_operations_max
                 or size_bytes + part.size_bytes > self._batch_bytes_max
                 or (more_items and items >= SLICE_ITEMS)
             ):
-                continue  # a lane that was not served stays ahead of those that were
+                continue  # this lane keeps its position, so the next batch serves it before the others
             operations += len(part.operations)
             size_bytes += part.size_bytes
             items += more_items
@@ -559,7 +667,7 @@ class WaitingRoom:
             self._remove(part)
             if lane in self._lanes:
                 self._lanes.move_to_end(lane)
-                turns.append(lane)
+                lanes_to_serve.append(lane)
         heartbeat = next(iter(self._lanes.get(None, ())), None)
         probes: list[Probe] = []
         while self._probes and (heartbeat is None or self._probes[0][0] < heartbeat.serial):
@@ -567,7 +675,7 @@ class WaitingRoom:
         return sorted(parts, key=attrgetter("serial")), probes
 
     def clear(self) -> tuple[list[Part], list[Probe]]:
-        """Remove and return everything that waits."""
+        """Remove and return all waiting parts and probes."""
         parts = list(itertools.chain(*self._lanes.values()))
         probes = [probe for _, probe in self._probes]
         for part in parts:
@@ -575,7 +683,8 @@ class WaitingRoom:
         self._probes.clear()
         return parts, probes
 
-    def _check_room(self, operations: int, size_bytes: int, share: float) -> None:
+    def _check_capacity(self, operations: int, size_bytes: int, share: float) -> None:
+        """Raise `Overloaded` if adding these operations would fill more than the fraction `share` of the capacity."""
         operations_max = int(self._bounds.operations_max * share)
         bytes_max = int(self._bounds.batch_bytes_max * WAITING_BATCHES_MAX * share)
         if self.operations + operations > operations_max or self._size_bytes + size_bytes > bytes_max:
@@ -589,15 +698,19 @@ class WaitingRoom:
         if not self._lanes[part.lane]:
             del self._lanes[part.lane]
         part.submission.parts.remove(part)
-        self._count(part, -1)
+        self._update_totals(part, -1)
 
-    def _count(self, part: Part, change: int) -> None:
+    def _update_totals(self, part: Part, change: int) -> None:
+        """Add a part to the totals of waiting operations and bytes (`change` is 1), or subtract it (`change` is -1)."""
         self.operations += change * len(part.operations)
         self._size_bytes += change * part.size_bytes
 
 
-def _items(operations: Iterable[Operation]) -> int:
-    """The work of applying them. Releasing a lease costs about as much as acquiring one."""
+def _count_work_items(operations: Iterable[Operation]) -> int:
+    """Estimate the work of applying the operations, in units of one acquire.
+
+    Releasing a lease costs about as much as acquiring one. Releasing all leases of a holder counts as a full batch.
+    """
     items = 0
     for each in operations:
         if isinstance(each, ReleaseLeases):
@@ -610,7 +723,7 @@ def _items(operations: Iterable[Operation]) -> int:
 def cut(
     operations: tuple[OperationT, ...], operations_max: int, bytes_max: int
 ) -> list[tuple[tuple[OperationT, ...], int]]:
-    """Split operations into non-empty pieces within both bounds, each with its encoded size."""
+    """Split operations into non-empty pieces that respect both limits. Return each piece with its encoded size."""
     pieces: list[tuple[tuple[OperationT, ...], int]] = []
     taken: list[OperationT] = []
     taken_bytes = 0
@@ -629,16 +742,18 @@ def cut(
 # -- Encoding and proposing --------------------------------------------------------------------------------------------
 
 PROPOSER_BITS = 64
+"""The number of random bits in a proposer's id."""
 
 
 class Proposer:
-    """Numbers, encodes and proposes this process's batches. Runs on the node's main loop.
+    """Numbers, encodes and proposes this process's batches. It runs on the node's main loop.
 
-    Each batch gets a `(proposer, sequence)` that is unique in the cluster's history. The queue recognises its batches
-    by it when they are applied, and needs no pysyncobj callback. The name is drawn at every start (in production from a
-    `random.SystemRandom`), so that a replay never passes an earlier process's batch off as this one's.
+    Each batch gets a `(proposer, sequence)` pair that is unique in the cluster's history. The queue uses this pair to
+    recognise its own batches when they are applied, so it needs no pysyncobj callback. The proposer's id is chosen
+    randomly at every start (in production with a `random.SystemRandom`). So when the log is replayed, a batch of an
+    earlier process is never mistaken for one of this process.
 
-    `time_of_day_to_log` returns the wall-clock time to record with a stamp, or 0 for none.
+    `time_of_day_to_log` takes a batch's cluster time, and returns the wall-clock time to record with it, or 0 for none.
     """
 
     def __init__(
@@ -655,9 +770,9 @@ class Proposer:
         self._sequence = 0
 
     def propose(self, *, epoch: int, at_ms: int, operations: Sequence[Operation]) -> int:
-        """Propose one batch in term `epoch`, stamped `at_ms` of cluster time. Returns its sequence.
+        """Propose one batch in the term `epoch`, with the cluster time `at_ms`, and return its sequence number.
 
-        Raises `RaftError` when the log did not take it: then it never enters the history.
+        Raise `RaftError` if the log did not accept the batch. In that case it will never be applied.
         """
         sequence = self._sequence + 1
         unix_ms = self._time_of_day_to_log(at_ms)

@@ -1,16 +1,18 @@
-"""Compares this node's digests with the others', so that a difference is found, announced and contained (I3).
+"""Detects, reports and contains a divergence of the nodes' states, by comparing digests of the state (I3).
 
-Every node takes a digest right after each `EVERY_ENTRIES`th entry. The leader periodically notes one in the log. Each
-node compares the note with its own digest, and reports its own if there is a difference.
+Every node computes a digest after each `EVERY_ENTRIES` entries. The leader periodically writes one of its digests to
+the log, which is called a *note*. Each node compares the note with its own digest at the same index. If there is a
+mismatch, the node sends its own digest to the leader, which is called a *report*.
 
 Invariants:
-- A node that sees a difference, itself or in a report, starts no more cleanups (`holds_cleanups`), whatever its machine
-  says. The cluster-wide pause follows through the log.
-- A node ends if a majority of the voters reported another digest. Without such a majority all stay up, paused.
-- A node without its own digest at an index, as after a restart or a snapshot, reports and concludes nothing.
-- The ring is bounded, and so are the notes and reports in flight.
+- A node that finds a mismatch, or receives a report of one, starts no more cleanups (`holds_cleanups`), whatever its
+  state machine allows. The cluster-wide pause follows once the report is in the log.
+- A node exits if a majority of the voters agree on a digest that differs from its own. Without such a majority, all
+  nodes stay up with cleanups paused.
+- A node that has no digest for the note's index, as after a restart or a snapshot, ignores that note.
+- The number of stored digests is bounded, and so is the number of notes and reports in flight.
 
-Runs on the node's main loop. Any thread may read `holds_cleanups`.
+This code runs on the node's main loop. Any thread may read `holds_cleanups`.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,21 +32,25 @@ from garbagetruck.cluster.replication.leadership import BackgroundProposal, Lead
 from garbagetruck.cluster.replication.submit import NodeGateway
 
 EVERY_ENTRIES = 32
-"""Digests are taken at multiples of this index. It must be the same on all nodes."""
+"""A digest is computed at every log index that is a multiple of this number. It must be the same on all nodes."""
 RING_MAX = 1_024
-"""How many of its own digests a node keeps. The oldest is dropped."""
+"""The number of its own digests that a node stores. When there are more, the oldest is dropped."""
 NOTED_AFTER_ENTRIES = 1_024
-"""A leader notes a digest this many entries after the last note."""
+"""The number of log entries after which the leader writes its next digest to the log."""
 NOTED_AFTER_MS = 30_000
-"""It also notes one this long after the last note, if it has a newer digest."""
+"""The time after which the leader writes a newer digest to the log, even if there have been few entries."""
 HEARD_MS = 5_000
-"""How long a leader waits for a forwarded report to be applied before it proposes the report itself."""
+"""How long the leader waits for another node's digest report to be applied, before proposing that report itself."""
 
 _log = structlog.get_logger(__name__)
 
 
 class DigestWatch(ApplyListener):
-    """Must come before the listeners that act on the state. `on_fatal` ends the node on divergence or a bug."""
+    """Compares this node's state digests with those of the other nodes, and stops cleanups if they differ.
+
+    Register it with the applier before any listener that acts on the state. `on_fatal` is called to end the node if its
+    state has diverged from the majority's, or after a bug.
+    """
 
     def __init__(
         self,
@@ -58,54 +64,55 @@ class DigestWatch(ApplyListener):
         on_fatal: OnFatal,
         noted_after_entries: int,
     ) -> None:
-        """`noted_after_entries` is `NOTED_AFTER_ENTRIES`, or less in short simulations."""
+        """Create the watch. `noted_after_entries` is normally `NOTED_AFTER_ENTRIES`; short simulations pass less."""
         self._noted_after_entries = noted_after_entries
         self._node_id = node_id
         self._machine = machine
         self._applied_index = applied_index
-        self._leading = leading
+        self._leadership = leading
         self._queue = queue
         self._monotonic_ns = monotonic_ns
         self._on_fatal = on_fatal
-        self._ring: dict[int, int] = {}
-        """Index -> digest, the oldest first."""
-        self._noted = (0, monotonic_ns())
-        """(index, when it was first seen here) of the last note."""
-        self._held_by: int | None = None
-        """Index of the note at which a difference was seen."""
-        self._paused_since = False
-        """The machine has paused since then."""
-        self._heard: tuple[ReportDigest, int] | None = None
-        """Another node's report and its arrival time, until the log has it."""
+        self._own_digests: dict[int, int] = {}
+        """This node's recent digests by log index, oldest first."""
+        self._last_note = (0, monotonic_ns())
+        """The index of the last digest that a leader wrote to the log, and the time when this node first saw it."""
+        self._mismatch_index: int | None = None
+        """The log index of the digest mismatch for which cleanups are stopped, or None."""
+        self._paused_since_mismatch = False
+        """True if the state machine has paused cleanups since the mismatch was found."""
+        self._forwarded_report: tuple[ReportDigest, int] | None = None
+        """Another node's mismatch report that is not in the log yet, with its arrival time."""
         self._proposal = BackgroundProposal(monotonic_ns=monotonic_ns, on_fatal=on_fatal)
         self._stopped = False
         self.agreed_index = 0
-        """The highest index at which this node had the digest that another noted."""
+        """The highest log index at which this node's digest matched the one that another node wrote to the log."""
         self.differences = 0
-        """How often, in this process, a difference was seen."""
+        """The number of digest mismatches that this process has seen."""
 
     def report_through(self, reports: NodeGateway) -> None:
-        """Set how reports reach the leader, before the log starts."""
+        """Set the gateway through which digest reports are sent to the leader. Call this before the log starts."""
         self._reports = reports
 
     @property
     def holds_cleanups(self) -> bool:
-        """Whether this node must start no cleanup, since its state, or that of others, is not to be trusted."""
-        return self._held_by is not None
+        """True if this node must not start cleanups, because its state or another node's state may have diverged."""
+        return self._mismatch_index is not None
 
     def hear(self, report: ReportDigest) -> None:
-        """On the leader, take a report before it is in the log: stopping its own cleanups needs no majority.
+        """Handle a follower's digest report on the leader, before the report is in the log.
 
-        The sender may die before the report commits. The leader then proposes it, so that all nodes pause and an
-        operator sees it.
+        If the report shows a mismatch, the leader stops its own cleanups immediately, which needs no majority. The
+        sender may die before the report commits. The leader then proposes the report itself, so that all nodes pause
+        and an operator sees it.
         """
         noted = next((each for each in self._machine.digest_notes() if each.index == report.index), None)
         if noted is not None and noted.digest != report.digest:
-            self._hold(noted, report.node_id, report.digest)
-            self._heard = report, self._monotonic_ns()
+            self._hold_cleanups(noted, report.node_id, report.digest)
+            self._forwarded_report = report, self._monotonic_ns()
 
     async def stop(self) -> None:
-        """Send nothing more. Idempotent."""
+        """Stop sending digests and reports. This is idempotent."""
         self._stopped = True
         await self._proposal.stop()
 
@@ -116,59 +123,61 @@ class DigestWatch(ApplyListener):
         index = self._applied_index()
         if index % EVERY_ENTRIES:
             return
-        self._ring[index] = self._machine.digest()
-        if len(self._ring) > RING_MAX:
-            del self._ring[next(iter(self._ring))]
+        self._own_digests[index] = self._machine.digest()
+        if len(self._own_digests) > RING_MAX:
+            del self._own_digests[next(iter(self._own_digests))]
 
     @override
     def on_restored(self) -> None:
-        self._ring.clear()  # these digests are of the replaced state
+        self._own_digests.clear()  # these digests describe the state that the snapshot replaced
 
     @override
     def on_progress(self) -> None:
         if self._stopped:
             return
         notes = self._machine.digest_notes()
-        if notes and notes[-1].index != self._noted[0]:
-            self._noted = (notes[-1].index, self._monotonic_ns())
-        wanted: ReportDigest | None = None
+        if notes and notes[-1].index != self._last_note[0]:
+            self._last_note = (notes[-1].index, self._monotonic_ns())
+        report: ReportDigest | None = None
         for noted in notes:
-            own = self._ring.get(noted.index)
+            own = self._own_digests.get(noted.index)
             if own is None:
                 continue
-            self._compare(noted, own)
+            self._compare_digests(noted, own)
             if own == noted.digest and not noted.reports:
-                continue  # nearly always: nobody is wrong, and there is nothing to report
-            if self._is_wrong(noted, own):
+                continue  # this is the usual case: the digests match, so there is nothing to report
+            if self._exit_if_diverged(noted, own):
                 self._stopped = True
                 return
             if self._should_report(noted, own):
-                wanted = ReportDigest(noted.index, self._node_id, own)
-        wanted = wanted or self._overdue(notes)
-        self._release_cleanups(notes)
+                report = ReportDigest(noted.index, self._node_id, own)
+        report = report or self._find_overdue_report(notes)
+        self._release_cleanups_if_resolved(notes)
         if not self._proposal.free:
             return
-        if wanted is not None:
-            _log.warning("reporting_digest", index=wanted.index, node=wanted.node_id, digest=f"{wanted.digest:016x}")
-            self._proposal.send(self._reports.submit, (wanted,))
-        elif (note := self._due()) is not None:
+        if report is not None:
+            _log.warning("reporting_digest", index=report.index, node=report.node_id, digest=f"{report.digest:016x}")
+            self._proposal.send(self._reports.submit, (report,))
+        elif (note := self._build_note_if_due()) is not None:
             self._proposal.send(self._queue.submit, (note,))
 
     # -- comparing -----------------------------------------------------------------------------------------------------
 
-    def _compare(self, noted: DigestNote, own: int) -> None:
+    def _compare_digests(self, noted: DigestNote, own: int) -> None:
+        """Stop cleanups if this node's digest, or a reported one, differs from the leader's digest in `noted`."""
         if own != noted.digest:
-            self._hold(noted, self._node_id, own)
+            self._hold_cleanups(noted, self._node_id, own)
         elif noted.noted_by != self._node_id:
             self.agreed_index = max(self.agreed_index, noted.index)
         for node_id, digest in noted.reports:
             if digest != noted.digest:
-                self._hold(noted, node_id, digest)
+                self._hold_cleanups(noted, node_id, digest)
 
-    def _hold(self, noted: DigestNote, node_id: str, digest: int) -> None:
-        if self._held_by is not None and self._held_by >= noted.index:
+    def _hold_cleanups(self, noted: DigestNote, node_id: str, digest: int) -> None:
+        """Stop this node's cleanups and log the mismatch, unless they are already stopped for this or a later index."""
+        if self._mismatch_index is not None and self._mismatch_index >= noted.index:
             return
-        self._held_by = noted.index
+        self._mismatch_index = noted.index
         self.differences += 1
         _log.error(
             "digests_differ",
@@ -179,27 +188,28 @@ class DigestWatch(ApplyListener):
             digest=f"{digest:016x}",
         )
 
-    def _release_cleanups(self, notes: Sequence[DigestNote]) -> None:
-        """Stop holding cleanups once an operator has resumed them.
+    def _release_cleanups_if_resolved(self, notes: Sequence[DigestNote]) -> None:
+        """Allow this node to start cleanups again if the digest mismatch has been resolved.
 
-        If no report reached the log, stop once another node's later note agrees, or the note is gone. A node that has
-        diverged will differ at a later note too.
+        A mismatch is resolved when an operator has resumed cleanups. If no report reached the log, the cluster never
+        paused. The mismatch then counts as resolved once a later digest from another node matches, or the mismatched
+        note has left the state. That is safe because a node that has diverged will also differ at a later note.
         """
-        if self._held_by is None:
+        if self._mismatch_index is None:
             return
         if self._machine.cleanups_paused:
-            self._paused_since = True
+            self._paused_since_mismatch = True
         elif (
-            self._paused_since
-            or self.agreed_index > self._held_by
-            or all(each.index != self._held_by for each in notes)
+            self._paused_since_mismatch
+            or self.agreed_index > self._mismatch_index
+            or all(each.index != self._mismatch_index for each in notes)
         ):
-            _log.warning("digests_settled", index=self._held_by)
-            self._held_by = None
-            self._paused_since = False
+            _log.warning("digests_settled", index=self._mismatch_index)
+            self._mismatch_index = None
+            self._paused_since_mismatch = False
 
-    def _is_wrong(self, noted: DigestNote, own: int) -> bool:
-        """End the node when most others have another digest."""
+    def _exit_if_diverged(self, noted: DigestNote, own: int) -> bool:
+        """End this node, and return True, if a majority of the voters agree on a digest that differs from `own`."""
         right = membership.majority_digest(noted, self._machine.voters())
         if right is None or right == own:
             return False
@@ -207,37 +217,43 @@ class DigestWatch(ApplyListener):
         self._on_fatal(StateDiverged(node_id=self._node_id, index=noted.index, own=own, right=right, agreeing=agreeing))
         return True
 
-    def _overdue(self, notes: Sequence[DigestNote]) -> ReportDigest | None:
-        """The forwarded report, if it should be in the log by now and is not."""
-        if self._heard is None:
+    def _find_overdue_report(self, notes: Sequence[DigestNote]) -> ReportDigest | None:
+        """Return the report that a follower forwarded, if it is still not in the log after `HEARD_MS`."""
+        if self._forwarded_report is None:
             return None
-        report, heard_ns = self._heard
+        report, received_ns = self._forwarded_report
         noted = next((each for each in notes if each.index == report.index), None)
         if noted is None or report.node_id in dict(noted.reports):
-            self._heard = None
+            self._forwarded_report = None
             return None
-        return report if self._monotonic_ns() - heard_ns >= HEARD_MS * NS_PER_MS else None
+        is_overdue = self._monotonic_ns() - received_ns >= HEARD_MS * NS_PER_MS
+        return report if is_overdue else None
 
     def _should_report(self, noted: DigestNote, own: int) -> bool:
+        """Return True if there is a mismatch at this index, and the log does not have this node's digest for it yet."""
         reported = membership.digests_by_node(noted).get(self._node_id)
         return reported != own and (own != noted.digest or noted.has_mismatch)
 
     # -- notes and reports ---------------------------------------------------------------------------------------------
 
-    def _due(self) -> NoteDigest | None:
-        """The leader's next note, if one is due. None while a difference with a known majority is open."""
-        last_index, seen_ns = self._noted
-        index = next(reversed(self._ring), 0)
-        if not self._leading.leading or index <= last_index:
+    def _build_note_if_due(self) -> NoteDigest | None:
+        """Return the operation that writes the leader's latest digest to the log, or None if that is not due.
+
+        No digest is written while there is an unresolved mismatch for which the majority's digest is known.
+        """
+        last_index, seen_ns = self._last_note
+        index = next(reversed(self._own_digests), 0)
+        if not self._leadership.leading or index <= last_index:
             return None
         entries = index - last_index
         passed_ns = self._monotonic_ns() - seen_ns
         if entries < self._noted_after_entries and passed_ns < NOTED_AFTER_MS * NS_PER_MS:
             return None
-        if not self._machine.readable_features.digest_notes or self._majority_is_known():
+        if not self._machine.readable_features.digest_notes or self._is_majority_digest_known():
             return None
-        return NoteDigest(index, self._ring[index])
+        return NoteDigest(index, self._own_digests[index])
 
-    def _majority_is_known(self) -> bool:
+    def _is_majority_digest_known(self) -> bool:
+        """Return True if there is an unresolved mismatch, and a majority of the voters agree on one digest for it."""
         noted = self._machine.latest_digest_mismatch()
         return noted is not None and membership.majority_digest(noted, self._machine.voters()) is not None

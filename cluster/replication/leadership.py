@@ -1,14 +1,16 @@
-"""When this node leads, and what runs only then: the clock's probe, the ticker, and read confirmations.
+"""Tracks whether this node is the leader, and runs the leader's tasks: clock probes, ticks and read confirmations.
 
-Winning an election is not enough to serve. The node first applies its own `EnterEpoch`, and with it everything that
-earlier leaders committed. Then cluster time continues from the machine's clock, and the commit queue opens.
+A node that wins an election does not serve immediately. It first proposes an `EnterEpoch` entry, and waits until that
+is applied, together with everything that earlier leaders committed. From then on the term is called an *epoch*. Cluster
+time then continues from the state machine's clock, and the commit queue opens.
 
 Invariants:
-- At any sign of lost leadership (another role, another term, a later epoch's entry), everything stops within the same
-  call, before anything else runs on the loop.
-- Time is credited only for a probe that passed the queue like a renewal, and that a majority confirmed in this term.
+- At any sign of lost leadership (another role, another term, or an entry of a later epoch), all of the leader's tasks
+  are stopped synchronously, before anything else runs on the event loop.
+- Cluster time advances only after a probe has passed through the commit queue like a renewal, and a majority has
+  confirmed this node's term.
 
-Must not know: what operations mean, or how followers reach the leader.
+This module must not depend on what operations mean, or on how followers reach the leader.
 """
 
 import asyncio
@@ -42,17 +44,24 @@ from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
 # -- Leadership --------------------------------------------------------------------------------------------------------
 
 SILENT_PROBES_MAX = 3
-"""After this many probe intervals and two round trips without a majority's answer, the leader accepts nothing.
+"""The leader stops accepting calls if no majority has responded for this many probe intervals, plus two round trips.
 
-A batch sealed then would most likely have an unknown outcome.
+A batch that was proposed in that situation would most likely have an unknown outcome.
 """
 STUCK_S_MAX = 10.0
-"""A leader's log that commits nothing for this long may have dropped a batch. The epoch is then entered again."""
+"""The timeout of a clock probe, after which the leader assumes that the log has dropped a batch.
+
+The leader then gives up the batches in flight, and proposes `EnterEpoch` again.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Confirmed:
-    """Apply up to `commit_index`, then read; count remaining times from `clock_ms` of cluster time."""
+    """The leader's confirmation of a linearizable read.
+
+    The reader must apply the log up to `commit_index` before it reads. Remaining times, such as a lease's, are computed
+    from the cluster time `clock_ms`.
+    """
 
     commit_index: int
     clock_ms: int
@@ -60,20 +69,29 @@ class Confirmed:
 
 
 class LeadershipObserver(Protocol):
-    """What else runs only while this node leads. Called on the main loop; must not block, await or raise."""
+    """The callbacks of a component that runs only while this node is the leader.
+
+    They are called on the main loop, and must not block, await or raise.
+    """
 
     def started_leading(self, epoch: int) -> None:
-        """The queue takes operations from now on."""
+        """Called when this node has become the leader, and the commit queue accepts operations."""
 
     def stopped_leading(self, epoch: int) -> None:
-        """The queue is closed already. Stop at once; the next epoch may be another node's by now."""
+        """Called when this node has lost leadership, after the commit queue has closed.
+
+        The observer must stop its work immediately, because another node may already be the leader.
+        """
 
 
 class Leadership(ApplyListener):
-    """Runs on the node's main loop. `on_fatal` ends the node when the probe dies of a bug.
+    """Starts and stops the leader's work as this node wins and loses leadership. It runs on the node's main loop.
 
-    The clock gets no credit unless `clients_can_connect` (I12). That is false while the API's certificate is invalid,
-    and from the removal of a client authority until the log has it.
+    `on_fatal` ends the node if a background task fails because of a bug.
+
+    Cluster time stops while `clients_can_connect` returns False, so that no lease expires because its holder was unable
+    to connect (I12). That is the case while the API's certificate is invalid, and after a client CA has been removed
+    until the log has recorded the removal.
     """
 
     def __init__(
@@ -104,12 +122,12 @@ class Leadership(ApplyListener):
         self._observers: tuple[LeadershipObserver, ...] = ()
         self._openings: list[Callable[[], Sequence[Operation]]] = []
         self._entering: tuple[int, int] | None = None
-        """(term, sequence) of the latest `EnterEpoch` that was proposed."""
+        """The (term, sequence number) of the latest `EnterEpoch` batch that this node proposed."""
         self._epoch = 0
-        self._heard_ns = 0
-        """When a majority last showed, by an echo or by storing a batch, that it follows this leader."""
-        self._handing_over: asyncio.Task[bool] | None = None
-        """Exists until the log takes proposals again."""
+        self._majority_contact_ns = 0
+        """When a majority last acknowledged this leader, by confirming a probe or by committing one of its batches."""
+        self._hand_over_task: asyncio.Task[bool] | None = None
+        """The task of the leadership transfer in progress. It is set until the log accepts proposals again."""
         self._stopped = False
         self._probes = Tasks(on_fatal)
         self._transfers = Tasks(on_fatal)
@@ -117,49 +135,60 @@ class Leadership(ApplyListener):
         self._seen: tuple[int, str | None, int] = (0, None, 0)
 
     def observe(self, *observers: LeadershipObserver) -> None:
-        """Add observers, before the log starts."""
+        """Add observers that are notified when this node starts or stops leading. Call this before the log starts."""
         self._observers += observers
 
     def open_with(self, opening: Callable[[], Sequence[Operation]]) -> None:
-        """Add a source of the operations that follow `EnterEpoch` in its batch. Call it before the log starts."""
+        """Register a callback that supplies operations for a new leader's first batch, where they follow `EnterEpoch`.
+
+        Call this before the log starts.
+        """
         self._openings.append(opening)
 
     @property
     def leading(self) -> bool:
-        """Whether this node leads: it may stamp, expire and claim."""
+        """True if this node is the serving leader, so that it may advance cluster time, expire leases and start
+        cleanups.
+        """
         return self._epoch != 0
 
     @property
     def epoch(self) -> int:
-        """The epoch that this node leads, 0 when it does not lead."""
+        """The epoch (Raft term) in which this node is the serving leader, or 0 if it does not lead."""
         return self._epoch
 
     @property
     def in_touch(self) -> bool:
-        """Whether this node leads and a majority answered recently. A hint for admission, never a proof."""
-        silence_ns = self._monotonic_ns() - self._heard_ns
+        """True if this node leads and a majority has responded recently.
+
+        This is only a hint for deciding whether to accept calls. It does not prove leadership.
+        """
+        silence_ns = self._monotonic_ns() - self._majority_contact_ns
         return self._epoch != 0 and silence_ns <= self._silence_ns_max + 2 * self._clock.round_trip_ns
 
     @property
     def leader_id(self) -> str | None:
-        """The leader according to Raft. It may be this node before `leading` is true."""
+        """The id of the leader according to Raft, or None. It may be this node's id before `leading` is True."""
         return self._log.status.leader
 
     def clock_ms(self) -> int:
-        """Cluster time: the running clock on the leader, the machine's elsewhere."""
+        """Return the cluster time: from the running clock on the leader, and from the state machine on other nodes."""
         return self._clock.now_ms() if self._epoch else self._machine.clock_ms
 
     async def wait_changed(self) -> None:
-        """Return when `leading`, `leader_id` or the term have changed since the call, or `in_touch` is true again."""
+        """Wait until `leading`, `leader_id` or the term changes, or until `in_touch` becomes True again."""
         if self._changed is None:
             self._changed = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._changed)
 
     async def confirm(self) -> Confirmed:
-        """The leader's half of a linearizable read. The caller sets the deadline. Raises `NotLeader`.
+        """Confirm with a majority that this node still leads, and return the commit index for a linearizable read.
 
-        A majority must answer a message that was sent after the read arrived, in the epoch that this node leads. Every
-        write acknowledged before is then at or below the commit index. No read relies on a clock or needs a log entry.
+        A majority must respond, in this node's epoch, to a message that was sent after the read arrived. Every write
+        that was acknowledged before the read is then at or below the commit index. So reads rely on no clock, and need
+        no log entry.
+
+        Raise `NotLeader` if leadership cannot be confirmed. The caller must apply a timeout.
         """
         epoch = self._epoch
         if not epoch:
@@ -173,55 +202,63 @@ class Leadership(ApplyListener):
         return Confirmed(confirmation.commit_index, self._clock.now_ms(), epoch)
 
     async def hand_over(self, to: str | None = None) -> bool:
-        """Stop leading, and make `to`, or the most advanced peer, the leader. If that fails, lead again.
+        """Stop leading, and transfer leadership to `to`, or by default to the most up-to-date peer.
 
-        Returns whether another node leads, within a bounded time. Cancelling the caller does not cancel the transfer:
-        the log drops proposals until it ends, and would drop this node's next `EnterEpoch`.
+        Return True if another node has become the leader. Otherwise this node resumes leading. The call takes a bounded
+        time.
+
+        Cancelling the caller does not cancel the transfer. The log drops all proposals until the transfer ends, so it
+        would also drop this node's next `EnterEpoch`.
         """
-        if self._handing_over is None:
-            self._handing_over = self._transfers.create(self._hand_over(to), "hand-over")
+        if self._hand_over_task is None:
+            self._hand_over_task = self._transfers.create(self._run_hand_over(to), "hand-over")
             self._stop_leading()
-        return await asyncio.shield(self._handing_over)
+        return await asyncio.shield(self._hand_over_task)
 
-    async def _hand_over(self, to: str | None) -> bool:
+    async def _run_hand_over(self, to: str | None) -> bool:
         try:
             return await self._log.transfer_leadership(to)
         except RaftError:
             return False  # the log is being stopped
         finally:
-            self._handing_over = None
-            self._enter_again()
+            self._hand_over_task = None
+            self._restart_epoch()
 
     async def transfer(self, to: str) -> str:
-        """Hand leadership to `to`, or to the most advanced peer if `to` is empty. Returns the new leader.
+        """Transfer leadership to `to`, or to the most up-to-date peer if `to` is empty. Return the new leader's id.
 
-        Raises `NotLeader`, and `TransferFailed` when nobody else leads afterwards.
+        Raise `NotLeader` if this node does not lead, and `TransferFailed` if no other node took over.
         """
         if not self._epoch:
             raise NotLeader("this node does not lead; nothing was handed over")
         if to == self._node_id:
             return to
-        refused = self._cannot_lead(to)
+        refused = self._find_transfer_problem(to)
         if refused:
             raise TransferFailed(refused)
         if not await self.hand_over(to or None):
             raise TransferFailed(f"{to or 'another node'} did not take over in time; {self._node_id} still leads")
         return self.leader_id or to
 
-    def _cannot_lead(self, to: str) -> str:
-        """Why a transfer must fail, found before writes are stopped for it. Empty if it may succeed."""
+    def _find_transfer_problem(self, to: str) -> str:
+        """Return the reason why a transfer to `to` cannot succeed, or an empty string if it may.
+
+        This is checked first, so that writes are not interrupted for a transfer that is bound to fail.
+        """
         status = self._log.status
         others = status.voters - {self._node_id}
         if not others:
             return "no other node has a vote"
         if to and to not in others:
             return f"{to} has no vote"
-        if not status.connected & ({to} if to else others):
-            return f"{f'{to} is not' if to else 'no other voter is'} connected to the leader, {self._node_id}"
+        if to and to not in status.connected:
+            return f"{to} is not connected to the leader, {self._node_id}"
+        if not to and not status.connected & others:
+            return f"no other voter is connected to the leader, {self._node_id}"
         return ""
 
     async def stop(self) -> None:
-        """Stop leading for good, and wait until everything that ran for it has ended. Idempotent."""
+        """Stop leading permanently, and wait until the leader's background tasks have ended. This is idempotent."""
         self._stopped = True
         self._stop_leading()
         await self._transfers.stop()
@@ -235,9 +272,9 @@ class Leadership(ApplyListener):
         if self._epoch and leads_term != self._epoch:
             self._stop_leading()
         entered_term = self._entering[0] if self._entering is not None else 0
-        if leads_term and leads_term != entered_term and not (self._stopped or self._handing_over):
+        if leads_term and leads_term != entered_term and not (self._stopped or self._hand_over_task):
             self._enter(leads_term)
-        self._wake_if_changed()
+        self._wake_waiters_if_changed()
 
     @override
     def on_applied(self, applied: Applied) -> None:
@@ -245,14 +282,14 @@ class Leadership(ApplyListener):
         if self._epoch and epoch != self._epoch:
             self._stop_leading()
         if self._epoch and applied.proposer == self._proposer.id and applied.epoch == self._epoch:
-            self._hear_majority(self._monotonic_ns())
+            self._record_majority_contact(self._monotonic_ns())
         self._queue.on_applied(applied, epoch)
         if applied.proposer == self._proposer.id and self._entering == (applied.epoch, applied.sequence):
             self._start_leading(applied)
 
     @override
     def on_restored(self) -> None:
-        self._stop_leading()  # a node that needs a snapshot is not the leader
+        self._stop_leading()  # only a follower installs a snapshot
         self._queue.lose_track()
 
     @override
@@ -265,6 +302,7 @@ class Leadership(ApplyListener):
         return [operation for opening in self._openings for operation in opening()]
 
     def _enter(self, term: int) -> None:
+        """Propose the `EnterEpoch` batch for `term`. This node starts serving as the leader once it is applied."""
         operations = (EnterEpoch(self._node_id), *self._opening())
         try:
             sequence = self._proposer.propose(epoch=term, at_ms=self._machine.clock_ms, operations=operations)
@@ -273,20 +311,23 @@ class Leadership(ApplyListener):
         self._entering = (term, sequence)
 
     def _start_leading(self, applied: Applied) -> None:
+        """Start the leader's work after its `EnterEpoch` batch was applied, unless leadership was lost meanwhile."""
         self._entering = (applied.epoch, 0)
         status = self._log.status
-        still = status.role is Role.LEADER and status.term == applied.epoch
-        if applied.refused is not None or not still or self._epoch or self._stopped or self._handing_over:
+        is_still_leader = status.role is Role.LEADER and status.term == applied.epoch
+        if applied.refused is not None or not is_still_leader:
+            return
+        if self._epoch or self._stopped or self._hand_over_task:
             return
         self._epoch = applied.epoch
-        self._heard_ns = self._monotonic_ns()
+        self._majority_contact_ns = self._monotonic_ns()
         self._clock.lead(self._machine.clock_ms)
         self._queue.open(self._epoch)
         self._ticker.start()
         self._probes.start(self._send_probes(self._epoch), f"clock-probes-{self._epoch}")
         for observer in self._observers:
             observer.started_leading(self._epoch)
-        self._wake_if_changed()
+        self._wake_waiters_if_changed()
 
     def _stop_leading(self) -> None:
         if not self._epoch:
@@ -299,53 +340,56 @@ class Leadership(ApplyListener):
         self._probes.cancel()
         for observer in self._observers:
             observer.stopped_leading(epoch)
-        self._wake_if_changed()
+        self._wake_waiters_if_changed()
 
-    def _enter_again(self) -> None:
-        """Give up what is in flight, and lead again once a new entry of this epoch has been applied."""
+    def _restart_epoch(self) -> None:
+        """Abandon the batches in flight. If Raft still has this node as its leader, propose `EnterEpoch` again."""
         self._stop_leading()
         self._entering = None
         self.on_status(self._log.status)
 
-    def _wake_if_changed(self) -> None:
+    def _wake_waiters_if_changed(self) -> None:
         status = self._log.status
         seen = (self._epoch, status.leader, status.term)
         if seen != self._seen:
             self._seen = seen
-            self._wake_waiting()
+            self._wake_waiters()
 
-    def _hear_majority(self, at_ns: int) -> None:
+    def _record_majority_contact(self, at_ns: int) -> None:
         was_in_touch = self.in_touch
-        self._heard_ns = max(self._heard_ns, at_ns)
+        self._majority_contact_ns = max(self._majority_contact_ns, at_ns)
         if not was_in_touch:
-            self._wake_waiting()
+            self._wake_waiters()
 
-    def _wake_waiting(self) -> None:
+    def _wake_waiters(self) -> None:
         if self._changed is not None:
             self._changed.set_result(None)
             self._changed = None
 
-    # -- the clock's credit -----------------------------------------------------------------------------------
+    # -- clock probes -----------------------------------------------------------------------------------------
 
     async def _send_probes(self, epoch: int) -> None:
-        """No probe waits for the one before it, or the time that they take would be missing from the clock."""
+        """Start a clock probe at every probe interval, until cancelled.
+
+        Probes run concurrently. If each waited for the previous one, cluster time would lose the time that they take.
+        """
         while True:
-            self._probes.start(self._probe(epoch), f"clock-probe-{epoch}")
+            self._probes.start(self._run_probe(epoch), f"clock-probe-{epoch}")
             await asyncio.sleep(self._probe_interval_s)
 
-    async def _probe(self, epoch: int) -> None:
-        """Prove that a renewal would get through, and credit the clock for it (I7)."""
+    async def _run_probe(self, epoch: int) -> None:
+        """Check that a renewal would be committed now, and if so let the cluster clock advance (I7)."""
         sent_ns = self._monotonic_ns()
         try:
             async with asyncio.timeout(STUCK_S_MAX):
                 _, confirmation = await asyncio.gather(self._queue.probe(), self._log.confirm())
         except (OperatingError, RaftError):
-            pass  # a renewal would have failed too, so the clock gets no credit
+            pass  # a renewal would have failed too, so cluster time must not advance
         except TimeoutError:
-            self._enter_again()
+            self._restart_epoch()
         else:
             if self._epoch == confirmation.term == epoch:
-                self._hear_majority(sent_ns)
+                self._record_majority_contact(sent_ns)
                 if self._clients_can_connect() and self._clock.credit(sent_ns):
                     self._ticker.plan()
 
@@ -353,15 +397,18 @@ class Leadership(ApplyListener):
 # -- Ticks -------------------------------------------------------------------------------------------------------------
 
 DEADLINE_TICK_MS_MIN = 20
-"""Closer deadlines share one entry. This bounds both the log's growth and an expiry's lateness."""
+"""The minimum interval between ticks for deadlines. Deadlines that are closer together share one log entry.
+
+This limits both how fast the log grows and how late a lease can expire.
+"""
 
 
 class Ticker:
-    """Asks the commit queue for a batch when cluster time must advance. Runs on the leader's main loop.
+    """Requests a batch (a *tick*) from the commit queue whenever the state machine's clock must advance.
 
-    It ticks every `tick_ms` when idle, at the machine's next deadline, and continuously while a sweep is behind.
-    Waiting operations share the batch. It does not tick while a late enough stamp is in flight, so a slow log is never
-    flooded.
+    It ticks every `tick_ms` when the cluster is idle, at the state machine's next deadline, and continuously while
+    there is a backlog of expiries. Any waiting operations join the tick's batch. It does not tick while a batch with a
+    late enough timestamp is in flight, so a slow log is never flooded. It runs on the leader's main loop.
     """
 
     def __init__(
@@ -380,19 +427,22 @@ class Ticker:
         self.plan()
 
     def stop(self) -> None:
-        """Idempotent."""
+        """Stop ticking. This is idempotent."""
         self._running = False
-        self._disarm()
+        self._cancel_timer()
 
     def plan(self) -> None:
-        """Schedule the next tick, after entries were applied or the clock was credited."""
+        """Tick now if a tick is due, or else schedule the next tick.
+
+        Call this after entries were applied, and after a successful clock probe.
+        """
         if not self._running:
             return
-        self._disarm()
-        due_ms = self._due_ms()
+        self._cancel_timer()
+        due_ms = self._next_tick_ms()
         stamped_ms = self._queue.stamped_ms()
         if stamped_ms is not None and stamped_ms >= due_ms:
-            return  # that batch does the work, and `plan` runs again when it is applied
+            return  # the batch in flight advances the clock far enough, and `plan` runs again when it is applied
         now_ms = self._clock.now_ms()
         if now_ms >= due_ms:
             self._queue.tick()
@@ -400,7 +450,8 @@ class Ticker:
             delay_s = (due_ms - now_ms) / 1_000
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._plan_or_die)
 
-    def _due_ms(self) -> int:
+    def _next_tick_ms(self) -> int:
+        """Return the cluster time at which the next tick is due."""
         machine = self._machine
         clock_ms = machine.clock_ms
         deadline_ms = machine.next_deadline_ms()
@@ -408,35 +459,36 @@ class Ticker:
             return clock_ms + self._tick_ms
         if deadline_ms <= clock_ms and machine.has_sweep_backlog():
             return clock_ms
-        return min(clock_ms + self._tick_ms, max(deadline_ms, clock_ms + DEADLINE_TICK_MS_MIN))
+        deadline_tick_ms = max(deadline_ms, clock_ms + DEADLINE_TICK_MS_MIN)
+        return min(clock_ms + self._tick_ms, deadline_tick_ms)
 
-    def _disarm(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
 
 # -- Background --------------------------------------------------------------------------------------------------------
-# Operations that a node proposes by itself, one entry at a time. Runs on the node's main loop.
+# This section handles the operations that a node proposes on its own initiative. It runs on the node's main loop.
 #
-# A pause follows each proposal, whatever its result. The owner sees the result in the state, and proposes again if
-# needed.
+# Only one entry is proposed at a time, and a pause follows each proposal, whatever its result. The proposing component
+# sees the result in the state, and proposes again if needed.
 #
-# A leader turns features on this way once every member can read them. The entry has the new feature level, so an older
-# node refuses it explicitly instead of diverging (I3).
+# The leader enables new features this way, once every member supports them. The entry is marked with the new feature
+# level, so a node with an older version fails with a clear error instead of diverging (I3).
 
 PROPOSAL_TIMEOUT_S = 5.0
 PAUSE_MS = 1_000
-"""The pause after each proposal."""
+"""The minimum time between the end of one background proposal and the start of the next."""
 STORIES_MS = 7 * 86_400_000
-"""For how long stories are kept, until an operator says otherwise."""
+"""How long the history of a resource, as `resource explain` shows it, is kept unless an operator changes that."""
 FLEET = FleetSettings()
 
 _log = structlog.get_logger(__name__)
 
 
 class BackgroundProposal:
-    """Keeps at most one proposal in flight. A bug goes to `on_fatal`."""
+    """Submits operations in a background task, one proposal at a time. `on_fatal` is called if the task hits a bug."""
 
     def __init__(self, *, monotonic_ns: Callable[[], int], on_fatal: OnFatal) -> None:
         self._monotonic_ns = monotonic_ns
@@ -446,12 +498,12 @@ class BackgroundProposal:
 
     @property
     def free(self) -> bool:
-        """Whether something may be sent now."""
+        """True if `send` may be called now: no proposal is in flight, and the pause after the last one is over."""
         return not self._stopped and not self._tasks and self._monotonic_ns() >= self._quiet_until_ns
 
     def send(self, submit: Callable[..., Awaitable[object]], operations: Sequence[Operation]) -> None:
-        """Start the proposal, through the `submit` of the commit queue or the gateway."""
-        assert self.free, "one at a time"
+        """Submit the operations in the background. `submit` is the method of the commit queue or of the gateway."""
+        assert self.free, "only one background proposal may be in flight"
 
         async def propose() -> None:
             try:
@@ -464,16 +516,18 @@ class BackgroundProposal:
         self._tasks.start(propose(), "background-proposal")
 
     async def stop(self) -> None:
-        """Send nothing more. Idempotent."""
+        """Cancel the proposal in flight, and allow no further ones. This is idempotent."""
         self._stopped = True
         await self._tasks.stop()
 
 
 class LeaderDefaults(ApplyListener):
-    """Proposes the defaults of a new or upgraded cluster: chronicles, their retention, and the fleet brake.
+    """Proposes the default settings that a new or upgraded cluster does not have yet.
 
-    The brake is proposed only once there are enough holders to engage it, so that a cluster with no use for it logs no
-    newer operation. An operator's settings are never overwritten.
+    These are the newest feature level that all members support, the recording and retention of each resource's events,
+    and the cluster-wide brake. The brake is proposed only once there are enough holders to trigger it, so that a
+    cluster with no use for it does not log the newer operation. Settings that an operator has made are never
+    overwritten.
     """
 
     def __init__(
@@ -486,7 +540,7 @@ class LeaderDefaults(ApplyListener):
         proposal: BackgroundProposal,
     ) -> None:
         self._machine = machine
-        self._leading = leading
+        self._leadership = leading
         self._queue = queue
         self._clock = clock
         self._proposal = proposal
@@ -494,18 +548,19 @@ class LeaderDefaults(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        if self._leading.leading and self._proposal.free and (wanted := self._wanted()):
-            self._proposal.send(self._queue.submit, wanted)
+        if self._leadership.leading and self._proposal.free and (operations := self._find_missing_defaults()):
+            self._proposal.send(self._queue.submit, operations)
 
-    def _wanted(self) -> Sequence[Operation]:
+    def _find_missing_defaults(self) -> Sequence[Operation]:
+        """Return the operations that set the missing defaults, as far as the cluster's feature level allows."""
         machine = self._machine
-        wanted: list[Operation] = []
+        operations: list[Operation] = []
         if not machine.features.chronicles:
-            wanted.append(KeepChronicles())
+            operations.append(KeepChronicles())
         if (level := machine.level_to_adopt) is not None:
-            wanted.append(AdoptLevel(level))
+            operations.append(AdoptLevel(level))
         if not machine.stories_ms_max:
-            wanted.append(BoundStories(self._clock.now_ms(), "", "", STORIES_MS, first=True))
+            operations.append(BoundStories(self._clock.now_ms(), "", "", STORIES_MS, first=True))
         if machine.fleet_brake is None and machine.holder_count >= FLEET.holders_min:
-            wanted.append(SetFleetBrake(self._clock.now_ms(), "", "", FLEET))
-        return [each for each in wanted if machine.check_feature_level((each,)) is None]
+            operations.append(SetFleetBrake(self._clock.now_ms(), "", "", FLEET))
+        return [each for each in operations if machine.check_feature_level((each,)) is None]

@@ -1,9 +1,11 @@
-"""Adapts the machine's snapshots to the log's.
+"""Converts between the state machine's snapshot format and the Raft log's.
 
-`machine.snapshot` writes chunks of any length. They are concatenated, and cut into pieces of one size for
-`raft.snapshots`.
+`machine.snapshot` writes *chunks*, which are length-prefixed and vary in size. `raft.snapshots` stores *pieces* of a
+fixed size. This module concatenates the chunks and splits them into pieces, and does the reverse when reading.
 
-Invariants: a capture shows one moment. Decoding touches no machine, so it may fail safely and run on any thread.
+Invariants:
+- A snapshot shows the state at a single moment, even though it is captured incrementally.
+- Decoding does not touch the running state machine, so it can fail safely and can run on any thread.
 """
 
 import asyncio
@@ -26,13 +28,22 @@ from garbagetruck.cluster.replication.applier import Applier
 
 PIECE_BYTES = 1024 * 1024
 PART_ROWS = 500
-"""Rows captured at a time. They delay calls in flight by less than half a millisecond on an idle machine."""
+"""The number of rows that a snapshot captures in one step.
+
+On an otherwise idle machine, a step delays other calls by less than half a millisecond.
+"""
 WORK_S_MAX = 0.03
-"""How long a snapshot goes on between two rests. Its thread holds the GIL, so gRPC accepts few calls meanwhile."""
+"""How long snapshot capture runs before it pauses to let new calls in.
+
+The encoding thread holds the GIL, so gRPC can accept only a few calls while it runs.
+"""
 
 
 class MachineSnapshots(StateMachine):
-    """The machine as the log snapshots it. Runs on the main loop, except for `decode`."""
+    """The adapter through which the Raft log captures and decodes snapshots of the state machine.
+
+    It runs on the main loop, except for `decode`.
+    """
 
     def __init__(
         self,
@@ -41,7 +52,7 @@ class MachineSnapshots(StateMachine):
         executor: Executor,
         call_after_pause: Callable[[Callable[[], None]], None],
     ) -> None:
-        """`executor` encodes what was captured. `call_after_pause` is that of `TurnBudget`."""
+        """Create the adapter. `executor` encodes the captured rows, and `after_rest` is `TurnBudget.after_rest`."""
         self._after_rest = call_after_pause
         self._machine = machine
         self._applier = applier
@@ -50,35 +61,36 @@ class MachineSnapshots(StateMachine):
     @override
     def capture(self) -> Capture:
         index = self._applier.applied_index
-        begun = self._machine.capture(index)
-        return Capture(index, self._pieces(begun), begun.end)
+        capture = self._machine.capture(index)
+        return Capture(index, self._capture_pieces(capture), capture.end)
 
-    async def _pieces(self, begun: MachineCapture) -> AsyncGenerator[bytes, None]:
-        """Yield the pieces. The loop captures one part while the executor encodes the previous one.
+    async def _capture_pieces(self, capture: MachineCapture) -> AsyncGenerator[bytes, None]:
+        """Yield the snapshot as fixed-size pieces.
 
-        Encoding takes longer, so the loop is free about half of the time, and for at least one turn between parts.
+        The event loop captures the next rows while the executor encodes the previous ones. Encoding takes longer, so
+        the loop is free about half of the time, and for at least one iteration between steps.
         """
         now_s = asyncio.get_running_loop().time
         rest_at_s = now_s() + WORK_S_MAX
-        waiting = bytearray()
+        buffer = bytearray()
         encoding: asyncio.Future[bytes] | None = None
-        while (part := begun.part(PART_ROWS)) is not None or encoding is not None:
-            before = encoding
+        while (part := capture.part(PART_ROWS)) is not None or encoding is not None:
+            previous_encoding = encoding
             encoding = None
             if part is not None:
                 encoding = asyncio.wrap_future(self._executor.submit(part.encoded))
-            await asyncio.sleep(0)  # the one before may be done already
-            if before is not None:
-                waiting += await before
-            for piece in cut(waiting):
+            await asyncio.sleep(0)  # this yields to the event loop even if the previous part is already encoded
+            if previous_encoding is not None:
+                buffer += await previous_encoding
+            for piece in cut(buffer):
                 yield piece
             if now_s() >= rest_at_s:
                 rested = asyncio.Event()
                 self._after_rest(rested.set)
                 await rested.wait()
                 rest_at_s = now_s() + WORK_S_MAX
-        if waiting:
-            yield bytes(waiting)
+        if buffer:
+            yield bytes(buffer)
 
     @override
     def decode(self, chunks: Iterator[bytes]) -> State:
@@ -86,39 +98,45 @@ class MachineSnapshots(StateMachine):
 
 
 def decode_state(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
-    """The state that was cut into `chunks`, verified. Raises SnapshotUnfit; StateTooNew for one above `level`."""
-    with _as_log_errors():
+    """Decode and verify a snapshot from its pieces, and return the state.
+
+    Raise `SnapshotUnfit` if the snapshot is invalid, and `StateTooNew` if it needs a feature level above `level`.
+    """
+    with _translate_decoding_errors():
         return restoring.read(framed(chunks), level)
 
 
 class InspectionInPieces:
-    """Inspects a snapshot piece by piece: `add` each, then `finish`. It holds one chunk at a time."""
+    """Inspects a snapshot incrementally, with only one chunk in memory.
+
+    Call `add` for each piece, and then `finish`.
+    """
 
     def __init__(self, level: int = LEVEL_NEWEST) -> None:
-        """`level` is the highest feature level that is read."""
+        """Start an inspection that accepts snapshots up to the feature level `level`."""
         self.found = Inspection(level)
-        """Valid only after `finish`."""
-        self._waiting = bytearray()
+        """The result of the inspection, which is valid only after `finish`."""
+        self._buffer = bytearray()
 
     def add(self, piece: bytes) -> None:
-        """Raises SnapshotUnfit; StateTooNew for one above the level."""
-        self._waiting += piece
-        with _as_log_errors():
-            for chunk in _taken(self._waiting):
+        """Inspect the next piece. Raise `SnapshotUnfit` if it is invalid, or `StateTooNew` if its level is too high."""
+        self._buffer += piece
+        with _translate_decoding_errors():
+            for chunk in _pop_complete_chunks(self._buffer):
                 self.found.add(chunk)
 
     def finish(self) -> Inspection:
-        """Raises SnapshotUnfit."""
-        with _as_log_errors():
-            if self._waiting:
+        """Return the result of the inspection. Raise `SnapshotUnfit` if the snapshot is incomplete or invalid."""
+        with _translate_decoding_errors():
+            if self._buffer:
                 raise Unreadable("a snapshot ends within a chunk")
             self.found.finish()
         return self.found
 
 
 @contextmanager
-def _as_log_errors() -> Iterator[None]:
-    """Translate the machine's decoding errors into the log's."""
+def _translate_decoding_errors() -> Iterator[None]:
+    """Translate the state machine's decoding errors into the Raft log's `StateTooNew` and `SnapshotUnfit`."""
     try:
         yield
     except FormatTooNew as error:
@@ -128,50 +146,53 @@ def _as_log_errors() -> Iterator[None]:
 
 
 def header_in(first_piece: bytes) -> Header:
-    """A snapshot's header, from its first piece. Raises SnapshotUnfit."""
-    with _as_log_errors():
-        waiting = bytearray(first_piece)
-        return snapshot.decode_header(bytes(waiting[: _whole(waiting)]))
+    """Parse a snapshot's header from its first piece. Raise `SnapshotUnfit` if the header is invalid."""
+    with _translate_decoding_errors():
+        buffer = bytearray(first_piece)
+        return snapshot.decode_header(bytes(buffer[: _complete_chunk_length(buffer)]))
 
 
 def pieces(state: State, applied_index: int, term: int) -> Iterator[bytes]:
-    """Encode a state as pieces. It must not change meanwhile."""
-    waiting = bytearray()
+    """Encode a state as a snapshot, and yield its pieces. The state must not change during the iteration."""
+    buffer = bytearray()
     for chunk in snapshot.write(state, applied_index, term):
-        waiting += chunk
-        yield from cut(waiting)
-    yield bytes(waiting)
+        buffer += chunk
+        yield from cut(buffer)
+    yield bytes(buffer)
 
 
-def cut(waiting: bytearray) -> Iterator[bytes]:
-    """Remove and yield the full pieces in `waiting`."""
-    while len(waiting) >= PIECE_BYTES:
-        yield bytes(waiting[:PIECE_BYTES])
-        del waiting[:PIECE_BYTES]
+def cut(buffer: bytearray) -> Iterator[bytes]:
+    """Remove each full piece of `PIECE_BYTES` from the front of the buffer, and yield it."""
+    while len(buffer) >= PIECE_BYTES:
+        yield bytes(buffer[:PIECE_BYTES])
+        del buffer[:PIECE_BYTES]
 
 
 def framed(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """The chunks of a machine's snapshot that `parts` are cut from. Raises Unreadable when the last is not whole."""
-    waiting = bytearray()
+    """Reassemble a snapshot's length-prefixed chunks from `parts`, which may be split at any point.
+
+    Raise `Unreadable` if the last chunk is incomplete.
+    """
+    buffer = bytearray()
     for part in parts:
-        waiting += part
-        yield from _taken(waiting)
-    if waiting:
+        buffer += part
+        yield from _pop_complete_chunks(buffer)
+    if buffer:
         raise Unreadable("a snapshot ends within a chunk")
 
 
-def _taken(waiting: bytearray) -> Iterator[bytes]:
-    """Remove and yield the complete chunks in `waiting`."""
-    while (length := _whole(waiting)) is not None:
-        yield bytes(waiting[:length])
-        del waiting[:length]
+def _pop_complete_chunks(buffer: bytearray) -> Iterator[bytes]:
+    """Remove each complete length-prefixed chunk from the front of the buffer, and yield it."""
+    while (length := _complete_chunk_length(buffer)) is not None:
+        yield bytes(buffer[:length])
+        del buffer[:length]
 
 
-def _whole(waiting: bytearray) -> int | None:
-    """The length of the first chunk, if all of it is there."""
-    if len(waiting) < snapshot.PREFIX.size:
+def _complete_chunk_length(buffer: bytearray) -> int | None:
+    """Return the length of the first chunk in the buffer, or None if that chunk is not complete yet."""
+    if len(buffer) < snapshot.PREFIX.size:
         return None
-    length = snapshot.PREFIX.size + int(snapshot.PREFIX.unpack_from(waiting)[0])
+    length = snapshot.PREFIX.size + int(snapshot.PREFIX.unpack_from(buffer)[0])
     if length > snapshot.CHUNK_BYTES_MAX:
         raise Unreadable(f"a chunk of {length} bytes is larger than any that is written")
-    return length if length <= len(waiting) else None
+    return length if length <= len(buffer) else None

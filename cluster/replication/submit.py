@@ -1,13 +1,15 @@
-"""Station 2 of a write: brings checked operations to the leader.
+"""Routes validated operations to the leader.
 
-On the leader, `NodeGateway.submit` hands them to the commit queue (`commit_queue.py`). On a follower, it forwards them
-(`peers/forwarding.py`). Reads and leadership transfers find the leader in the same way.
+This is station 2 of a write in ARCHITECTURE.md. On the leader, `NodeGateway.submit` passes the operations to the commit
+queue (`commit_queue.py`). On a follower, it forwards them to the leader (`peers/forwarding.py`). Reads and leadership
+transfers are routed in the same way.
 
 Invariants:
-- An operation is retried only within the caller's time, and only after an error which proves that nothing was applied.
-- A linearizable read is answered only after this node has applied the index that the leader confirmed.
+- An operation is retried only within the caller's timeout, and only after an error which proves that nothing was
+  applied.
+- A linearizable read is answered only after this node has applied the commit index that the leader confirmed.
 
-Must not know: protobuf, gRPC, or how a batch is made.
+This module must not depend on protobuf, gRPC, or how batches are built.
 """
 
 import asyncio
@@ -38,17 +40,21 @@ from garbagetruck.cluster.replication.leadership import Leadership
 from garbagetruck.cluster.replication.peers.forwarding import Forwarder
 
 LEADER_WAIT_SHARE = 0.8
-"""The share of the caller's time for finding a leader, so that `NoLeader` still arrives in time."""
+"""The fraction of the caller's timeout that may be spent finding a leader, so that `NoLeader` is returned in time."""
 LEADER_WAIT_S_MAX = 5.0
-"""The longest wait for a leader, however patient the caller."""
+"""The longest time to wait for a leader, regardless of the caller's timeout."""
 RETRY_PAUSE_S = 0.03
-"""The pause between attempts. An error may clear without any change that this node would see."""
+"""The delay between retries. A timer is needed because an error may clear without any change that this node can see."""
 
 AnswerT = TypeVar("AnswerT")
 
 
 class NodeGateway(Gateway):
-    """Runs on the node's main loop. `api_addresses` are by node id. `meter` counts failed operations."""
+    """The entry point through which the API reads and writes the replicated state. It runs on the node's main loop.
+
+    `api_addresses` maps node ids to API addresses. `meter` is called with the error type and the number of operations
+    whenever a write fails.
+    """
 
     def __init__(
         self,
@@ -75,7 +81,7 @@ class NodeGateway(Gateway):
         self._draining = False
 
     def drain(self) -> None:
-        """Refuse new operations with `Draining` from now on. What is under way goes on, reads are served."""
+        """Refuse all new writes with `Draining`. Writes in progress continue, and reads are still served."""
         self._draining = True
 
     @override
@@ -95,24 +101,25 @@ class NodeGateway(Gateway):
 
     @override
     def entered_ms(self) -> int:
-        return self._machine.clock_ms  # applied here, so no leader, present or future, stamps less
+        # This time has already been applied here, so no current or future leader will give a batch an earlier time.
+        return self._machine.clock_ms
 
     @override
     async def submit(self, operations: Sequence[ForwardedOperation], *, timeout_s: float) -> Sequence[Outcome]:
         if self._draining:
-            raise Draining("this node is shutting down; nothing was applied", leader=self._leader_api())
+            raise Draining("this node is shutting down; nothing was applied", leader=self._get_leader_api_address())
         group = tuple(operations)
 
-        def ask(leader_id: str, remaining_s: float) -> Awaitable[Sequence[Outcome]]:
+        def submit_to_leader(leader_id: str, remaining_s: float) -> Awaitable[Sequence[Outcome]]:
             if leader_id == self._node_id:
                 return self._queue.submit(group, timeout_s=remaining_s)
             return self._forwarder.submit(leader_id, group, timeout_s=remaining_s)
 
         try:
-            return await self.at_leader(ask, timeout_s=timeout_s)
+            return await self.at_leader(submit_to_leader, timeout_s=timeout_s)
         except OperatingError as error:
             self._meter(type(error), len(group))
-            error.leader = error.leader or self._leader_api()
+            error.leader = error.leader or self._get_leader_api_address()
             raise
 
     @override
@@ -124,44 +131,49 @@ class NodeGateway(Gateway):
         began_s = asyncio.get_running_loop().time()
         leader_deadline_s = began_s + min(timeout_s * LEADER_WAIT_SHARE, LEADER_WAIT_S_MAX)
         try:
-            index, clock_ms = await self._confirm(began_s + timeout_s, leader_deadline_s)
+            index, clock_ms = await self._fetch_read_index(began_s + timeout_s, leader_deadline_s)
             if self._applier.applied_index < index:
-                await self._catch_up(index, began_s + timeout_s)
+                await self._wait_until_applied(index, began_s + timeout_s)
         except OperatingError as error:
-            error.leader = error.leader or self._leader_api()
+            error.leader = error.leader or self._get_leader_api_address()
             raise
         return ReadView(self._machine, max(clock_ms, self._machine.clock_ms), self._applier.applied_index, 0)
 
     @override
     async def transfer_leadership(self, to: str, *, timeout_s: float) -> str:
-        async def ask(leader_id: str, remaining_s: float) -> str:
+        async def request_transfer(leader_id: str, remaining_s: float) -> str:
             if leader_id == to:
                 return to
             try:
                 async with asyncio.timeout(remaining_s):
                     if leader_id == self._node_id:
                         return await self._leadership.transfer(to)
-                    self._check_leader_understands(leader_id)
+                    self._check_transfer_supported(leader_id)
                     return await self._forwarder.transfer_leadership(leader_id, to)
             except TimeoutError as error:
                 raise OutcomeUnknown(f"{to or 'another node'} does not lead yet, and may do so soon") from error
 
-        return await self.at_leader(ask, timeout_s=timeout_s)
+        return await self.at_leader(request_transfer, timeout_s=timeout_s)
 
-    async def at_leader(self, ask: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float) -> AnswerT:
-        """Call `ask` with the leader's id and the time left, and again if that node turns out not to lead."""
+    async def at_leader(self, call: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float) -> AnswerT:
+        """Call `call` with the leader's id and the remaining seconds, and retry if that node cannot serve as the
+        leader.
+        """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         leader_deadline_s = loop.time() + min(timeout_s * LEADER_WAIT_SHARE, LEADER_WAIT_S_MAX)
         while True:
             leader_id = await self._find_leader(leader_deadline_s)
             try:
-                return await ask(leader_id, deadline_s - loop.time())
+                return await call(leader_id, deadline_s - loop.time())
             except (NotLeader, NoLeader, NoQuorum, Draining) as error:
-                await self._pause(leader_deadline_s, error)
+                await self._wait_before_retry(leader_deadline_s, error)
 
-    def _check_leader_understands(self, leader_id: str) -> None:
-        """A node of a lower level cannot decode a transfer request, and would drop the connection."""
+    def _check_transfer_supported(self, leader_id: str) -> None:
+        """Raise `FeatureNotEnabled` unless every member supports forwarded leadership transfers.
+
+        A leader with an older feature level could not decode the request, and would drop the connection.
+        """
         if not self._machine.readable_features.leadership_transfer:
             needed = Features.leadership_transfer.level
             raise FeatureNotEnabled(
@@ -173,8 +185,8 @@ class NodeGateway(Gateway):
     async def wait_applied_past(self, event_index: int) -> None:
         await self._applier.wait_applied_past(event_index)
 
-    async def _confirm(self, deadline_s: float, leader_deadline_s: float) -> tuple[int, int]:
-        """What a linearizable read that begins now must have applied, and the leader's clock."""
+    async def _fetch_read_index(self, deadline_s: float, leader_deadline_s: float) -> tuple[int, int]:
+        """Return the commit index that a linearizable read must wait for, and the leader's cluster time."""
         while True:
             leader_id = await self._find_leader(leader_deadline_s)
             try:
@@ -189,10 +201,10 @@ class NodeGateway(Gateway):
                     raise NoQuorum("no majority answered this node, the leader, in time") from error
                 raise NoLeader(f"the leader, {leader_id}, did not answer in time") from error
             except OperatingError as error:
-                await self._pause(leader_deadline_s, error)
+                await self._wait_before_retry(leader_deadline_s, error)
 
-    async def _catch_up(self, index: int, deadline_s: float) -> None:
-        """Wait until a read that needs `index` may be answered here. Raises `Starting`."""
+    async def _wait_until_applied(self, index: int, deadline_s: float) -> None:
+        """Wait until this node has applied the entry at `index`. Raise `Starting` if the deadline passes first."""
         try:
             async with asyncio.timeout_at(deadline_s):
                 await self._applier.wait_applied(index)
@@ -202,7 +214,10 @@ class NodeGateway(Gateway):
             ) from error
 
     async def _find_leader(self, deadline_s: float) -> str:
-        """Id of the node to ask: this one only while it really leads. Raises `NoLeader`, `NoQuorum`, `Starting`."""
+        """Wait for a leader and return its id. This node counts only while it leads and a majority is responding.
+
+        Raise `NoLeader`, `NoQuorum` or `Starting` if the deadline passes first.
+        """
         leadership = self._leadership
         while True:
             leader_id = leadership.leader_id
@@ -212,10 +227,10 @@ class NodeGateway(Gateway):
                 async with asyncio.timeout_at(deadline_s):
                     await leadership.wait_changed()
             except TimeoutError as error:
-                raise self._leaderless() from error
+                raise self._build_no_leader_error() from error
 
-    def _leaderless(self) -> OperatingError:
-        """The error that explains why no leader is available."""
+    def _build_no_leader_error(self) -> OperatingError:
+        """Return the error that explains why no leader is available."""
         if self._leadership.leader_id is None:
             return NoLeader("no leader is known: too few nodes are up, or an election is going on; nothing was applied")
         if not self._leadership.leading and self._applier.backlog_entries:
@@ -223,8 +238,11 @@ class NodeGateway(Gateway):
             return Starting(f"this node was elected, and has {backlog} entries to apply first; nothing was applied")
         return NoQuorum("no majority answers this node, the leader: too few nodes are up; nothing was applied")
 
-    async def _pause(self, deadline_s: float, error: OperatingError) -> None:
-        """Wait a moment, or until leadership changed, before another attempt; past the deadline, give up."""
+    async def _wait_before_retry(self, deadline_s: float, error: OperatingError) -> None:
+        """Wait before a retry, for `RETRY_PAUSE_S` or until leadership changes. Raise `error` if no time is left.
+
+        A `Draining` error comes from the leader rather than from this node, so it is raised as `NoLeader`.
+        """
         if asyncio.get_running_loop().time() + RETRY_PAUSE_S >= deadline_s:
             if isinstance(error, Draining):
                 raise NoLeader(f"the leader is shutting down, and no other was found: {error}") from error
@@ -235,5 +253,5 @@ class NodeGateway(Gateway):
         except TimeoutError:
             pass
 
-    def _leader_api(self) -> str | None:
+    def _get_leader_api_address(self) -> str | None:
         return self._api_addresses.get(self._leadership.leader_id or "") or None

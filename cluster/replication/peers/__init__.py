@@ -1,1 +1,1 @@
-"""Traffic between nodes apart from Raft: forwarded writes and reads, and status requests."""
+"""The traffic between nodes that is not part of Raft: forwarded writes and reads, and status requests."""

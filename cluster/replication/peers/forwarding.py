@@ -1,14 +1,17 @@
 """Forwards a follower's writes and reads to the leader.
 
-On the follower, `Forwarder` sends the calls that wait in few messages. On the leader, `ForwardHandler` answers.
+On the follower, `Forwarder` combines the waiting calls into as few messages as possible. On the leader,
+`ForwardHandler` serves those messages.
 
 Invariants:
-- The leader only decodes what it is sent. The follower's API has checked it, and `apply` refuses what is invalid.
-- What was not sent was not applied. What was sent and not answered has an unknown outcome.
+- The leader does not validate forwarded operations again. The follower's API has validated them, and `apply` refuses
+  any that are invalid.
+- An operation that was not sent was not applied. One that was sent but got no response has an unknown outcome.
 - Operations share a message only if the leader would refuse them for the same reasons (`ForwardKind`).
-- Few bulk messages are under way at once, so neither the connection nor the leader has many ahead of a renewal.
+- Only a few bulk messages are in flight at a time, so a renewal never waits behind many of them, either on the
+  connection or at the leader.
 
-Must not know: how operations are applied.
+This module must not depend on how operations are applied.
 """
 
 import asyncio
@@ -75,40 +78,47 @@ from garbagetruck.cluster.replication.peers.wire import (
 )
 
 ANSWER_MARGIN_MS = 50
-"""The leader gets this much less time than the caller has, so that its answer arrives in time."""
+"""The most that is subtracted from the caller's timeout for the leader, so that the leader's response arrives in
+time.
+"""
 RENEWALS_SHARE = 4
-"""One of so many calls is kept for renewals."""
+"""One in this many slots for outstanding forwarded calls is reserved for renewals and releases."""
 BULK_BYTES_MIN = 16 * 1024
+"""The encoded size from which a call counts as a bulk call, unless it only renews or releases."""
 BULK_MESSAGES_MAX = 4
-"""Unanswered messages of bulk calls to one leader. Further bulk calls wait here."""
+"""The most bulk messages that may be in flight to one leader. Further bulk calls wait on the follower."""
 TIMEOUT_MS_MAX = 300_000
-"""The longest that a forwarded operation may wait at the leader, whatever the follower asks."""
-ASKED_SHARE = 0.9
-"""The share of the caller's time that a peer gets for a snapshot, so that its answer arrives in time."""
+"""The longest time that a forwarded request may wait at the leader, whatever timeout the follower asks for."""
+SNAPSHOT_TIMEOUT_SHARE = 0.9
+"""The fraction of the caller's timeout that a peer gets for taking a snapshot, so that its response arrives in time."""
 
 ResponseT = TypeVar("ResponseT", bound=PeerResponse)
 
 
 class ForwardKind(enum.Enum):
-    """The kinds of calls that may share one forwarded message, in the order in which they are sent.
+    """The kinds of forwarded calls, in the order in which they are sent. Only calls of one kind can share a message.
 
-    The leader refuses a message as a whole if its queue is full, a disk is low, or a feature is not enabled. A timely
-    renewal must not fail because another caller's acquire was in the same message (I1).
+    The leader refuses a message as a whole if its queue is full, a disk is almost full, or a feature is not enabled. A
+    renewal must not fail just because another caller's acquire was in the same message (I1).
     """
 
     READS = "reads"
     RENEWALS = "renewals"
-    """The leader keeps room for them, and takes them while its disk is almost full."""
+    """Heartbeats. The leader reserves queue capacity for them, and accepts them even while a disk is almost full."""
     RELEASES = "releases"
-    """The same, but they do not pass other work, as renewals do."""
+    """Releases, and calls of holders that may be returning after an expiry.
+
+    They can use the leader's reserved capacity as heartbeats can, but have no priority over other work.
+    """
     BEGINNINGS = "beginnings"
+    """Calls that only acquire leases or open sessions."""
     NONE = "none"
-    """Never shared between callers. These are rare, and each may need a different feature level."""
+    """All other calls. Each is sent in its own message, because they are rare and may need different feature levels."""
     BULK = "bulk"
-    """Large calls, which are not shared either."""
+    """Large calls. Each is sent in its own message."""
 
 
-def forward_kind_of(operations: Sequence[Operation], size_bytes: int) -> ForwardKind:
+def classify_call(operations: Sequence[Operation], size_bytes: int) -> ForwardKind:
     if all(isinstance(each, HEARTBEATS) for each in operations):
         return ForwardKind.RENEWALS
     if all(isinstance(each, RENEWALS) or may_be_comeback(each) for each in operations):
@@ -122,7 +132,7 @@ def forward_kind_of(operations: Sequence[Operation], size_bytes: int) -> Forward
 
 @dataclass(frozen=True, slots=True)
 class MessageBounds:
-    """What goes into one message, and what may be under way to one leader."""
+    """The limits on the size of one forwarded message, and on the number of calls in flight to one leader."""
 
     operations_max: int
     bytes_max: int
@@ -131,7 +141,7 @@ class MessageBounds:
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """One caller's write, or a read, which has no operations."""
+    """One write or read that is being forwarded to the leader. A read has no operations."""
 
     kind: ForwardKind
     operations: tuple[ForwardedOperation, ...] = ()
@@ -141,7 +151,9 @@ class _Call:
     sent: bool = False
 
     def fail(self, reason: str) -> None:
-        """End the call without an answer from the leader."""
+        """Fail the call for lack of a response: with `OutcomeUnknown` for a write that was sent, else with
+        `NoLeader`.
+        """
         if self.future.done():
             return
         if self.sent and self.kind is not ForwardKind.READS:
@@ -151,25 +163,33 @@ class _Call:
 
 
 class _Outbox:
-    """The calls to one leader. Each has its own, so that a former leader that hangs delays no call to the next."""
+    """The pending calls to one leader.
+
+    Each leader has its own outbox, so that an unresponsive former leader does not delay calls to its successor.
+    """
 
     def __init__(self) -> None:
         self.calls: dict[_Call, None] = {}
         self.unsent: dict[ForwardKind, OrderedDict[_Call, None]] = {each: OrderedDict() for each in ForwardKind}
         self.unanswered = 0
-        """Messages at the leader, whose callers may have given up."""
+        """The number of sent messages that have no response yet, including those whose callers have given up."""
         self.unanswered_bulk = 0
         self.sending = False
 
-    def sendable(self) -> list[ForwardKind]:
+    def sendable_kinds(self) -> list[ForwardKind]:
+        """Return the kinds that have unsent calls.
+
+        Bulk calls are left out while too many bulk messages are in flight.
+        """
         held_back = ForwardKind.BULK if self.unanswered_bulk >= BULK_MESSAGES_MAX else None
         return [kind for kind, calls in self.unsent.items() if calls and kind is not held_back]
 
 
 class Forwarder:
-    """The follower's side. Runs on the node's main loop.
+    """Sends a follower's requests to the leader. It runs on the node's main loop.
 
-    Each call raises the peer's `OperatingError`, or `OutcomeUnknown` if a change was sent and not answered.
+    Each method raises the `OperatingError` that the peer returned, or `OutcomeUnknown` if a change was sent but got no
+    response.
     """
 
     def __init__(self, *, link: PeerMesh, bounds: MessageBounds, on_fatal: OnFatal) -> None:
@@ -182,7 +202,10 @@ class Forwarder:
     async def submit(
         self, leader_id: str, operations: tuple[ForwardedOperation, ...], *, timeout_s: float
     ) -> tuple[Outcome, ...]:
-        """Have the leader commit the operations, in several messages if need be. Raises `NoLeader` if none was sent."""
+        """Forward the operations to the leader, in several messages if necessary, and return their outcomes.
+
+        Raise `NoLeader` if nothing could be sent.
+        """
         bounds = self._bounds
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         encoded = encode_operations(operations)
@@ -194,8 +217,8 @@ class Forwarder:
         outcomes: tuple[Outcome, ...] = ()
         try:
             for piece, encoded in pieces:
-                kind = forward_kind_of(piece, len(encoded))
-                outcomes += await self._call(leader_id, _Call(kind, piece, encoded, deadline_s))
+                kind = classify_call(piece, len(encoded))
+                outcomes += await self._forward_call(leader_id, _Call(kind, piece, encoded, deadline_s))
         except OperatingError as error:
             if outcomes:
                 raise OutcomeUnknown(
@@ -205,12 +228,15 @@ class Forwarder:
         return outcomes
 
     async def read_index(self, leader_id: str) -> ReadIndexResponse:
-        """Ask the leader for a read index. The caller sets the deadline. Raises `NoLeader` without an answer."""
-        response: ReadIndexResponse = await self._call(leader_id, _Call(ForwardKind.READS))
+        """Request the commit index for a linearizable read from the leader.
+
+        Raise `NoLeader` if there is no response. The caller must apply a timeout.
+        """
+        response: ReadIndexResponse = await self._forward_call(leader_id, _Call(ForwardKind.READS))
         return response
 
     async def transfer_leadership(self, leader_id: str, to: str) -> str:
-        """Ask the leader to hand over, and return the new leader. The caller sets the deadline."""
+        """Ask the leader to transfer leadership to `to`, and return the new leader. The caller must apply a timeout."""
         try:
             response = self._link.request(leader_id, partial(TransferRequest, to=to))
         except PeerUnreachable as error:
@@ -221,8 +247,10 @@ class Forwarder:
             raise OutcomeUnknown(f"{leader_id} was asked to hand over, and did not answer: {error}") from error
 
     async def create_snapshot(self, node_id: str, request_id: str, *, timeout_s: float) -> SnapshotRecord:
-        """Ask any node to take a snapshot and copy it to the storage."""
-        request = partial(SnapshotRequest, request_id=request_id, timeout_ms=int(timeout_s * ASKED_SHARE * 1_000))
+        """Ask the node `node_id`, which need not be the leader, to take a snapshot and copy it to the storage."""
+        request = partial(
+            SnapshotRequest, request_id=request_id, timeout_ms=int(timeout_s * SNAPSHOT_TIMEOUT_SHARE * 1_000)
+        )
         try:
             response = self._link.request(node_id, request)
         except PeerUnreachable as error:
@@ -234,26 +262,30 @@ class Forwarder:
             raise OutcomeUnknown(f"{node_id} was asked for a snapshot, and did not answer: {error}") from error
 
     async def stop(self) -> None:
-        """Fail the reads and writes in progress. Idempotent."""
+        """Fail all forwarded reads and writes that are in progress. This is idempotent."""
         for outbox in self._outboxes.values():
             for call in outbox.calls:
                 call.fail("this node stopped before the leader answered")
         self._outboxes.clear()
         await self._senders.stop()
 
-    async def _call(self, leader_id: str, call: _Call) -> Any:
+    async def _forward_call(self, leader_id: str, call: _Call) -> Any:
+        """Queue a call for the leader, and wait for its result.
+
+        Raise `Overloaded` if too many calls are outstanding.
+        """
         outbox = self._outboxes[leader_id]
-        most = self._bounds.outstanding_max
+        calls_max = self._bounds.outstanding_max
         if call.kind not in (ForwardKind.RENEWALS, ForwardKind.RELEASES):
-            most -= most // RENEWALS_SHARE
-        if max(len(outbox.calls), outbox.unanswered) >= most:
-            raise Overloaded(f"{most} calls are on their way to the leader; no more are sent, nothing was applied")
+            calls_max -= calls_max // RENEWALS_SHARE
+        if max(len(outbox.calls), outbox.unanswered) >= calls_max:
+            raise Overloaded(f"{calls_max} calls are on their way to the leader; no more are sent, nothing was applied")
         outbox.calls[call] = outbox.unsent[call.kind][call] = None
         self._start_sending(leader_id, outbox)
         timer = None
         if call.deadline_s is not None:
-            late = f"the leader, {leader_id}, did not answer in time"
-            timer = asyncio.get_running_loop().call_at(call.deadline_s, call.fail, late)
+            timeout_reason = f"the leader, {leader_id}, did not answer in time"
+            timer = asyncio.get_running_loop().call_at(call.deadline_s, call.fail, timeout_reason)
         try:
             return await call.future
         finally:
@@ -265,22 +297,24 @@ class Forwarder:
     def _start_sending(self, leader_id: str, outbox: _Outbox) -> None:
         if not outbox.sending:
             outbox.sending = True
-            self._senders.start(self._send(leader_id, outbox), f"forward-{leader_id}")
+            self._senders.start(self._send_queued_calls(leader_id, outbox), f"forward-{leader_id}")
 
-    async def _send(self, leader_id: str, outbox: _Outbox) -> None:
-        def answered(calls: list[_Call], response: asyncio.Future[Frame]) -> None:
+    async def _send_queued_calls(self, leader_id: str, outbox: _Outbox) -> None:
+        def on_response(calls: list[_Call], response: asyncio.Future[Frame]) -> None:
             outbox.unanswered -= 1
-            make_exceptions_fatal(partial(_deliver, leader_id, calls, response), self._on_fatal)()
-            outbox.unanswered_bulk -= calls[0].kind is ForwardKind.BULK
+            make_exceptions_fatal(partial(_deliver_response, leader_id, calls, response), self._on_fatal)()
+            if calls[0].kind is ForwardKind.BULK:
+                outbox.unanswered_bulk -= 1
             if outbox.unsent[ForwardKind.BULK]:
                 self._start_sending(leader_id, outbox)
 
-        while kinds := outbox.sendable():
-            for kind in kinds:  # round robin, so that no kind starves
-                if not (calls := self._gather(outbox.unsent[kind])):
+        while kinds := outbox.sendable_kinds():
+            for kind in kinds:  # the kinds are served round-robin, so that none of them starves
+                calls = self._take_calls_for_message(outbox.unsent[kind])
+                if not calls:
                     continue
                 try:
-                    response = self._link.request(leader_id, partial(_request, calls))
+                    response = self._link.request(leader_id, partial(_build_request, calls))
                 except PeerUnreachable as error:
                     for call in calls:
                         call.fail(f"the leader, {leader_id}, cannot be reached ({error})")
@@ -288,13 +322,14 @@ class Forwarder:
                 for call in calls:
                     call.sent = True
                 outbox.unanswered += 1
-                outbox.unanswered_bulk += kind is ForwardKind.BULK
-                response.add_done_callback(partial(answered, calls))
+                if kind is ForwardKind.BULK:
+                    outbox.unanswered_bulk += 1
+                response.add_done_callback(partial(on_response, calls))
                 await self._link.drain(leader_id)
         outbox.sending = False
 
-    def _gather(self, unsent: OrderedDict[_Call, None]) -> list[_Call]:
-        """Take from the front what fits into one message."""
+    def _take_calls_for_message(self, unsent: OrderedDict[_Call, None]) -> list[_Call]:
+        """Remove and return as many calls from the front of `unsent` as fit into one message."""
         calls: list[_Call] = []
         operations = size_bytes = 0
         while unsent:
@@ -310,34 +345,38 @@ class Forwarder:
         return calls
 
 
-def _request(calls: list[_Call], request_id: int) -> PeerRequest:
+def _build_request(calls: list[_Call], request_id: int) -> PeerRequest:
+    """Build one request for the calls, which are all of one kind. A write's timeout follows the latest deadline."""
     if calls[0].kind is ForwardKind.READS:
         return ReadIndexRequest(request_id)
     encoded = calls[0].encoded
     if len(calls) > 1:
         encoded = encode_operations([operation for call in calls for operation in call.operations])
-    left_ms = int((max(call.deadline_s or 0 for call in calls) - asyncio.get_running_loop().time()) * 1_000)
-    return SubmitRequest(request_id, encoded, max(1, left_ms - min(ANSWER_MARGIN_MS, left_ms // 10)))
+    latest_deadline_s = max(call.deadline_s or 0 for call in calls)
+    left_ms = int((latest_deadline_s - asyncio.get_running_loop().time()) * 1_000)
+    margin_ms = min(ANSWER_MARGIN_MS, left_ms // 10)
+    return SubmitRequest(request_id, encoded, max(1, left_ms - margin_ms))
 
 
-def _deliver(leader_id: str, calls: list[_Call], response: asyncio.Future[Frame]) -> None:
-    """Give each caller its share of one response."""
+def _deliver_response(leader_id: str, calls: list[_Call], response: asyncio.Future[Frame]) -> None:
+    """Complete each call with its part of the leader's response, or with the error."""
     try:
-        shares = _shares(calls, response.result())
+        results = _split_response(calls, response.result())
     except (PeerUnreachable, Unreadable) as error:
         for call in calls:
             call.fail(f"the leader, {leader_id}, gave no usable answer ({error})")
         return
-    for call, share in zip(calls, shares, strict=True):
+    for call, result in zip(calls, results, strict=True):
         if call.future.done():
             continue
-        if isinstance(share, FailureResponse):
-            call.future.set_exception(error_of(share))
+        if isinstance(result, FailureResponse):
+            call.future.set_exception(error_of(result))
         else:
-            call.future.set_result(share)
+            call.future.set_result(result)
 
 
-def _shares(calls: list[_Call], response: Frame) -> Sequence[object]:
+def _split_response(calls: list[_Call], response: Frame) -> Sequence[object]:
+    """Split the response to a combined request into one result for each call."""
     if isinstance(response, FailureResponse):
         return [response] * len(calls)
     if calls[0].kind is ForwardKind.READS:
@@ -350,16 +389,19 @@ def _shares(calls: list[_Call], response: Frame) -> Sequence[object]:
 
 
 def expect(kind: type[ResponseT], response: Frame) -> ResponseT:
-    """The response as `kind`. Raises the error that it carries, or `PeerUnreachable`."""
+    """Return the response if it has the type `kind`.
+
+    For a `FailureResponse`, raise the error that it carries. For any other type, raise `PeerUnreachable`.
+    """
     if isinstance(response, FailureResponse):
         raise error_of(response)
     if not isinstance(response, kind):
-        raise PeerUnreachable("it sent the wrong kind of response")
+        raise PeerUnreachable("the peer sent the wrong kind of response")
     return response
 
 
 class ForwardHandler:
-    """The leader's side. Runs on the node's main loop."""
+    """Serves the requests that other nodes forward to this node as the leader. It runs on the node's main loop."""
 
     def __init__(
         self,
@@ -371,9 +413,10 @@ class ForwardHandler:
         take_snapshot: Callable[[str, float], Awaitable[SnapshotRecord]],
         serve_work: Callable[[WorkRequest], Awaitable[WorkResponse]],
     ) -> None:
-        """`on_report` is called with each forwarded digest report, before it is in the log.
+        """Create the handler.
 
-        `take_snapshot` takes a snapshot of this node, given a request id and a timeout in seconds.
+        `on_report` is called with each forwarded digest report, before the report is in the log. `take_snapshot` takes
+        a snapshot of this node, given a request id and a timeout in seconds.
         """
         self._on_report = on_report
         self._queue = queue
@@ -384,16 +427,20 @@ class ForwardHandler:
         self._serve_work = serve_work
 
     def drain(self) -> None:
-        """Take nothing more; callers try the next leader."""
+        """Refuse all further requests with `Draining`, so that their senders retry with the next leader."""
         self._draining = True
 
     async def handle(self, request: PeerRequest) -> PeerResponse:
+        """Serve one forwarded request.
+
+        An `OperatingError` is returned as a `FailureResponse` instead of being raised.
+        """
         try:
             if self._draining:
                 raise Draining("the leader is shutting down; nothing was applied")
             if isinstance(request, SnapshotRequest):
                 return SnapshotResponse(
-                    request.id, await self._take_snapshot(request.request_id, self._timeout_s(request))
+                    request.id, await self._take_snapshot(request.request_id, self._clamp_timeout_s(request))
                 )
             if self._leadership.leading and not self._leadership.in_touch:
                 raise NoQuorum("no majority answers the leader; nothing was applied")
@@ -408,7 +455,7 @@ class ForwardHandler:
             for each in operations:
                 if isinstance(each, ReportDigest):
                     self._on_report(each)
-            outcomes = await self._queue.submit(operations, timeout_s=self._timeout_s(request))
+            outcomes = await self._queue.submit(operations, timeout_s=self._clamp_timeout_s(request))
             return OutcomesResponse(request.id, encode_outcomes(outcomes))
         except Unreadable as error:
             return failure(request.id, NotLeader(f"the request could not be read: {error}; nothing was applied"))
@@ -417,5 +464,5 @@ class ForwardHandler:
                 error.leader = self._api_addresses.get(self._leadership.leader_id or "")
             return failure(request.id, error)
 
-    def _timeout_s(self, request: SubmitRequest | SnapshotRequest) -> float:
+    def _clamp_timeout_s(self, request: SubmitRequest | SnapshotRequest) -> float:
         return min(max(1, request.timeout_ms), TIMEOUT_MS_MAX) / 1_000

@@ -1,14 +1,16 @@
-"""The connections between the nodes' main loops, one to each peer.
+"""The connections between the nodes' main loops. Each node has one connection to each peer.
 
-`PeerMesh` keeps them by the rules of Raft's connections: mutual TLS or loopback, a greeting that names cluster,
-incarnation, disk and format, and bounded queues. It sends requests over them, and answers those of the peers.
+`PeerMesh` sends requests over these connections, and answers the peers' requests. The connections follow the same rules
+as Raft's: they use mutual TLS or loopback, begin with a handshake that identifies the cluster, incarnation, disk and
+format, and have bounded queues.
 
 Invariants:
-- Both nodes send requests over the same connection, so a follower need not connect when the leader changes.
-- When a connection ends, the requests that were sent over it fail. They may or may not have been carried out.
-- Requests that came over it are cancelled, which withdraws operations that are not sealed yet.
+- Both nodes send requests over the same connection, so a follower does not have to connect when the leader changes.
+- When a connection closes, the requests that this node sent over it fail. They may or may not have been carried out.
+- The requests that this node received over a closed connection are cancelled. That removes their operations from the
+  commit queue, unless they are already in a batch.
 
-Must not know: what the requests mean, or which node leads.
+This module must not depend on what the requests mean, or on which node is the leader.
 """
 
 import asyncio
@@ -46,30 +48,37 @@ from garbagetruck.cluster.replication.peers.wire import (
 from garbagetruck.cluster.status import NodeStatus
 
 CHECK_MS = 200
-"""The interval between checks for silent connections. It is far below their timeouts."""
+"""The interval at which connections are checked for timeouts. It is much shorter than those timeouts."""
 STOP_GRACE_S = 1.0
-"""How long a stopping node waits for the answers it still owes."""
+"""How long a stopping node waits to finish the peers' requests that it is still serving."""
 ENVELOPE_BYTES_MAX = 1_024
-"""What a frame holds beside the outcomes."""
+"""The space reserved in a response frame for everything other than the encoded outcomes."""
 RUNS_MAX = 16
-"""How many runs are remembered for each folder. Beyond that, the oldest is forgotten."""
+"""The number of process ids (`run`) that are remembered for each data folder. When there are more, the oldest is
+dropped.
+"""
 
 
 class PeerRuns:
-    """Detects two processes that serve copies of one data folder, as after a machine was cloned.
+    """Detects two processes that run on copies of the same data folder, for example after a machine was cloned.
 
-    Both have the right name and disk id, but neither knows the other's votes. Each process draws a random `run` at its
-    start. A run that reappears after a later one proves a copy: a folder is locked until its process ends, and a peer's
-    new connection ends the former before anything is read from it.
+    Both processes have a valid node id and disk id, but neither knows how the other has voted. To tell them apart, each
+    process picks a random id, its `run`, when it starts. If an earlier `run` reappears after a later one, there must be
+    a copy. It cannot be an ordinary restart, because a folder stays locked until its process ends, and a peer's old
+    connection is closed before anything is read from its new one.
 
-    Runs are kept by disk, not by name, because a dead node may come back while its replacement joins.
+    Runs are tracked by disk id rather than by node id, because a dead node may come back while its replacement is
+    joining.
     """
 
     def __init__(self) -> None:
         self._runs: dict[str, list[str]] = {}
 
     def is_second(self, disk_id: str, run: str) -> bool:
-        """Whether another process also serves this disk. True only once: the asking process then exits."""
+        """Record a request from the process `run`, and return True if another process also uses the disk `disk_id`.
+
+        Each duplicate is reported only once, because the process that receives the report exits.
+        """
         runs = self._runs.setdefault(disk_id, [])
         if not run or run in runs[-1:]:
             return False
@@ -82,7 +91,7 @@ class PeerRuns:
 
 
 class MemberDisks(Disks):
-    """The disks that the cluster's own record names: `members` is the machine's."""
+    """Checks peers' disk ids against the member records. `members` returns those records from the state machine."""
 
     def __init__(self, members: Callable[[], Iterable[MemberRecord]]) -> None:
         self._members = members
@@ -98,10 +107,11 @@ class MemberDisks(Disks):
 
 
 class PeerMesh(ConnectionListener):
-    """Runs on the node's main loop, between `start` and `stop`.
+    """Maintains the connections to all peers, and sends and serves requests over them.
 
-    `members` lists all nodes with their peer addresses, including this one. Raft's `settings` apply here too. Without a
-    `network` it uses TCP. Beyond `outstanding_max` requests of one peer, it answers `Overloaded`.
+    It runs on the node's main loop, between `start` and `stop`. `members` lists all nodes with their peer addresses,
+    including this node. `settings` are Raft's settings, which apply to these connections too. If `network` is None, TCP
+    is used. Once a peer has `outstanding_max` requests in progress, its further requests fail with `Overloaded`.
     """
 
     def __init__(
@@ -139,11 +149,11 @@ class PeerMesh(ConnectionListener):
         self._connections = self._peering.connections
         self.check_links = self._peering.check_links
         self.run = f"{random.getrandbits(128):032x}"
-        """This process's random id: see `PeerRuns`."""
+        """A random id for this process, by which peers detect a copied data folder. See `PeerRuns`."""
         self._runs = PeerRuns()
         self._node_id = identity.node_id
         self.low_on_memory: frozenset[str] = frozenset()
-        """The nodes whose memory alarm is on, among this one and its connected peers."""
+        """The ids of the nodes whose memory alarm is on, among this node and its connected peers."""
         self.own_streams = OpenStreams(monotonic_ns)
         self._request_ids = itertools.count(1)
         self._sent: dict[PeerConnection, dict[int, asyncio.Future[Frame]]] = defaultdict(dict)
@@ -160,11 +170,15 @@ class PeerMesh(ConnectionListener):
         places: Callable[[], tuple[WireAddresses, ...]],
         checked: Callable[[NodeStatus, Iterable[str], float], Awaitable[NodeStatus]],
     ) -> None:
-        """Set the sources of this node's responses. Call it before `start`."""
+        """Set the callbacks that produce the responses to peers' requests. Call this before `start`.
+
+        `handle` serves forwarded requests. `status` returns this node's status, and `places` the members' addresses.
+        `checked` runs health checks, and adds their results to a status.
+        """
         self._handle = handle
         self._status = status
-        self._places = places
-        self._checked = checked
+        self._get_addresses = places
+        self._run_health_checks = checked
 
     @property
     def connected(self) -> frozenset[str]:
@@ -173,22 +187,22 @@ class PeerMesh(ConnectionListener):
 
     @property
     def refusals(self) -> Mapping[str, int]:
-        """What was refused from the network, by cause."""
+        """The number of times that a connection or its input was refused, by cause."""
         return self._refusals.counts
 
     def set_members(self, members: Sequence[RaftMember]) -> None:
-        """Connect to exactly these members. A change of this node's own address applies at the next start."""
+        """Connect to exactly these members. A change of this node's own address takes effect only at the next start."""
         self._peering.set_members(members)
 
     async def start(self) -> None:
-        """Listen, and connect to the peers. Raises OSError."""
+        """Start listening, and connect to the peers. Raise `OSError` if the port cannot be opened."""
         await self._peering.start(self._network)
         self._is_started = True
         self._checked_ns = self._monotonic_ns()
-        self._schedule_check()
+        self._schedule_timeout_check()
 
     async def stop(self) -> None:
-        """Answer what can be answered soon, and end all connections. Idempotent."""
+        """Give requests in progress a moment to finish, and then close all connections. This is idempotent."""
         if not self._is_started:
             return
         self._is_started = False
@@ -198,23 +212,25 @@ class PeerMesh(ConnectionListener):
             self._timer.cancel()
         self._peering.close()
 
-    def _schedule_check(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(CHECK_MS / 1_000, self._check)
+    def _schedule_timeout_check(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(CHECK_MS / 1_000, self._check_timeouts)
 
-    def _check(self) -> None:
+    def _check_timeouts(self) -> None:
         now_ns = self._monotonic_ns()
-        held_up_ms = (now_ns - self._checked_ns) // NS_PER_MS - CHECK_MS
+        delay_ms = (now_ns - self._checked_ns) // NS_PER_MS - CHECK_MS
         self._checked_ns = now_ns
-        if held_up_ms > self._settings.keep_alive_ms:
-            self._connections.extend_timeouts()  # this process was paused: first read what has arrived
+        if delay_ms > self._settings.keep_alive_ms:
+            # This process was paused, so messages may be waiting unread. Do not mistake that for silent peers.
+            self._connections.extend_timeouts()
         else:
             self._connections.check()
-        self._schedule_check()
+        self._schedule_timeout_check()
 
     def request(self, node_id: str, build: Callable[[int], Frame]) -> asyncio.Future[Frame]:
-        """Send the request that `build` makes from a new id. The caller sets the deadline, by cancelling.
+        """Send a request to a peer, and return a future for the response. `build` creates the request from its id.
 
-        Raises `PeerUnreachable` if nothing was sent. The future raises it if the connection ends before the response.
+        Raise `PeerUnreachable` if nothing was sent. The future fails with `PeerUnreachable` if the connection closes
+        before the response arrives. There is no timeout, so the caller must cancel the future when it gives up.
         """
         connection = self._connections.get(node_id)
         if connection is None:
@@ -227,19 +243,22 @@ class PeerMesh(ConnectionListener):
         return response
 
     async def drain(self, node_id: str) -> None:
-        """Wait while the peer is connected and slow to read."""
+        """Wait until the send buffer to a peer has drained. Return immediately if the peer is not connected."""
         if (connection := self._connections.get(node_id)) is not None:
             await connection.link.drain()
 
     async def ask_status(self, node_id: str, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusResponse:
-        """Raises `PeerUnreachable`. The caller sets the deadline."""
-        response = await self.request(node_id, partial(self._status_request, check=check, check_s=check_s))
+        """Request a peer's status. With `check`, the peer first checks itself and its links to those nodes.
+
+        `check_s` limits the time for those checks. Raise `PeerUnreachable` on failure. The caller must apply a timeout.
+        """
+        response = await self.request(node_id, partial(self._build_status_request, check=check, check_s=check_s))
         if not isinstance(response, StatusResponse):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
         return response
 
     async def query_stream_state(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
-        """See `MemberStreams`."""
+        """Return the state of a session's stream on the node `node_id`, which may be this node. See `MemberStreams`."""
         if node_id == self._node_id:
             return self.own_streams.get_stream_state(session_id, latest_stream_id)
         response = await self.request(node_id, lambda number: StreamRequest(number, session_id, latest_stream_id))
@@ -248,41 +267,53 @@ class PeerMesh(ConnectionListener):
         return response.sighting
 
     def announce_memory(self, low: bool) -> None:
-        """Tell every peer about this node's memory alarm, so that a new leader knows it at once."""
-        self._note_memory(self._node_id, low=low)
+        """Send the state of this node's memory alarm to every peer, so that a new leader already has it when
+        elected.
+        """
+        self._record_memory_alarm(self._node_id, low=low)
         for node_id in sorted(self.connected):
             if (connection := self._connections.get(node_id)) is not None:
-                self._connections.send(connection, self._status_request())
+                self._connections.send(connection, self._build_status_request())
 
-    def _note_memory(self, node_id: str, *, low: bool) -> None:
-        self.low_on_memory = self.low_on_memory | {node_id} if low else self.low_on_memory - {node_id}
+    def _record_memory_alarm(self, node_id: str, *, low: bool) -> None:
+        if low:
+            self.low_on_memory |= {node_id}
+        else:
+            self.low_on_memory -= {node_id}
 
-    def _status_request(self, request_id: int = 0, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusRequest:
-        """Without an id it only announces the alarm, in a message that every version reads."""
+    def _build_status_request(
+        self, request_id: int = 0, check: tuple[str, ...] = (), check_s: float = 0.0
+    ) -> StatusRequest:
+        """Build a status request.
+
+        With a `request_id` of 0, the request only announces this node's memory alarm. That uses a message type which
+        every version can decode.
+        """
         is_low = self._node_id in self.low_on_memory
-        return StatusRequest(request_id, self.run if request_id else "", is_low, check, check_s)
+        run = self.run if request_id else ""
+        return StatusRequest(request_id, run, is_low, check, check_s)
 
     @override
     def on_connected(self, connection: PeerConnection) -> None:
         if self._node_id in self.low_on_memory:
-            self._connections.send(connection, self._status_request())
+            self._connections.send(connection, self._build_status_request())
 
     @override
     def on_peer_message(self, connection: PeerConnection, message: Frame) -> None:
         if isinstance(message, PeerRequest):
             serving = self._serving[connection]
             if len(serving) < self._outstanding_max:
-                serving.start(self._answer(connection, message), "peer-request")
+                serving.start(self._serve_request(connection, message), "peer-request")
             else:
                 error = Overloaded(f"the leader is serving {len(serving)} requests of this node; nothing was applied")
                 self._connections.send(connection, failure(message.id, error))
         elif isinstance(message, StatusRequest) and message.check:
-            self._serving[connection].start(self._answer_checked(connection, message), "peer-check")
+            self._serving[connection].start(self._serve_health_check(connection, message), "peer-check")
         elif isinstance(message, StatusRequest):
             assert connection.hello is not None
-            self._note_memory(connection.name, low=message.memory_low)
+            self._record_memory_alarm(connection.name, low=message.memory_low)
             is_second = self._runs.is_second(connection.hello.disk_id, message.run)
-            status = StatusResponse.of(message.id, self._status(), self._places(), is_second=is_second)
+            status = StatusResponse.of(message.id, self._status(), self._get_addresses(), is_second=is_second)
             self._connections.send(connection, status)
         elif isinstance(message, StreamRequest):
             sighting = self.own_streams.get_stream_state(message.session_id, message.latest_stream_id)
@@ -295,21 +326,22 @@ class PeerMesh(ConnectionListener):
 
     @override
     def on_disconnected(self, connection: PeerConnection) -> None:
-        self._note_memory(connection.name, low=False)
+        self._record_memory_alarm(connection.name, low=False)
         for waiting in self._sent.pop(connection, {}).values():
             if not waiting.done():
                 waiting.set_exception(PeerUnreachable(f"the connection to {connection.name} ended"))
         if connection in self._serving:
             self._serving.pop(connection).cancel()
 
-    async def _answer_checked(self, connection: PeerConnection, request: StatusRequest) -> None:
-        status = await self._checked(self._status(), request.check, request.check_s)
+    async def _serve_health_check(self, connection: PeerConnection, request: StatusRequest) -> None:
+        """Run the health checks that a status request asks for, and send the resulting status."""
+        status = await self._run_health_checks(self._status(), request.check, request.check_s)
         self._connections.send(connection, StatusResponse.of(request.id, status, (), is_second=False))
 
-    async def _answer(self, connection: PeerConnection, request: PeerRequest) -> None:
+    async def _serve_request(self, connection: PeerConnection, request: PeerRequest) -> None:
         try:
             response = await self._handle(request)
-        except Exception:  # operating errors are responses, so this is a bug
+        except Exception:  # expected errors are returned as responses, so an exception here is a bug
             connection.link.abort()
             raise
         if isinstance(response, OutcomesResponse) and len(response.outcomes) > FRAME_BYTES_MAX - ENVELOPE_BYTES_MAX:

@@ -1,11 +1,12 @@
-"""The messages between the nodes' main loops, and their encoding.
+"""The messages that the nodes' main loops exchange, and their encoding.
 
 Invariants:
-- A response answers the request with its id, once, in any order.
-- Decoding builds only plain data of the types in `Message`.
-- Fields are encoded by position. A new field goes last and has a default, so that versions can be mixed.
+- Each request gets at most one response, which carries the request's id. Responses may arrive in any order.
+- Decoding creates only plain data, of the types listed in `Message`.
+- Fields are encoded by position. A new field must be added last and have a default, so that different versions can
+  run in one cluster.
 
-Must not know: connections.
+This module must not depend on connections.
 """
 
 from dataclasses import fields
@@ -28,44 +29,47 @@ from garbagetruck.cluster.status import NodeRole, NodeStatus, RestartFacts
 
 
 class SubmitRequest(msgspec.Struct, frozen=True, array_like=True, tag="submit"):
-    """Operations to commit, in the machine's own encoding."""
+    """A request to the leader to commit operations, which are encoded with the state machine's codec."""
 
     id: int
     operations: bytes
     timeout_ms: int
-    """Counted from arrival. Operations that are not sealed into a batch by then are not applied."""
+    """The timeout, counted from the request's arrival. Operations that are not in a batch by then are not applied."""
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag="read_index"):
-    """Asks for the index that a read which begins now must have applied."""
+    """A request to the leader for the commit index that a linearizable read must wait for."""
 
     id: int
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag="transfer"):
-    """Hand leadership to another node."""
+    """A request to the leader to transfer leadership to another node."""
 
     id: int
     to: str
-    """Empty: whichever is most up to date."""
+    """The id of the node that should take over. If empty, the most up-to-date voter is chosen."""
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag="snapshot"):
-    """Take a snapshot, and copy it out of the nodes. To any node, from feature level 4 on."""
+    """A request to any node to take a snapshot and copy it to the storage. It needs feature level 4."""
 
     id: int
     request_id: str
     timeout_ms: int
-    """After this time the node answers that the snapshot is still in progress."""
+    """How long the node waits for the snapshot, before it responds that the snapshot is still in progress."""
 
 
 class WorkRequest(msgspec.Struct, frozen=True, array_like=True, tag="work"):
-    """A call of a worker, which the sending node has checked. To a leader of feature level 8."""
+    """A cleanup worker's API call, which a follower has validated and relays to the leader.
+
+    It needs feature level 8.
+    """
 
     id: int
     method: str
     body: bytes
-    """The request, as protobuf."""
+    """The worker's request, serialised as protobuf."""
     grant: Grant
     timeout_ms: int = 0
 
@@ -74,14 +78,14 @@ PeerRequest = SubmitRequest | ReadIndexRequest | TransferRequest | SnapshotReque
 
 
 class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="outcomes"):
-    """The outcomes of the operations, in their order, in the machine's own encoding."""
+    """The response to a `SubmitRequest`: the operations' outcomes in order, encoded with the state machine's codec."""
 
     id: int
     outcomes: bytes
 
 
 class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True, tag="indexed"):
-    """A majority echoed the leader's term after the question had arrived."""
+    """The response to a `ReadIndexRequest`, sent once a majority has confirmed the leader's term after the request."""
 
     id: int
     commit_index: int
@@ -90,33 +94,33 @@ class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True, tag="index
 
 
 class FailureResponse(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
-    """An operating error at the leader's node."""
+    """The response to a request that failed with an `OperatingError`."""
 
     id: int
     reason: str
-    """One of `FAILURES`; anything else is an internal error of the peer."""
+    """The error's reason, which is a key of `FAILURES`. Any other value is treated as an unknown outcome."""
     message: str
     leader: str
-    """API address of the leader as that node knows it, or empty."""
+    """The API address of the leader according to the responding node, or empty if it is unknown."""
     advice: str = ""
 
 
 class TransferResponse(msgspec.Struct, frozen=True, array_like=True, tag="transferred"):
-    """Another node leads."""
+    """The response to a successful `TransferRequest`, with the id of the new leader."""
 
     id: int
     leader_id: str
 
 
 class SnapshotResponse(msgspec.Struct, frozen=True, array_like=True, tag="snapshotted"):
-    """The snapshot is in the storage."""
+    """The response to a `SnapshotRequest`, sent once the snapshot has been copied to the storage."""
 
     id: int
     snapshot: SnapshotRecord
 
 
 class WorkResponse(msgspec.Struct, frozen=True, array_like=True, tag="worked"):
-    """The response as protobuf, or the arguments of a `WorkerRefused`."""
+    """The response to a `WorkRequest`: either a protobuf `body`, or the arguments of a `WorkerRefused` error."""
 
     id: int
     body: bytes = b""
@@ -130,17 +134,20 @@ PeerResponse = (
 FAILURES: dict[str, type[OperatingError]] = {
     answer.reason: kind for kind, answer in OPERATING_ERRORS.items() if kind is not OperatingError
 }
-"""Errors by their reason on the wire, which is the public one."""
+"""The error class for each `FailureResponse.reason`. The reasons are the same as those of the public API."""
 
 
 def failure(request_id: int, error: OperatingError) -> FailureResponse:
-    """The response that carries `error`."""
+    """Build the `FailureResponse` that reports `error` to the peer."""
     reason = OPERATING_ERRORS[type(error)].reason
     return FailureResponse(request_id, reason, str(error), error.leader or "", error.advice)
 
 
 def error_of(response: FailureResponse) -> OperatingError:
-    """The error that a response carries. One that this version does not know leaves the outcome unknown."""
+    """Convert a `FailureResponse` to an exception.
+
+    A reason that this version does not know becomes `OutcomeUnknown`.
+    """
     kind = FAILURES.get(response.reason, OutcomeUnknown)
     return kind(response.message, leader=response.leader or None, advice=response.advice)
 
@@ -148,18 +155,21 @@ def error_of(response: FailureResponse) -> OperatingError:
 # -- Status and encoding -----------------------------------------------------------------------------------------------
 
 PROTOCOL = 1_001
-"""The frames' format. It is far from Raft's numbers, so a call to the wrong port fails with "another protocol"."""
+"""The version number of the peer protocol.
+
+It is far from the Raft protocol's numbers, so that connecting to the wrong port fails with "another protocol".
+"""
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
-"""The largest frame: outcomes are larger than the operations that they answer."""
+"""The maximum size of a frame. It leaves room for responses, since outcomes are larger than their operations."""
 
 
 WireAddresses = tuple[str, str, str, str, str]
-"""A member as an address book has it: its id, and its addresses `api`, `http`, `raft`, `peer`; empty where unknown."""
+"""A member's id, followed by its `api`, `http`, `raft` and `peer` addresses. An unknown address is empty."""
 
 
 class StreamRequest(msgspec.Struct, frozen=True, array_like=True, tag="stream"):
-    """Asks what the receiver knows about a session's stream. To any node of feature level 12."""
+    """A request to any node for the state of a session's stream on that node. It needs feature level 12."""
 
     id: int
     session_id: str
@@ -167,27 +177,28 @@ class StreamRequest(msgspec.Struct, frozen=True, array_like=True, tag="stream"):
 
 
 class StreamResponse(msgspec.Struct, frozen=True, array_like=True, tag="sighted"):
-    """What the node knows about that stream."""
+    """The response to a `StreamRequest`, with the state of the stream on the responding node."""
 
     id: int
     sighting: Sighting
 
 
 class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="how"):
-    """Asks for the receiver's status, which it answers at once from memory, unless it has to `check`."""
+    """A request for a node's status. The node responds immediately from memory, unless `check` is set."""
 
     id: int
     run: str = ""
-    """The asking process's random id: see `mesh.PeerRuns`."""
+    """The random id of the requesting process, which is used to detect a copied data folder. See `mesh.PeerRuns`."""
     memory_low: bool = False
-    """Whether the asking node's memory alarm is on."""
+    """True if the requesting node's memory alarm is on."""
     check: tuple[str, ...] = ()
-    """If there are any, the receiver checks itself and its links to these nodes. An old node ignores this."""
+    """If not empty, the receiver first checks its own health and its links to these nodes. Old versions ignore this."""
     check_s: float = 0.0
+    """The time limit for the health checks that `check` requests, in seconds."""
 
 
 class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
-    """The wire layout of a `NodeStatus`, with two fields for `directory.MemberFinder`."""
+    """A `NodeStatus` in its wire format. The extra fields `places` and `is_second` are for `directory.MemberFinder`."""
 
     id: int
     role: str
@@ -203,11 +214,11 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     leader_id: str | None = None
     voters_apart: tuple[str, ...] = ()
     places: tuple[WireAddresses, ...] = ()
-    """The members' addresses as the answering node knows them."""
+    """The addresses of all members, according to the responding node."""
     archive_waits: str = ""
     unknown_handlers: tuple[tuple[str, int], ...] = ()
     is_second: bool = False
-    """Whether another process than the asking one serves the same folder."""
+    """True if the responding node has seen another process that uses a copy of the requester's data folder."""
     disabled_handlers: tuple[tuple[str, str], ...] = ()
     memory_low: bool = False
     access: AccessFacts | None = None
@@ -230,20 +241,25 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:
-        copied = {name: getattr(status, name) for name in _COPIED}
+        copied = {name: getattr(status, name) for name in _SHARED_FIELDS}
         return cls(request_id, status.role.value, places=places, is_second=is_second, **copied)
 
     def status(self, node_id: str) -> NodeStatus:
-        """Raises `PeerUnreachable` for an unknown role."""
+        """Convert this response to a `NodeStatus`. Raise `PeerUnreachable` if this version does not know the role."""
         try:
             role = NodeRole(self.role)
         except ValueError as error:
             raise PeerUnreachable(f"{node_id} answered with a role that this version does not know") from error
-        return NodeStatus(node_id, role, **{name: getattr(self, name) for name in _COPIED})
+        return NodeStatus(node_id, role, **{name: getattr(self, name) for name in _SHARED_FIELDS})
 
 
-_COPIED = tuple(each.name for each in fields(NodeStatus) if each.name in {*StatusResponse.__struct_fields__} - {"role"})
-"""The status fields that are sent unchanged. The role is sent as a string, so that a new one breaks no connection."""
+_SHARED_FIELDS = tuple(
+    each.name for each in fields(NodeStatus) if each.name != "role" and each.name in StatusResponse.__struct_fields__
+)
+"""The names of the fields that are copied unchanged between `NodeStatus` and `StatusResponse`.
+
+The role is sent as a string instead, so that a new role does not break the connection to an older node.
+"""
 
 Message = (
     Hello
