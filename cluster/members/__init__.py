@@ -1,1 +1,1 @@
-"""Who belongs to the cluster: this node's identity, the members' addresses, and changes of the membership."""
+"""Cluster membership: this node's identity, the members' addresses, and the adding and removing of members."""

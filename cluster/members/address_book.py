@@ -1,4 +1,4 @@
-"""The members' addresses as a node stores them for its next start."""
+"""The address book: a file in which a node saves the members' addresses, so that it can find them after a restart."""
 
 import json
 import zlib
@@ -18,7 +18,7 @@ BOOK = "members.json"
 
 @dataclass(frozen=True, slots=True)
 class MemberAddresses:
-    """A node and its four addresses, each as `host:port`; empty is one that is not known."""
+    """A member's id and its four addresses, each as `host:port`. An unknown address is an empty string."""
 
     id: str
     api: str
@@ -27,50 +27,54 @@ class MemberAddresses:
     peer: str
 
     def addresses(self) -> frozenset[str]:
-        """The known addresses, with localhost written as 127.0.0.1."""
-        every = (self.api, self.http, self.raft, self.peer)
-        return frozenset(each.replace("localhost:", "127.0.0.1:") for each in every if each)
+        """Return the member's non-empty addresses, with `localhost` normalised to 127.0.0.1."""
+        all_addresses = (self.api, self.http, self.raft, self.peer)
+        return frozenset(each.replace("localhost:", "127.0.0.1:") for each in all_addresses if each)
 
 
 @dataclass(frozen=True, slots=True)
 class SavedAddresses:
-    """The addresses of all members, as of one log index."""
+    """The addresses of all members, as they were at the log index `index`."""
 
     index: int
     places: tuple[MemberAddresses, ...]
 
 
 class AddressBook:
-    """`members.json` in the data folder, by which a restarted node finds members that its configuration lacks.
+    """Reads and writes `members.json` in the data folder, which stores the members' last known addresses.
 
-    A damaged file is refused. Calls block for milliseconds, so a serving node makes them off the loop.
+    A restarted node uses the file to find members that are not in its configuration. A damaged file is an error. The
+    methods block for some milliseconds, so a running node calls them on a thread.
     """
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / BOOK
 
     def load(self) -> SavedAddresses | None:
-        """What was stored last, or None. Raises `IdentityError` for what this version did not write."""
+        """Return the saved addresses, or None if there is no file.
+
+        Raise `IdentityError` if the file is unreadable, damaged, or in another format.
+        """
         try:
             with self._path.open("rb") as stream:
                 content = json.loads(stream.read(BOOK_BYTES_MAX))
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
-            raise self._damaged(str(error)) from error
+            raise self._damaged_file_error(str(error)) from error
         if not isinstance(content, dict) or content.get("format") != BOOK_FORMAT:
-            raise self._damaged(f"it is not of format {BOOK_FORMAT}")
+            raise self._damaged_file_error(f"it is not of format {BOOK_FORMAT}")
         index = content.get("index")
         rows = content.get("members")
         if content.get("crc32") != _checksum(index, rows):
-            raise self._damaged("its checksum is wrong")
+            raise self._damaged_file_error("its checksum is wrong")
         try:
             return msgspec.convert({"index": index, "places": rows}, SavedAddresses)
         except msgspec.ValidationError as error:
-            raise self._damaged(f"its fields are not those of members ({error})") from error
+            raise self._damaged_file_error(f"its fields are not those of members ({error})") from error
 
     def store(self, saved: SavedAddresses) -> None:
-        """Replace the stored addresses. Raises `DiskFailed`."""
+        """Replace the saved addresses atomically. Raise `DiskFailed` if the file cannot be written."""
         rows = [asdict(member) for member in saved.places]
         content = {"format": BOOK_FORMAT, "index": saved.index, "members": rows, "crc32": _checksum(saved.index, rows)}
         try:
@@ -78,7 +82,7 @@ class AddressBook:
         except OSError as error:
             raise DiskFailed(self._path, "writing", error) from error
 
-    def _damaged(self, reason: str) -> IdentityError:
+    def _damaged_file_error(self, reason: str) -> IdentityError:
         return IdentityError(
             f"{self._path} is damaged: {reason}. It holds only the members' addresses: remove it, check that"
             " cluster.members names them, and start the node again"

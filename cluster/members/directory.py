@@ -1,14 +1,15 @@
-"""The members' addresses, as membership changes.
+"""Keeps track of the members' addresses as the membership changes.
 
-`MemberDirectory` follows the member records and notifies the connections. It keeps the `AddressBook` for the
-next start. `MemberFinder` looks for members that have moved.
+`MemberDirectory` follows the member records in the replicated state, and notifies the connections of changes. It also
+saves the addresses in the `AddressBook` for the next start. `MemberFinder` searches for members whose addresses have
+changed.
 
 Invariants:
-- Until this node has caught up with a leader, it drops no member that the address book or the configuration
-  names. Replayed records may be outdated, and a dropped leader could never send newer ones.
-- After that, only the records and this node itself count. While no leader is known, addresses from peers (`hear`) are
-  used too, with the lowest priority. They are forgotten once the records name the leader.
-- Nothing here makes a node a member or a voter.
+- Until this node has caught up with a leader, it keeps every member that is in the address book or the configuration.
+  Replayed records may be outdated, and if this node disconnected from the leader it would never receive newer ones.
+- After that, only the member records and this node itself are used. While no leader is known, addresses that peers
+  report (`hear`) are used too, with the lowest priority. They are dropped once the records include the leader.
+- Nothing in this module makes a node a member or a voter.
 """
 
 import asyncio
@@ -35,8 +36,8 @@ from garbagetruck.cluster.replication.peers.wire import WireAddresses
 
 # -- The directory -----------------------------------------------------------------------------------------------------
 
-HEARD_MAX = 32
-"""How many members named by peers are kept. The rest are dropped."""
+REPORTED_MEMBERS_MAX = 32
+"""The most members whose addresses are remembered from peers' reports. Any further ones are dropped."""
 
 AddressListener = Callable[[Sequence[MemberAddresses]], None]
 
@@ -44,10 +45,10 @@ _log = structlog.get_logger(__name__)
 
 
 def merged(*lists: Iterable[MemberAddresses]) -> tuple[MemberAddresses, ...]:
-    """Merge the lists, sorted by id. Of two entries that share an id or an address, the earlier wins."""
+    """Merge lists of members into one, sorted by id. If two entries share an id or an address, the earlier one wins."""
     found: dict[str, MemberAddresses] = {}
     taken: set[str] = set()
-    for member in (each for places in lists for each in places):
+    for member in itertools.chain.from_iterable(lists):
         if member.id not in found and not taken & member.addresses():
             found[member.id] = member
             taken |= member.addresses()
@@ -55,9 +56,10 @@ def merged(*lists: Iterable[MemberAddresses]) -> tuple[MemberAddresses, ...]:
 
 
 class MemberDirectory(ApplyListener):
-    """The current addresses of all members. Runs on the node's main loop, with `run` as a task.
+    """Maintains the current addresses of all members. It runs on the node's main loop, with `run` as a background task.
 
-    `configured` lists the configuration's members, including this node. `saved` is the address book at the start.
+    `configured` lists the members in the configuration, including this node. `saved` is the content of the address book
+    when the node started.
     """
 
     def __init__(
@@ -80,45 +82,50 @@ class MemberDirectory(ApplyListener):
         self._run_blocking = run_blocking
         self._caught_up = False
         self._records: tuple[MemberRecord, ...] = ()
-        self._heard: tuple[MemberAddresses, ...] = ()
-        """Members that peers named, at most `HEARD_MAX`."""
+        self._reported_by_peers: tuple[MemberAddresses, ...] = ()
+        """The members' addresses that peers have reported, for at most `REPORTED_MEMBERS_MAX` members."""
         self._leader_known = False
         self.elsewhere: frozenset[str] = frozenset()
-        """Members that are currently tried at their configured addresses."""
+        """The ids of the members that are currently dialled at their configured addresses instead of the known ones."""
         self._listeners: list[AddressListener] = []
         self.disks: Mapping[str, str] = {}
-        """Each member's recorded disk id."""
-        self._stores = asyncio.Event()
+        """The recorded disk id of each member, by node id."""
+        self._needs_saving = asyncio.Event()
         self.stored = asyncio.Event()
-        """Set while the address book on disk is up to date."""
+        """An event that is set while the address book on disk is up to date."""
         self.stored.set()
         self.places = merged((self._own,), self._saved.places, configured)
-        """All nodes to connect to, and this node."""
+        """The addresses of this node, and of all nodes that it should connect to."""
         self.api_addresses = {each.id: each.api for each in self.places}
-        """Updated in place, so that other parts may keep it."""
+        """The API address of each member, by node id. It is updated in place, so others may keep a reference to it."""
 
     def listen(self, listener: AddressListener) -> None:
-        """Add a listener for changes of `places` or `disks`, before the log starts."""
+        """Add a callback that is called when the members' addresses or disk ids change. Call this before the log
+        starts.
+        """
         self._listeners.append(listener)
 
     def caught_up(self) -> None:
-        """Trust only the records from now on: the machine has caught up with a leader since this node started."""
+        """Record that this node has caught up with a leader, so that only the member records are trusted from now
+        on.
+        """
         self._caught_up = True
         self._records = ()
-        self._heard = ()
+        self._reported_by_peers = ()
         self.on_progress()
 
     def hear(self, places: Sequence[MemberAddresses]) -> None:
-        """Take a peer's list of members. It is ignored while a leader is known."""
-        heard = merged(places, self._heard)[:HEARD_MAX]
-        if not self._leader_known and heard != self._heard:
-            self._heard = heard
-            self._refresh()
+        """Add the members' addresses that a peer has reported. They are ignored while a leader is known."""
+        reported = merged(places, self._reported_by_peers)[:REPORTED_MEMBERS_MAX]
+        if not self._leader_known and reported != self._reported_by_peers:
+            self._reported_by_peers = reported
+            self._refresh_addresses()
 
     def look_elsewhere(self, missing: AbstractSet[str]) -> None:
-        """Until the next call, try `missing` at their configured addresses, and all others at their known ones.
+        """Dial the members in `missing` at their configured addresses, and all others at their known addresses.
 
-        If all addresses changed at once, as when machines were moved, only the configuration has the new ones.
+        This lasts until the next call. If all addresses changed at the same time, for example because the machines were
+        moved, only the configuration has the new ones.
         """
         known = {each.id: (each.raft, each.peer) for each in self.places}
         elsewhere = frozenset(
@@ -128,10 +135,12 @@ class MemberDirectory(ApplyListener):
         )
         if elsewhere != self.elsewhere:
             self.elsewhere = elsewhere
-            self._notify()
+            self._notify_listeners()
 
     def differences(self) -> Iterator[str]:
-        """Where the configuration differs from the address book, which takes precedence."""
+        """Yield a warning for each difference between `cluster.members` and the address book, which takes
+        precedence.
+        """
         known = {member.id: member for member in self._saved.places}
         named = {member.id: member for member in self._configured}
         if not known:
@@ -145,12 +154,12 @@ class MemberDirectory(ApplyListener):
                 yield f"cluster.members has other addresses of {node_id} than the cluster; the cluster's are used while it answers there"
 
     async def run(self) -> None:
-        """Keep the address book, for ever. Raises `DiskFailed`."""
+        """Write the address book to disk whenever it changes, until cancelled. Raise `DiskFailed` if a write fails."""
         while True:
-            await self._stores.wait()
-            self._stores.clear()
+            await self._needs_saving.wait()
+            self._needs_saving.clear()
             await self._run_blocking(functools.partial(self._book.store, self._saved))
-            if not self._stores.is_set():
+            if not self._needs_saving.is_set():
                 self.stored.set()
 
     # -- ApplyListener -------------------------------------------------------------------------------------------------
@@ -161,11 +170,11 @@ class MemberDirectory(ApplyListener):
 
     @override
     def on_status(self, status: LogStatus) -> None:
-        """Forget the peers' lists once the records name the leader."""
+        """Drop the addresses that peers have reported, once the up-to-date member records include the leader."""
         self._leader_known = status.leader is not None
-        if self._heard and self._caught_up and any(each.id == status.leader for each in self._records):
-            self._heard = ()
-            self._refresh()
+        if self._reported_by_peers and self._caught_up and any(each.id == status.leader for each in self._records):
+            self._reported_by_peers = ()
+            self._refresh_addresses()
 
     @override
     def on_progress(self) -> None:
@@ -173,44 +182,49 @@ class MemberDirectory(ApplyListener):
         if not records or records == self._records:
             return
         self._records = records
-        self._refresh()
+        self._refresh_addresses()
 
-    def _refresh(self) -> None:
+    def _refresh_addresses(self) -> None:
+        """Recompute the members' addresses from all sources, and notify the listeners if anything has changed."""
         records = self._records
         disks = {each.id: each.disk_id for each in records if each.disk_id}
-        recorded = self._recorded(records)
+        recorded = self._addresses_from_records(records)
         if self._caught_up and records:
             own = next((each for each in recorded if each.id == self._own.id), self._own)
             places = merged((own,), recorded)
             if places != self._saved.places:
                 self._saved = SavedAddresses(self._applied_index(), places)
                 self.stored.clear()
-                self._stores.set()
-            places = merged(places, self._heard)
+                self._needs_saving.set()
+            places = merged(places, self._reported_by_peers)
         elif self._applied_index() >= self._saved.index:
-            places = merged((self._own,), recorded, self._saved.places, self._configured, self._heard)
+            places = merged((self._own,), recorded, self._saved.places, self._configured, self._reported_by_peers)
         else:
-            places = merged((self._own,), self._saved.places, recorded, self._configured, self._heard)
+            places = merged((self._own,), self._saved.places, recorded, self._configured, self._reported_by_peers)
         if (places, disks) != (self.places, self.disks):
             self.places = places
             self.disks = disks
             self.api_addresses.clear()
             self.api_addresses.update((each.id, each.api) for each in places)
-            self._notify()
+            self._notify_listeners()
 
-    def _notify(self) -> None:
+    def _notify_listeners(self) -> None:
         configured = {each.id: each for each in self._configured if each.id in self.elsewhere}
-        places = [
-            replace(each, raft=configured[each.id].raft, peer=configured[each.id].peer)
-            if each.id in configured
-            else each
-            for each in self.places
-        ]
+        places = []
+        for member in self.places:
+            if member.id in configured:
+                alternative = configured[member.id]
+                places.append(replace(member, raft=alternative.raft, peer=alternative.peer))
+            else:
+                places.append(member)
         for listener in self._listeners:
             listener(places)
 
-    def _recorded(self, records: Sequence[MemberRecord]) -> list[MemberAddresses]:
-        """A record may lack `peer`. The address book or the configuration then supplies it."""
+    def _addresses_from_records(self, records: Sequence[MemberRecord]) -> list[MemberAddresses]:
+        """Return the addresses in the member records.
+
+        If a record has no `peer` address, it is taken from the address book or the configuration.
+        """
         peers = {each.id: each.peer for each in (*self._configured, *self._saved.places)}
         return [
             MemberAddresses(each.id, each.api, each.http, each.raft, each.peer or peers.get(each.id, ""))
@@ -225,9 +239,10 @@ def members_at(
     routes: Mapping[str, object],
     disks: Mapping[str, str],
 ) -> list[RaftMember]:
-    """All members with their disk and their address for one kind of connection. `routes` override records.
+    """Return the members to connect to, each with its disk id and the address that `address_of` selects.
 
-    A member without an address is left out. So is one with an invalid address, which is logged.
+    The list begins with `own`. An address in `routes` overrides the recorded one. Members without an address are left
+    out. Members with an invalid address are also left out, and an error is logged.
     """
     found = [own]
     for member in places:
@@ -244,20 +259,24 @@ def members_at(
 # -- Finding members that have moved -----------------------------------------------------------------------------------
 
 ASK_EVERY_S = 1.0
+"""The interval between two rounds of `MemberFinder`."""
 ANSWER_S_MAX = 1.0
 ELSEWHERE_ONE_IN = 4
-"""Once in this many rounds, missing members are tried at their configured addresses."""
+"""Disconnected members are dialled at their configured addresses in one out of this many polling rounds."""
 
 
 COPY_CHECK_ONE_IN = 3
-"""Once in this many rounds, peers are asked even with a leader, to detect a copied folder (`PeerRuns`)."""
+"""While a leader is known, peers are still polled in one out of this many rounds, to detect a copied data folder.
+
+See `PeerRuns`.
+"""
 
 
 @dataclass(kw_only=True, eq=False)
 class MemberFinder:
-    """Asks the `connected` peers for addresses while no leader is known. Runs on the node's main loop.
+    """Polls the connected peers for the members' addresses while no leader is known. It runs on the node's main loop.
 
-    A node that was down while members changed has an outdated address book.
+    This is needed because a node that was down during a membership change has an outdated address book.
     """
 
     status: Callable[[], LogStatus]
@@ -266,7 +285,7 @@ class MemberFinder:
     directory: MemberDirectory
 
     async def run(self) -> None:
-        """Run until cancelled. Raises `CopyServed`."""
+        """Poll until cancelled. Raise `CopyServed` if a peer sees another process with a copy of this node's folder."""
         for number in itertools.count(1):
             await asyncio.sleep(ASK_EVERY_S)
             self.look(elsewhere=number % ELSEWHERE_ONE_IN == 0)
@@ -274,18 +293,23 @@ class MemberFinder:
                 await self.ask()
 
     def look(self, *, elsewhere: bool) -> None:
-        """Choose the configured or the known address for each member that is not connected.
+        """Choose which address to dial for each disconnected member: the configured one if `elsewhere`, else the known
+        one.
 
-        A member found at its configured address keeps it while connected. Its known address may be unusable, and
-        switching would end the connection.
+        A member that was reached at its configured address keeps that address while it is connected. Switching back
+        would close the connection, and the known address may not work.
         """
         connected = self.status().connected & {*self.connected()}
         found = self.directory.elsewhere & connected
         missing = {each.id for each in self.directory.places} - connected
-        self.directory.look_elsewhere(found | missing if elsewhere else found)
+        at_configured_address = (found | missing) if elsewhere else found
+        self.directory.look_elsewhere(at_configured_address)
 
     async def ask(self) -> None:
-        """Ask each connected peer once, and skip those that time out. Raises `CopyServed`."""
+        """Request the members' addresses from each connected peer, and skip peers that do not respond in time.
+
+        Raise `CopyServed` if a peer sees another process with a copy of this node's data folder.
+        """
         for node_id in sorted(self.connected()):
             try:
                 async with asyncio.timeout(ANSWER_S_MAX):
@@ -298,5 +322,5 @@ class MemberFinder:
 
 
 def known_places(places: Iterable[MemberAddresses]) -> tuple[WireAddresses, ...]:
-    """The addresses in their wire format."""
+    """Convert the members' addresses to the tuples that are sent to peers."""
     return tuple((each.id, each.api, each.http, each.raft, each.peer) for each in places)

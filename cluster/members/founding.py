@@ -1,8 +1,8 @@
-"""The settings that a new cluster begins with. They follow `CreateCluster` in the first leader's first batch.
+"""The initial settings of a new cluster, which the first leader proposes in its first batch, after `CreateCluster`.
 
-Invariant: they never change a cluster that is in use. A leader that has not replayed its log yet proposes the founding
-again, so the machine must refuse the repetition. It does, because the operation is for the first revision of its
-namespace, and dates from cluster time 0.
+Invariant: these operations never change a cluster that is already in use. A leader that has not replayed its log yet
+proposes them again, so the state machine must refuse the repetition. It does so because the operation applies only to
+the first revision of its namespace, and is dated at cluster time 0.
 """
 
 from garbagetruck.cluster.config.settings import ClusterSection
@@ -12,9 +12,13 @@ from garbagetruck.cluster.machine.operations import SetNamespace
 
 
 def first_settings(cluster: ClusterSection) -> tuple[SetNamespace, ...]:
+    """Return the operations that apply `cluster.initial_grace_min` to the default namespace, if it is not the
+    default.
+    """
     if cluster.initial_grace_ms_min == DEFAULT_CLEANUP.grace_ms_min:
         return ()
-    # The machine gives the default of new clusters only to a namespace that nobody has changed.
+    # The state machine applies its defaults for new clusters only to a namespace that was never changed. This
+    # operation changes the namespace, so it has to set the default `attempts_max` itself.
     cleanup = CleanupSettings(grace_ms_min=cluster.initial_grace_ms_min, attempts_max=DEFAULT_CLEANUP.attempts_max)
     operation = SetNamespace(
         entered_ms=0,

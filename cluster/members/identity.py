@@ -1,15 +1,15 @@
-"""A node's data folder, and the identity that is written there at bootstrap or join.
+"""A node's data folder, and the identity file that is written there when the node bootstraps or joins a cluster.
 
-Every later start reads the identity. It refuses a folder that belongs to another cluster or node, is in use, is empty,
-has lost its journal, or belongs to a removed node.
+Every later start reads the identity. The node refuses to start on a folder that belongs to another cluster or node, is
+in use, is empty, has lost its journal, or belongs to a removed node.
 
 Invariants:
-- An identity is created only on request, in a folder without one. Otherwise a node with a wiped disk would vote twice
-  in a term, and a majority of such nodes would write a new history under the old name.
-- `node.json` is complete or absent after any crash or power loss.
-- One process uses the folder at a time. The lock is held until `unlock`, or until the process ends.
+- An identity is created only on explicit request, and only in a folder that has none. Otherwise a node with a wiped
+  disk could vote twice in one term, and a majority of such nodes would start a new history under the old cluster id.
+- After any crash or power loss, `node.json` is either complete or absent.
+- Only one process uses the folder at a time. The lock is held until `unlock` is called or the process ends.
 
-Must not know: what the journal holds.
+This module must not depend on the journal's contents.
 """
 
 import json
@@ -25,10 +25,11 @@ from garbagetruck.cluster.raft.journal.writer import SUFFIX
 from garbagetruck.cluster.raft.storage import JOURNAL
 
 IDENTITY_FORMAT = 2
-"""The newest format. Format 1 is written unless the node has joined or was removed."""
+"""The newest format of `node.json`. Format 1 is still written, unless the node joined its cluster or was removed."""
 IDENTITY_BYTES_MAX = 65_536
 FIRST_INCARNATION = 1
 SINCE_FORMAT_2 = ("joined", "removed")
+"""The fields of `node.json` that format 1 does not have."""
 
 _IDENTITY = "node.json"
 _UNFINISHED = _IDENTITY + UNFINISHED
@@ -36,53 +37,58 @@ _LOCK = "lock"
 _RAFT = "raft"
 _OPEN_API = "api-was-open"
 LOST_AND_FOUND = "lost+found"
-"""Exists at the top of every ext file system, and so in a data folder that has its own volume."""
+"""The folder at the top of every ext file system. A data folder on its own volume contains it even when unused."""
 
 
 class IdentityError(Exception):
-    """This folder cannot be served by this node; the message says why, and what to do. Nothing was changed."""
+    """This node cannot use the data folder. The message explains why, and what to do. Nothing was changed."""
 
 
 class FolderServedError(IdentityError):
-    """Another process has locked the folder."""
+    """Another process has locked the data folder."""
 
 
 class NodeRemovedError(IdentityError):
-    """The folder's node is no longer a member."""
+    """The data folder belongs to a node that has been removed from the cluster."""
 
 
 class FolderTakenError(IdentityError):
-    """The folder must be empty, and is not."""
+    """A new data folder was to be created, but the given folder is not empty."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeIdentity:
-    """What `node.json` holds."""
+    """The identity of a node and its data folder, as stored in `node.json`."""
 
     cluster_id: str
     node_id: str
     disk_id: str
-    """Drawn at random for this folder. Peers and the member record refuse any other."""
+    """The random id of this data folder. Once it is on record, the cluster refuses this node with any other disk id."""
     incarnation: int
-    """The cluster's incarnation. A restore begins the next."""
+    """The cluster's incarnation number, which starts at 1 and increases with each restore from a backup."""
     has_journal: bool
-    """Whether a journal was begun here: from then on, a folder without one has lost it."""
+    """True once a Raft journal has been created in this folder. A missing journal then means that data was lost."""
     joined: bool = False
-    """Whether the node joined an existing cluster. It then founds none, and votes only once promoted."""
+    """True if the node joined an existing cluster.
+
+    Such a node never creates a cluster, and votes only once promoted.
+    """
     removed: bool = False
-    """Whether the node was removed. The folder is then never served again."""
+    """True if the node has been removed from the cluster. No node can start on this folder again."""
 
 
 class DataFolder:
-    """One node's folder on disk. Blocking calls of a few milliseconds, meant for before the node serves.
+    """A node's data folder on disk.
+
+    The methods block for a few milliseconds, and are meant to be called before the node serves.
 
     ::
 
         DATA_DIR/
-          node.json      the identity
-          lock           held while a process serves this folder; holds its pid, for people
-          api-was-open   exists once the API has listened beyond loopback
-          raft/          the replicated log's own files
+          node.json      the node's identity
+          lock           locked while a process uses this folder; contains its pid, for information only
+          api-was-open   exists once the API has listened on an address other than loopback
+          raft/          the files of the Raft log
     """
 
     def __init__(self, path: Path) -> None:
@@ -101,10 +107,11 @@ class DataFolder:
     ) -> NodeIdentity:
         """Lock the folder, and return this node's identity.
 
-        With `bootstrap_disk_id`, create the identity; the folder must have none. With `join_disk_id`, create one for
-        `join_incarnation` if there is none. Raises `IdentityError`, and then holds no lock.
+        If `bootstrap_disk_id` is given, create a new identity; the folder must not have one yet. If `join_disk_id` is
+        given and the folder is empty, create an identity for `join_incarnation`. Raise `IdentityError`, and release the
+        lock, if the folder cannot be used.
         """
-        vacant = bootstrap_disk_id is None and self._is_vacant()
+        vacant = bootstrap_disk_id is None and self._is_unused()
         if vacant and join_disk_id is None:
             raise IdentityError(
                 f"{self.path} holds no node: nothing was ever served from it. To begin a new cluster, start each of its members once"
@@ -112,12 +119,14 @@ class DataFolder:
                 " or another one is mounted here: bring the folder back; do not bootstrap it. Where a majority of the cluster's disks is"
                 " gone for good, see `garbagetruck snapshot restore` (docs/operations/disaster-recovery.md)"
             )
-        self._lock()
+        self._lock_exclusive()
         try:
             if bootstrap_disk_id is not None:
                 return self._bootstrap(cluster_id, node_id, bootstrap_disk_id)
             if vacant and join_disk_id is not None:
-                return self._make(cluster_id, node_id, join_disk_id, joined=True, incarnation=join_incarnation)
+                return self._create_identity(
+                    cluster_id, node_id, join_disk_id, joined=True, incarnation=join_incarnation
+                )
             return self.find(cluster_id, node_id, join_incarnation)
         except BaseException:
             self.unlock()
@@ -128,64 +137,75 @@ class DataFolder:
         return (self.path / _IDENTITY).exists()
 
     def look(self) -> NodeIdentity:
-        """Read the identity of a folder that is not being served. Changes nothing.
+        """Take a shared lock on the folder of a stopped node, and return its identity. This changes nothing on disk.
 
-        Keeps it from being served until `unlock`, if it was ever served. Raises `IdentityError`.
+        No node can start on the folder until `unlock` is called, unless the folder was never used and so has no lock
+        file. Raise `IdentityError` if the folder is in use or unreadable.
         """
-        self._lock_to_read()
+        self._lock_shared()
         try:
-            return self._read()
+            return self._read_identity()
         except BaseException:
             self.unlock()
             raise
 
     def found(self, identity: NodeIdentity, fill: Callable[[Path], None]) -> None:
-        """Create the folder of `identity` in an empty or absent one. `fill` must write the Raft files durably.
+        """Create a data folder for `identity`, at a path that is empty or does not exist yet.
 
-        The identity is written last. An incomplete folder cannot be used and has to be deleted. Raises `IdentityError`,
-        and what `fill` raises.
+        `fill` is called with the Raft folder, and must write the Raft files durably. The identity is written last, so
+        an incomplete folder cannot be used and has to be deleted. Raise `IdentityError` if the folder is not empty or
+        not writable. Exceptions from `fill` propagate.
         """
-        if not self._is_vacant():
+        if not self._is_unused():
             raise FolderTakenError(
                 f"{self.path} is not empty, and nothing is ever written over; name an empty folder. What was left by a"
                 f" restore that was interrupted has no {_IDENTITY}, and can be deleted"
             )
-        self._lock()
+        self._lock_exclusive()
         try:
             self.raft.mkdir(mode=0o700, exist_ok=True)
             fill(self.raft)
             sync_folder(self.path)
-            self._write(identity)
+            self._write_identity(identity)
         finally:
             self.unlock()
 
     def has_lost_journal(self, identity: NodeIdentity) -> bool:
-        """Whether a journal was begun here and is gone."""
+        """Return True if this folder once had a Raft journal, but the journal's files are missing."""
         return identity.has_journal and not any((self.raft / JOURNAL).glob(f"*{SUFFIX}"))
 
     def note_journal(self, identity: NodeIdentity) -> NodeIdentity:
-        """Remember that the journal was begun, so that its absence is noticed from now on."""
+        """Record in `node.json` that the journal exists, so that its loss can be detected.
+
+        Return the updated identity.
+        """
         if identity.has_journal:
             return identity
         noted = replace(identity, has_journal=True)
-        self._write(noted)
+        self._write_identity(noted)
         return noted
 
     def note_removal(self, identity: NodeIdentity) -> None:
-        """Record this node's removal, so that the folder is never served again."""
-        self._write(replace(identity, has_journal=True, removed=True))
+        """Record in `node.json` that this node was removed from the cluster, so that it cannot start on this folder
+        again.
+        """
+        self._write_identity(replace(identity, has_journal=True, removed=True))
 
     def note_reach(self, *, loopback_only: bool) -> None:
-        """Remember that other machines could reach the API. Raises `IdentityError` if they no longer could."""
+        """Record that the API is reachable from other machines, unless it listens on loopback only.
+
+        Raise `IdentityError` if the API was reachable before, but would now listen on loopback only.
+        """
         self.check_reach(loopback_only=loopback_only)
         mark = self.path / _OPEN_API
         if not loopback_only and not mark.exists():
-            self._replace(mark, "")
+            self._replace_file_durably(mark, "")
 
     def check_reach(self, *, loopback_only: bool) -> None:
-        """Raise `IdentityError` if other machines could reach the API before, and no longer could.
+        """Raise `IdentityError` if the API was reachable from other machines before, but would now be loopback-only.
 
-        Such a node would be ready, so a rollout would close all nodes, and every remote holder's lease would run out.
+        Such a node would still report itself as ready. A rolling update would then make every node unreachable, and the
+        leases of all remote holders would expire.
         """
         mark = self.path / _OPEN_API
         if loopback_only and mark.exists():
@@ -196,7 +216,7 @@ class DataFolder:
             )
 
     def unlock(self) -> None:
-        """Let another process have the folder. Idempotent."""
+        """Release the lock on the folder. This is idempotent."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
@@ -207,8 +227,8 @@ class DataFolder:
     def __exit__(self, *_: object) -> None:
         self.unlock()
 
-    def _is_vacant(self) -> bool:
-        """Whether nothing that matters is here: an interrupted bootstrap leaves a vacant folder behind."""
+    def _is_unused(self) -> bool:
+        """Return True if the folder is missing, empty, or contains only the leftovers of an interrupted bootstrap."""
         try:
             names = {entry.name for entry in self.path.iterdir()}
             if names - {_LOCK, _UNFINISHED, _RAFT, LOST_AND_FOUND}:
@@ -219,7 +239,7 @@ class DataFolder:
         except OSError as error:
             raise IdentityError(f"{self.path} cannot be read: {error.strerror}; check its path and owner") from error
 
-    def _lock(self) -> None:
+    def _lock_exclusive(self) -> None:
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             fd = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -230,8 +250,11 @@ class DataFolder:
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         self._lock_fd = fd
 
-    def _lock_to_read(self) -> None:
-        """Take a shared lock. A folder without a lock file was never served, and needs none."""
+    def _lock_shared(self) -> None:
+        """Take a shared lock on the folder.
+
+        If there is no lock file, no node has ever run here, and no lock is taken.
+        """
         try:
             fd = os.open(self.path / _LOCK, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -243,16 +266,18 @@ class DataFolder:
 
     def _bootstrap(self, cluster_id: str, node_id: str, disk_id: str) -> NodeIdentity:
         if self.has_identity:
-            found = self._read()
+            found = self._read_identity()
             raise IdentityError(
                 f"{self.path} already belongs to node {found.node_id} of cluster {found.cluster_id};"
                 " start it without --bootstrap"
             )
-        if not self._is_vacant():
+        if not self._is_unused():
             raise IdentityError(f"{self.path} is not empty; --bootstrap needs an empty folder")
-        return self._make(cluster_id, node_id, disk_id, joined=False, incarnation=FIRST_INCARNATION)
+        return self._create_identity(cluster_id, node_id, disk_id, joined=False, incarnation=FIRST_INCARNATION)
 
-    def _make(self, cluster_id: str, node_id: str, disk_id: str, *, joined: bool, incarnation: int) -> NodeIdentity:
+    def _create_identity(
+        self, cluster_id: str, node_id: str, disk_id: str, *, joined: bool, incarnation: int
+    ) -> NodeIdentity:
         self.raft.mkdir(mode=0o700, exist_ok=True)
         identity = NodeIdentity(
             cluster_id=cluster_id,
@@ -262,12 +287,15 @@ class DataFolder:
             has_journal=False,
             joined=joined,
         )
-        self._write(identity)
+        self._write_identity(identity)
         return identity
 
     def find(self, cluster_id: str, node_id: str, join_incarnation: int) -> NodeIdentity:
-        """Read the identity without the lock. Raises `IdentityError` unless that node could serve this folder."""
-        found = self._read()
+        """Read the identity without locking the folder.
+
+        Raise `IdentityError` if the given node could not start on it.
+        """
+        found = self._read_identity()
         if found.cluster_id != cluster_id:
             raise IdentityError(
                 f"{self.path} belongs to cluster {found.cluster_id}, and cluster.id is {cluster_id}; name the right folder in node.data_dir"
@@ -285,7 +313,7 @@ class DataFolder:
             raise IdentityError(
                 f"{self.path} is of incarnation {found.incarnation}, below cluster.incarnation: --join that with an empty folder"
             )
-        # The replica would start a new journal, and only the segments record votes.
+        # Raft would silently start a new journal. Votes are stored only in the journal, so the node could vote twice.
         if self.has_lost_journal(found):
             raise IdentityError(
                 f"the journal of node {node_id} is gone from {self.raft}, and with it what this node has promised and"
@@ -293,7 +321,7 @@ class DataFolder:
             )
         return found
 
-    def _read(self) -> NodeIdentity:
+    def _read_identity(self) -> NodeIdentity:
         path = self.path / _IDENTITY
         try:
             with path.open("rb") as stream:
@@ -305,17 +333,19 @@ class DataFolder:
             ) from error
         except (OSError, ValueError) as error:
             raise IdentityError(f"{path} cannot be read ({error}); bring it back from a copy") from error
-        return _decode(content, path)
+        return _decode_identity(content, path)
 
-    def _write(self, identity: NodeIdentity) -> None:
+    def _write_identity(self, identity: NodeIdentity) -> None:
         fields = asdict(identity)
         file_format = IDENTITY_FORMAT if identity.joined or identity.removed else 1
         if file_format == 1:
             for name in SINCE_FORMAT_2:
                 del fields[name]
-        self._replace(self.path / _IDENTITY, json.dumps({"format": file_format, **fields}, indent=1) + "\n")
+        self._replace_file_durably(
+            self.path / _IDENTITY, json.dumps({"format": file_format, **fields}, indent=1) + "\n"
+        )
 
-    def _replace(self, file: Path, content: str) -> None:
+    def _replace_file_durably(self, file: Path, content: str) -> None:
         try:
             replace_file(file, content)
             sync_folder(self.path.parent)
@@ -323,8 +353,11 @@ class DataFolder:
             raise IdentityError(f"{self.path} cannot be written: {error.strerror}; check its space") from error
 
 
-def _decode(content: Any, path: Path) -> NodeIdentity:
-    """Decode `node.json`, and refuse unknown formats and fields."""
+def _decode_identity(content: Any, path: Path) -> NodeIdentity:
+    """Convert the parsed content of `node.json` to an identity.
+
+    Raise `IdentityError` for an unknown format or field.
+    """
     if not isinstance(content, dict):
         raise IdentityError(f"{path} is damaged: it holds no object; bring it back from a copy")
     file_format = content.pop("format", None)
@@ -337,13 +370,14 @@ def _decode(content: Any, path: Path) -> NodeIdentity:
     if file_format == 1:
         for name in SINCE_FORMAT_2:
             del types[name]
-    if set(content) != set(types) or any(type(content[name]) is not kind for name, kind in types.items()):
+    has_expected_fields = set(content) == set(types)
+    if not has_expected_fields or any(type(content[name]) is not kind for name, kind in types.items()):
         raise IdentityError(f"{path} is damaged: its fields are not those of an identity; bring it back from a copy")
     return NodeIdentity(**content)
 
 
 def _flock(fd: int, kind: int, folder: Path) -> None:
-    """Lock the open file, or close it and raise."""
+    """Lock the open file without waiting. If that fails, close the file and raise `FolderServedError`."""
     try:
         fcntl.flock(fd, kind | fcntl.LOCK_NB)
     except OSError as error:

@@ -1,12 +1,15 @@
-"""Changes Raft's voters to match the member records while this node leads, and checks new members' addresses.
+"""Adds and removes Raft voters to match the member records, and keeps this node's own member record up to date.
 
-One change runs at a time. A learner is promoted once it has a disk, is connected and has caught up. A leaving member
-loses its vote, after handing over leadership if it leads. `SettleMember` then completes the record.
+The leader's `MembershipDriver` makes one change at a time. It promotes a learner once that has registered its disk, is
+connected and has caught up. It removes the vote of a leaving member, which first hands over leadership if it is the
+leader. A `SettleMember` operation then records that the change is complete.
 
-Invariants: the next step follows from the records and Raft's configuration alone, so a new leader continues where the
-last one stopped. Every retry follows a pause. `waits` says why a change is stalled.
+Invariants:
+- The next step depends only on the member records and Raft's configuration, so a new leader continues where the
+  previous one stopped.
+- A failed step is retried only after a delay or a change. `waits` explains why a membership change is stalled.
 
-Must not know: how Raft changes its voters, or who asked for the change.
+This module must not depend on how Raft changes its voters, or on who requested the change.
 """
 
 import asyncio
@@ -42,12 +45,15 @@ from garbagetruck.cluster.replication.submit import NodeGateway
 
 PAUSE_S_MIN = 0.1
 PAUSE_S_MAX = 5.0
-"""The longest wait before a step that failed is tried again, while nothing changes."""
+"""The longest delay before a failed step of a membership change is retried."""
 TRANSFER_PAUSE_S_MAX = 60.0
-"""The same for handing leadership over, since each attempt stops the cluster for a moment."""
+"""The longest delay before a leaving leader retries its leadership transfer.
+
+It is long because each attempt briefly interrupts the cluster's writes.
+"""
 SETTLE_TIMEOUT_S = 5.0
 REMOVAL_APPLIED_S_MAX = 2.0
-"""How long the leader waits for a removed node to apply its removal."""
+"""How long the leader waits for a removed node to apply the log entry that removes it."""
 REMOVAL_POLL_S = 0.1
 
 _log = structlog.get_logger(__name__)
@@ -55,7 +61,10 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(kw_only=True, eq=False)
 class MembershipDriver(LeadershipObserver, ApplyListener):
-    """Runs on the node's main loop, only while this node leads. `on_fatal` ends the node when it dies of a bug."""
+    """Carries out pending membership changes while this node is the leader. It runs on the node's main loop.
+
+    `on_fatal` ends the node if the driver fails because of a bug.
+    """
 
     node_id: str
     log: ReplicatedLog
@@ -72,10 +81,13 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         self._woken = asyncio.Event()
         self._seen: tuple[object, ...] = ()
         self.waits = ""
-        """Why a membership change is stalled, as a sentence; empty if none is, or this node does not lead."""
+        """A message that explains why a membership change is stalled.
+
+        Empty if none is, or if this node does not lead.
+        """
 
     async def stop(self) -> None:
-        """End what runs. Idempotent."""
+        """Cancel the driver's background tasks, and wait for them to end. This is idempotent."""
         self.stopped_leading(0)
         await self._transfers.stop()
         await self._driving.wait()
@@ -84,7 +96,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
 
     @override
     def started_leading(self, epoch: int) -> None:
-        self._driving.start(self._drive(epoch), f"membership-{epoch}")
+        self._driving.start(self._run_membership_changes(epoch), f"membership-{epoch}")
 
     @override
     def stopped_leading(self, epoch: int) -> None:
@@ -107,16 +119,18 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
-    async def _drive(self, epoch: int) -> None:
+    async def _run_membership_changes(self, epoch: int) -> None:
+        """Advance the pending membership change step by step, retrying with backoff, until cancelled."""
         pauses = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         while True:
             self._woken.clear()
-            member = self._changing_member()
+            member = self._find_changing_member()
             if member is None:
                 self.waits = ""
                 await self._woken.wait()
-            elif reason := await self._advance(member, epoch):
-                self.waits = f"{member.id} {'leaves' if member.role is MemberRole.LEAVING else 'joins'}: {reason}"
+            elif reason := await self._advance_change(member, epoch):
+                change = "leaves" if member.role is MemberRole.LEAVING else "joins"
+                self.waits = f"{member.id} {change}: {reason}"
                 try:
                     async with asyncio.timeout(pauses.next_s()):
                         await self._woken.wait()
@@ -126,25 +140,28 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
                 self.waits = ""
             pauses.reset()
 
-    def _changing_member(self) -> MemberRecord | None:
-        """The member that is joining or leaving. The machine allows only one."""
+    def _find_changing_member(self) -> MemberRecord | None:
+        """Return the member that is joining or leaving, or None. The state machine allows only one at a time."""
         return next((each for each in self.machine.members() if each.role is not MemberRole.VOTER), None)
 
-    async def _advance(self, member: MemberRecord, epoch: int) -> str:
-        """Take the next step for `member`. Returns why it failed, or an empty string."""
-        votes = member.id in self.log.status.voters
+    async def _advance_change(self, member: MemberRecord, epoch: int) -> str:
+        """Take the next step in adding or removing `member`.
+
+        Return the reason if it failed, or else an empty string.
+        """
+        is_voter = member.id in self.log.status.voters
         try:
             if member.role is MemberRole.LEARNER:
-                if not votes:
-                    return await self._promote(member, epoch)
-                await self._seal(epoch)
-                return await self._complete_record(member)
-            if not votes:
-                await self._seal(epoch)
+                if not is_voter:
+                    return await self._promote_learner(member, epoch)
+                await self._finalize_voters(epoch)
+                return await self._record_change_completed(member)
+            if not is_voter:
+                await self._finalize_voters(epoch)
                 await self._await_removal_applied(member)
-                return await self._complete_record(member)
+                return await self._record_change_completed(member)
             if member.id == self.node_id:
-                return await self._hand_over()
+                return await self._step_down_for_removal()
             await self.log.change_voters(RemoveVoter(member.id), term=epoch)
         except ChangeRefused as error:
             return error.reason
@@ -152,7 +169,8 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
             return str(error)
         return ""
 
-    async def _promote(self, member: MemberRecord, epoch: int) -> str:
+    async def _promote_learner(self, member: MemberRecord, epoch: int) -> str:
+        """Make a learner a Raft voter. Return the reason if it cannot be promoted yet, or else an empty string."""
         if not member.disk_id or not member.version:
             return "no node has come under this name yet; unless it runs, start it with `garbagetruck serve --join`"
         level = self.machine.feature_level
@@ -165,41 +183,49 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         await self.log.change_voters(AddVoter(member.id, member.disk_id), term=epoch)
         return ""
 
-    async def _complete_record(self, member: MemberRecord) -> str:
-        operation = SettleMember(member.id, "voter" if member.role is MemberRole.LEARNER else "gone")
+    async def _record_change_completed(self, member: MemberRecord) -> str:
+        """Record in the state that `member` is now a voter, or is gone. Return the refusal's message, or an empty
+        string.
+        """
+        is_joining = member.role is MemberRole.LEARNER
+        operation = SettleMember(member.id, "voter" if is_joining else "gone")
         (outcome,) = await self.queue.submit((operation,), timeout_s=SETTLE_TIMEOUT_S)
         if isinstance(outcome, Refused):
             return outcome.message
         _log.info("member_settled", member=member.id, settled=operation.settled)
         return ""
 
-    async def _seal(self, epoch: int) -> None:
-        """Ensure that no restarted node counts votes by the previous configuration.
+    async def _finalize_voters(self, epoch: int) -> None:
+        """Make the current set of voters final, so that no restarted node counts votes by the previous configuration.
 
-        Once the record is complete, a removed member may exit, or an old voter may be lost. Every leader seals first,
-        because it cannot know how far its predecessor came or what other nodes have stored.
+        This must happen before the member record is completed, because a removed member may then exit, or an old voter
+        may be lost. Every leader repeats this step, because it cannot know how far its predecessor got, or what the
+        other nodes have stored.
         """
         await self.log.change_voters(SealVoters(), term=epoch)
 
     async def _await_removal_applied(self, member: MemberRecord) -> None:
-        """Wait briefly for a node to apply its removal, before it is disconnected."""
+        """Wait briefly until a removed member has applied its own removal, because it will be disconnected next."""
         index = self.log.status.commit_index
         try:
             async with asyncio.timeout(REMOVAL_APPLIED_S_MAX):
                 while True:
-                    heard = await self.peers.ask_status(member.id)
-                    if heard.applied_index >= index:
+                    status = await self.peers.ask_status(member.id)
+                    if status.applied_index >= index:
                         return
                     await asyncio.sleep(REMOVAL_POLL_S)
         except (PeerUnreachable, TimeoutError):
             return
 
-    async def _hand_over(self) -> str:
-        """Let another leader remove this node. It needs its own task: losing leadership cancels the driver's."""
-        await asyncio.shield(self._transfers.create(self._transfer(), "leaving-leader"))
+    async def _step_down_for_removal(self) -> str:
+        """Transfer leadership, so that the next leader can remove this node. Return the reason why removal still waits.
+
+        The transfer runs in a separate task, because losing leadership cancels the driver's task.
+        """
+        await asyncio.shield(self._transfers.create(self._transfer_leadership(), "leaving-leader"))
         return "it is the leader, and no other node has taken over"
 
-    async def _transfer(self) -> None:
+    async def _transfer_leadership(self) -> None:
         try:
             await asyncio.sleep(self._transfer_pauses.next_s())
             await self.leadership.transfer("")
@@ -207,13 +233,13 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         except TransferFailed as error:
             _log.warning("leader_cannot_leave", reason=str(error))
         except OperatingError:
-            self._transfer_pauses.reset()  # another node leads already
+            self._transfer_pauses.reset()  # another node is already the leader
 
 
 class SettingsMemberCheck(MemberCheck):
-    """Refuses addresses that no node would connect to: without TLS, nodes use only loopback.
+    """Validates a new member's addresses. Without TLS, nodes connect to each other only on loopback by default.
 
-    All nodes have the same settings for this, so any of them can decide.
+    All nodes have the same settings for this, so any node can do the check.
     """
 
     def __init__(self, settings: NodeSettings) -> None:
@@ -221,6 +247,7 @@ class SettingsMemberCheck(MemberCheck):
 
     @override
     def problem(self, member: MemberRecord) -> tuple[str, str] | None:
+        """Return (field name, explanation) for the member's first unusable address, or None if all are valid."""
         for field in ("api", "http", "raft", "peer"):
             try:
                 address = parse_address(getattr(member, field))
@@ -236,31 +263,32 @@ class SettingsMemberCheck(MemberCheck):
 
 
 # -- Bootstrap ---------------------------------------------------------------------------------------------------------
-# Creates the cluster in its log, and registers this node's member record.
+# This section creates the cluster in its log, and registers this node's member record.
 #
-# The record holds addresses, version and disk. The node is not ready until it is up to date.
+# The record holds the node's addresses, version and disk id. The node is not ready until the record is up to date.
 #
 # Invariants:
-# - A cluster is created once. The machine refuses a second time, and a node that joined never tries.
-# - A node never serves from another disk than the recorded one: it would have forgotten its votes and acknowledgements.
+# - A cluster is created only once. The state machine refuses a second attempt, and a node that joined never makes one.
+# - A node never serves from a disk other than the recorded one, because it would have forgotten its votes and
+#   acknowledgements.
 #
-# Must not know: files, or how operations reach the leader.
+# This code must not depend on files, or on how operations reach the leader.
 
 REGISTER_TIMEOUT_S = 5.0
 RETRY_S = 0.2
 CHANGES_MAX = 2
-"""This many foreign changes of the record in a row prove a second process with this disk id."""
+"""If another process changes this node's member record this many times, it must be using a copy of the data folder."""
 
 
 class Enrolment(ApplyListener):
-    """Keeps this node's member record up to date, and notices its removal. Runs on the node's main loop."""
+    """Keeps this node's member record up to date, and detects when the node is removed. It runs on the main loop."""
 
     def __init__(self, *, settings: NodeSettings, identity: NodeIdentity, machine: Machine, version: str) -> None:
         self._settings = settings
         self._identity = identity
         self._machine = machine
         self.record = replace(
-            _unregistered(settings, settings.node.id),
+            _build_initial_record(settings, settings.node.id),
             peer=str(settings.member.peer),
             version=version,
             disk_id=identity.disk_id,
@@ -270,52 +298,58 @@ class Enrolment(ApplyListener):
         self._was_member = False
         self._record_outdated = asyncio.Event()
         self.registered = False
-        """Whether `register` has found this node's record after a linearizable read."""
+        """True once `register` has confirmed, with a linearizable read, that the cluster has this node's record."""
         self._was_current = False
-        self._changes = 0
-        """How often in a row somebody else changed this disk's record, since this process registered it."""
+        self._foreign_changes = 0
+        """How many times another process has changed this node's member record since this process registered it."""
         self.removed = asyncio.Event()
-        """Set when this node was removed from the cluster. It is never cleared."""
+        """An event that is set when this node has been removed from the cluster. It is never cleared."""
         self.gone = asyncio.Event()
-        """Set while this node's record is gone, so that its vote is no longer needed."""
+        """An event that is set while this node's member record is deleted, which means that its vote is not needed."""
 
     @property
     def complete(self) -> bool:
-        """Whether this node's record is up to date. The role is not compared: the leader sets it."""
-        return self._machine.cluster_id == self._identity.cluster_id and self._recorded()
+        """True if the cluster's record of this node is up to date, apart from the role and the peer address."""
+        return self._machine.cluster_id == self._identity.cluster_id and self._is_record_up_to_date()
 
     def opening(self) -> Sequence[Operation]:
-        """The operations for a new leader's first batch. `apply` refuses those that the log has already."""
+        """Return the operations for this node's first batch as leader: create the cluster and register this node, if
+        needed.
+
+        If the log already contains these operations, the state machine refuses the repetitions.
+        """
         operations: list[Operation] = []
         if not self._machine.cluster_id and not self._identity.joined:
             ids = [each.id for each in self._settings.cluster.members]
             own = replace(self.record, peer="")
-            members = tuple(own if each == own.id else _unregistered(self._settings, each) for each in ids)
+            members = tuple(own if each == own.id else _build_initial_record(self._settings, each) for each in ids)
             operations.append(CreateCluster(self._identity.cluster_id, self._identity.incarnation, members))
             operations += first_settings(self._settings.cluster)
-        if not self._recorded():
-            operations.append(RegisterMember(self._allowed_record()))
+        if not self._is_record_up_to_date():
+            operations.append(RegisterMember(self._build_supported_record()))
         return operations
 
     async def register(self, gateway: NodeGateway) -> None:
-        """Retry until the cluster has this node's record. Raises `IdentityError`.
+        """Register this node's member record, and retry until the cluster has it.
 
-        A joining node without a record waits, since an operator may add it after its start. The local state may hold an
-        outdated record from an earlier run, so it counts only after a linearizable read.
+        A joining node that has no record yet keeps waiting, because an operator may add it after it has started. The
+        local state may hold an outdated record from an earlier run, so it is trusted only after a linearizable read.
+        Raise `IdentityError` if the cluster refuses the record, or if the data folder does not match the cluster's
+        state.
         """
         refusal: Refused | None = None
         while True:
-            self._check()
+            self._check_identity()
             try:
                 await gateway.read(Consistency.LINEARIZABLE, timeout_s=REGISTER_TIMEOUT_S)
-                if self.removed.is_set():  # the record with this name is another node's; this one ends next
+                if self.removed.is_set():  # a record with this id belongs to a replacement, and this node will exit
                     await asyncio.sleep(RETRY_S)
                     continue
                 if self.complete:
                     self.registered = True
                     return
-                self._check()
-                if self._identity.joined and self._known() is None and not self._was_member:
+                self._check_identity()
+                if self._identity.joined and self._get_stored_record() is None and not self._was_member:
                     refusal = None
                     self._log_waiting("nobody has added it yet")
                     await asyncio.sleep(RETRY_S)
@@ -323,23 +357,26 @@ class Enrolment(ApplyListener):
                 if refusal is not None:
                     raise IdentityError(f"the cluster refuses this node's member record: {refusal.message}")
                 (outcome,) = await gateway.submit(
-                    (RegisterMember(self._allowed_record()),), timeout_s=REGISTER_TIMEOUT_S
+                    (RegisterMember(self._build_supported_record()),), timeout_s=REGISTER_TIMEOUT_S
                 )
-                refusal = outcome if isinstance(outcome, Refused) else None  # it counts if the record is still there
+                # A refusal is raised only in the next round, after checking that this node has not been removed.
+                refusal = outcome if isinstance(outcome, Refused) else None
             except OperatingError as error:
                 self._log_waiting(str(error))
                 await asyncio.sleep(RETRY_S)
 
     async def keep(self, gateway: NodeGateway) -> None:
-        """Register again when the peer address can be added, or the record was changed. Runs as long as the node.
+        """Register this node's record again whenever it is out of date, for as long as the node runs.
 
-        Raises `CopyServed` if a process with a copy of this folder keeps changing the record.
+        That happens when someone else has changed the record, or when the feature level first allows the peer address.
+        Raise `CopyServed` if a process with a copy of this data folder keeps changing the record.
         """
         while True:
             await self._record_outdated.wait()
-            if self._changes >= CHANGES_MAX:
-                known = self._known()
-                raise CopyServed(f"its member record keeps changing to {known.api if known else 'nothing'}")
+            if self._foreign_changes >= CHANGES_MAX:
+                stored = self._get_stored_record()
+                address = stored.api if stored else "nothing"
+                raise CopyServed(f"its member record keeps changing to {address}")
             try:
                 (outcome,) = await gateway.submit((RegisterMember(self.record),), timeout_s=REGISTER_TIMEOUT_S)
             except OperatingError:
@@ -348,22 +385,24 @@ class Enrolment(ApplyListener):
             self._record_outdated.clear()
             if isinstance(outcome, Refused):
                 _log.error("record_refused", reason=outcome.message)
-                return  # a retry would be refused too; the node runs without it
+                return  # a retry would be refused too, so the node continues with the outdated record
 
     def _log_waiting(self, reason: str) -> None:
-        """Log once what this node waits for."""
+        """Log why this node cannot register yet. Only the first call logs anything."""
         if self._waiting_logged:
             return
         self._waiting_logged = True
-        if self._identity.joined and self._known() is None:
+        if self._identity.joined and self._get_stored_record() is None:
             own = self.record
             addresses = f"--api {own.api} --http {own.http} --raft {own.raft} --peer {own.peer}"
             _log.info("waiting_to_be_let_in", do=f"garbagetruck member add {own.id} {addresses}", reason=reason)
         else:
             _log.info("waiting_for_the_cluster", reason=reason)
 
-    def _check(self) -> None:
-        """Raise `IdentityError` if the applied state names another cluster or disk."""
+    def _check_identity(self) -> None:
+        """Raise `IdentityError` if the applied state belongs to another cluster, or has another disk id for this
+        node.
+        """
         machine = self._machine
         identity = self._identity
         if not machine.cluster_id:
@@ -373,11 +412,12 @@ class Enrolment(ApplyListener):
                 f"the log is that of cluster {machine.cluster_id}, and this folder belongs to {identity.cluster_id};"
                 " name the right folder in node.data_dir"
             )
-        known = self._known()
-        # A joined node may be replaying entries from when another disk had its name. The leader decides for it.
-        if known is not None and known.disk_id not in ("", identity.disk_id) and not identity.joined:
+        stored = self._get_stored_record()
+        # A node that joined may be replaying entries from a time when its id belonged to another disk. So its disk id
+        # is checked by the leader, not here.
+        if stored is not None and stored.disk_id not in ("", identity.disk_id) and not identity.joined:
             raise IdentityError(
-                f"the cluster knows node {identity.node_id} with disk {known.disk_id}, and this folder is disk"
+                f"the cluster knows node {identity.node_id} with disk {stored.disk_id}, and this folder is disk"
                 f" {identity.disk_id}; bring the old folder back, or take the node out of the cluster and add a new one"
             )
 
@@ -394,53 +434,54 @@ class Enrolment(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        """Follow this node's record. If it disappears, the node was removed, even if it never voted.
+        """Check whether this node's member record has changed or disappeared.
 
-        That does not hold during replay: the node may have been added again with the same folder.
+        If the record disappears, the node was removed, even if it never became a voter. That is not concluded while the
+        log is being replayed, because the node may have been added again later with the same folder.
         """
-        known = self._known()
-        if known is not None and known.disk_id == self._identity.disk_id:
+        stored = self._get_stored_record()
+        if stored is not None and stored.disk_id == self._identity.disk_id:
             self._was_member = True
             self.gone.clear()
-            current = replace(known, role=self.record.role) == self.record
-            self._count_changes(known, current=current)
-            if not current and (self.registered or known.peer != self.record.peer) and self._full_records_enabled():
+            current = replace(stored, role=self.record.role) == self.record
+            self._count_foreign_changes(stored, current=current)
+            if not current and (self.registered or stored.peer != self.record.peer) and self._full_records_enabled():
                 self._record_outdated.set()
         elif self._was_member:
             self.gone.set()
             if self.registered:
                 self.removed.set()
 
-    def _count_changes(self, known: MemberRecord, *, current: bool) -> None:
-        """Count foreign changes of this disk's record, which suggest that a copy of the folder is served.
+    def _count_foreign_changes(self, stored: MemberRecord, *, current: bool) -> None:
+        """Count changes that others make to this node's record, which suggest that a copy of its data folder is in use.
 
-        The count restarts for a non-voter: an operator who re-adds a leaving member may spell its addresses
-        differently.
+        The count is reset while the node is not a voter, because an operator who adds a leaving member again may spell
+        its addresses differently.
         """
-        if known.role is not MemberRole.VOTER:
-            self._changes = 0
+        if stored.role is not MemberRole.VOTER:
+            self._foreign_changes = 0
         if self.registered and self._was_current and not current:
-            self._changes += 1
-            _log.warning("record_changed", api=known.api, http=known.http, raft=known.raft, peer=known.peer)
+            self._foreign_changes += 1
+            _log.warning("record_changed", api=stored.api, http=stored.http, raft=stored.raft, peer=stored.peer)
         self._was_current = current
 
-    def _known(self) -> MemberRecord | None:
+    def _get_stored_record(self) -> MemberRecord | None:
         return self._machine.member(self.record.id)
 
-    def _recorded(self) -> bool:
-        known = self._known()
-        return known is not None and replace(known, role=self.record.role, peer=self.record.peer) == self.record
+    def _is_record_up_to_date(self) -> bool:
+        stored = self._get_stored_record()
+        return stored is not None and replace(stored, role=self.record.role, peer=self.record.peer) == self.record
 
-    def _allowed_record(self) -> MemberRecord:
-        """This node's record, as far as the feature level allows."""
+    def _build_supported_record(self) -> MemberRecord:
+        """Return this node's member record, without the peer address if the feature level does not support that yet."""
         return self.record if self._full_records_enabled() else replace(self.record, peer="")
 
     def _full_records_enabled(self) -> bool:
-        """Whether all members, including this one, can read full records."""
+        """Return True if all members, including this node, support member records that have a peer address."""
         return features.for_level(min(self._machine.feature_level, self.record.feature_level)).full_member_records
 
 
-def _unregistered(settings: NodeSettings, node_id: str) -> MemberRecord:
-    """The record of a member that has not registered its version, disk and feature level yet."""
+def _build_initial_record(settings: NodeSettings, node_id: str) -> MemberRecord:
+    """Return the initial record of a configured member, which has no version, disk id or feature level yet."""
     own = next(each for each in settings.cluster.members if each.id == node_id)
     return MemberRecord(node_id, str(own.api), str(own.http), str(own.raft), version="", disk_id="", feature_level=0)
