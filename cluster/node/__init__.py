@@ -1,1 +1,1 @@
-"""One node as a process: builds its parts from its settings, starts and stops them, and watches its health."""
+"""Runs one node as a process: builds its components from the settings, starts and stops them, and checks its health."""

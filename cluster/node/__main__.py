@@ -1,6 +1,7 @@
 """Runs one node: `python -m garbagetruck.cluster.node --config FILE [--bootstrap | --join]`.
 
-It does what `garbagetruck serve` does without the command line's imports, for supervisors that start many processes.
+This is equivalent to `garbagetruck serve`, but avoids importing the command-line tool. It is meant for supervisors that
+start many processes.
 """
 
 import argparse
@@ -11,7 +12,7 @@ from pathlib import Path
 from garbagetruck.base.forking import turn_fork_handlers_off
 
 if __name__ == "__main__":
-    turn_fork_handlers_off()  # before the next lines import gRPC
+    turn_fork_handlers_off()  # this must run before the imports below load gRPC
 
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import load_settings
@@ -21,7 +22,7 @@ from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
 
 
 def main(disk: Disk = REAL_DISK, clocks: Clocks = SYSTEM_CLOCKS) -> int:
-    """Run a node, and return the exit code. `disk` and `clocks` are for fault injection."""
+    """Run a node, and return the exit code. `disk` and `clocks` can be replaced to inject faults."""
     parser = argparse.ArgumentParser(prog="garbagetruck.cluster.node", description="Run one node of a cluster.")
     parser.add_argument("--config", type=Path, required=True, help="TOML file; see docs/reference/configuration.md")
     begin = parser.add_mutually_exclusive_group()
@@ -31,7 +32,7 @@ def main(disk: Disk = REAL_DISK, clocks: Clocks = SYSTEM_CLOCKS) -> int:
     try:
         loaded = load_settings(arguments.config, os.environ)
     except SettingsError as error:
-        print(error, file=sys.stderr)  # noqa: T201 - logging is not set up: its settings are what is wrong
+        print(error, file=sys.stderr)  # noqa: T201 - logging cannot be set up without valid settings
         return EXIT_REFUSED
     return serve(
         loaded, bootstrap=arguments.bootstrap, join=arguments.join, environ=os.environ, disk=disk, clocks=clocks

@@ -1,9 +1,11 @@
-"""The composition root: the one place that builds a node's parts and connects them. It starts and opens nothing.
+"""The composition root: the only module that builds a node's components and connects them. It does not start them.
 
-The process, the simulator and `garbagetruck.testing` build their nodes here, and differ only in the `World` that they
-pass. Every part gets its clock, randomness, threads and peers from that, and reports fatal errors to its `on_fatal`.
+The real process, the simulator and `garbagetruck.testing` all build their nodes here, and differ only in the `World`
+that they pass. Every component gets its clocks, randomness, threads and network from that `World`, and reports fatal
+errors to its `on_fatal`.
 
-Must not know: the order of starting and stopping (`running`), signals and exit codes (`lifecycle`).
+This module must not depend on the order of starting and stopping (`running`), or on signals and exit codes
+(`lifecycle`).
 """
 
 from collections.abc import Callable, Sequence
@@ -67,17 +69,22 @@ if TYPE_CHECKING:
     from garbagetruck.cluster.observe.http import HttpServer
 
 FORWARDS_OUTSTANDING_MAX = 4_096
-"""Requests in flight between two nodes. More are refused with `Overloaded`."""
+"""The most forwarded requests that may be in flight between two nodes. Further requests fail with `Overloaded`."""
 FORWARD_BYTES_MAX = 2 * 1024 * 1024
 LAST_AUTHORITY = "client-authority.pem"
-"""The file in the data folder that has a copy of the clients' CAs in force."""
+"""The name of the file in the data folder that holds a copy of the client CAs that this node trusted last."""
 HISTORY_BACKLOG_SHARE = 1 / 8
-"""The history's backlog may take this share of `storage.archive_backlog_bytes_max`."""
+"""The memory limit for cleanup history that is not written yet, as a fraction of
+`storage.archive_backlog_bytes_max`.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
-    """Intervals that no setting changes. The simulator shortens them, so that a run of half a minute reaches them."""
+    """Internal intervals that are not configurable.
+
+    The simulator shortens them, so that they occur in a 30-second run.
+    """
 
     digest_after_entries: int = NOTED_AFTER_ENTRIES
     observe_timeout_ms: int = ExecutorSettings().observe_timeout_ms
@@ -86,7 +93,7 @@ class Tuning:
 
 
 class Core:
-    """The log and the machine, and what decides when this node leads."""
+    """The central components of a node: the Raft log, the state machine, the commit queue and leadership."""
 
     def __init__(
         self,
@@ -100,7 +107,7 @@ class Core:
     ) -> None:
         self._low_on_memory = low_on_memory
         self.budget = TurnBudget(world.clocks.monotonic_ns)
-        self.access = _access(settings, world)
+        self.access = _build_access_control(settings, world)
         self.machine = world.make_machine(level=settings.node.feature_level)
         self.metrics = NodeMetrics(status, self.machine)
         self.applier = Applier(
@@ -114,20 +121,20 @@ class Core:
             node_id=identity.node_id,
             machine=self.machine,
             applied_index=lambda: self.applier.applied_index,
-            configured=[_addresses(each) for each in settings.cluster.members],
+            configured=[_to_member_addresses(each) for each in settings.cluster.members],
             saved=world.address_book.load(),
             book=world.address_book,
             run_blocking=world.threads.run_blocking,
         )
         own = RaftMember(identity.node_id, str(settings.raft_listen))
 
-        def at_raft(places: Sequence[MemberAddresses]) -> list[RaftMember]:
+        def to_raft_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
             return members_at(own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks)
 
         folder = DataFolder(settings.node.data_dir)
         self.log = world.make_replica(
-            identity=_raft_identity(identity),
-            members=at_raft(self.directory.places),
+            identity=_to_raft_identity(identity),
+            members=to_raft_members(self.directory.places),
             founders=None if identity.joined else [each.id for each in settings.cluster.members],
             folder=folder.raft,
             settings=raft_settings(settings),
@@ -143,7 +150,7 @@ class Core:
         )
         self.cursor = self.log.cursor
         self.snapshots_folder = Folder(folder.raft, world.read_only_disk).snapshots_folder
-        self.directory.listen(lambda places: self.log.set_members(at_raft(places)))
+        self.directory.listen(lambda places: self.log.set_members(to_raft_members(places)))
         self.enrolment = Enrolment(
             settings=settings, identity=identity, machine=self.machine, version=garbagetruck.__version__
         )
@@ -166,7 +173,7 @@ class Core:
             now_ms=self.clock.now_ms,
             bounds=settings.queue,
             on_fatal=world.on_fatal,
-            meter=lambda: _stopwatch(world.clocks.monotonic_ns, self.metrics.log.commit_seconds.observe),
+            meter=lambda: _start_stopwatch(world.clocks.monotonic_ns, self.metrics.log.commit_seconds.observe),
             low_on_space=lambda: self.log.status.low_on_space,
             low_on_memory=self._low_on_memory,
             not_enabled=self.machine.check_feature_level,
@@ -202,9 +209,10 @@ class Core:
 
 
 class NodeParts:
-    """All parts of a node except its ports for clients.
+    """All components of a node, except for the gRPC and HTTP servers.
 
-    Reads the address book. Raises `IdentityError` if that is damaged, and `ValueError` if the settings contradict it.
+    The constructor reads the address book. It raises `IdentityError` if that file is damaged, and `ValueError` if the
+    settings conflict with it.
     """
 
     def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
@@ -214,8 +222,8 @@ class NodeParts:
         self.core = core = Core(
             settings, identity, world, tuning, status=self.status, low_on_memory=lambda: self.mesh.low_on_memory
         )
-        self.storage = _storage_service(settings, core, world, tuning)
-        self._build_cleaning(settings, identity, core, world, tuning)
+        self.storage = _build_storage_service(settings, core, world, tuning)
+        self._build_cleanup_components(settings, identity, core, world, tuning)
         self._build_peers(settings, identity, core, world)
         self._build_gateway(identity, core)
         self.memory = MemoryAlarm(world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory)
@@ -226,6 +234,7 @@ class NodeParts:
             monotonic_ns=world.clocks.monotonic_ns,
         )
         core.leadership.observe(LeadershipLogger(), self.executor, self.membership)
+        # Listeners are called in order. The digest check comes first, so that no listener acts on a diverged state.
         first = (core.digests, core.leadership, core.defaults, self.ledger)
         core.applier.listen(*first, core.metrics.log, core.enrolment, core.directory, self.membership, self.memory)
         self.clock_watch = ClockWatch(core.leadership, world.clocks.monotonic_ns)
@@ -233,7 +242,10 @@ class NodeParts:
             core.applier.listen(self.clock_watch)
 
     def status(self) -> NodeStatus:
-        """This node's status, from memory. It lacks the digest, whose cost grows with the number of holders."""
+        """Return this node's status, from memory.
+
+        The state digest is left as 0, because the cost of computing it grows with the number of holders.
+        """
         core = self.core
         node_id = self.identity.node_id
         storage = self.storage
@@ -292,11 +304,17 @@ class NodeParts:
         )
 
     def _handlers_digest(self) -> str:
-        """Empty during an upgrade: older nodes and alerts would take another version's digest for a difference."""
-        is_mixed = any(each.version not in ("", garbagetruck.__version__) for each in self.core.machine.members())
-        return "" if is_mixed else self.world.handlers.digest
+        """Return the digest of this node's handler configuration, or an empty string while members run different
+        versions.
 
-    def _build_cleaning(
+        During an upgrade, older nodes and alerts would mistake another version's digest for a different configuration.
+        """
+        has_mixed_versions = any(
+            each.version not in ("", garbagetruck.__version__) for each in self.core.machine.members()
+        )
+        return "" if has_mixed_versions else self.world.handlers.digest
+
+    def _build_cleanup_components(
         self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World, tuning: Tuning
     ) -> None:
         self.ledger = NodeLedger(
@@ -339,21 +357,21 @@ class NodeParts:
     def _build_peers(self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World) -> None:
         own = RaftMember(identity.node_id, str(settings.peer_listen))
 
-        def at_peer(places: Sequence[MemberAddresses]) -> list[RaftMember]:
+        def to_peer_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
             return members_at(own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks)
 
         self.mesh = PeerMesh(
-            identity=_raft_identity(identity),
-            members=at_peer(core.directory.places),
+            identity=_to_raft_identity(identity),
+            members=to_peer_members(core.directory.places),
             disks=MemberDisks(core.machine.members),
             settings=raft_settings(settings),
-            outstanding_max=FORWARDS_OUTSTANDING_MAX + 2 * RELAYED_MAX,  # a Poll and its hang-up
+            outstanding_max=FORWARDS_OUTSTANDING_MAX + 2 * RELAYED_MAX,  # a worker may have a Poll and a hang-up
             monotonic_ns=world.clocks.monotonic_ns,
             random=world.random,
             on_fatal=world.on_fatal,
             network=world.peer_network,
         )
-        core.directory.listen(lambda places: self.mesh.set_members(at_peer(places)))
+        core.directory.listen(lambda places: self.mesh.set_members(to_peer_members(places)))
         self.membership = MembershipDriver(
             node_id=identity.node_id,
             log=core.log,
@@ -381,7 +399,7 @@ class NodeParts:
             api_addresses=core.directory.api_addresses,
             on_report=core.digests.hear,
             take_snapshot=self.snapshots.create_own,
-            serve_work=lambda request: self._own_worker_calls.serve_relayed(request),  # noqa: PLW0108 - built later
+            serve_work=lambda request: self._own_worker_calls.serve_relayed(request),  # noqa: PLW0108 - it is set later
         )
 
     def _build_gateway(self, identity: NodeIdentity, core: Core) -> None:
@@ -428,7 +446,8 @@ def api_server(node: NodeParts) -> ApiServer:
     settings = node.settings
     core = node.core
     world = node.world
-    connections_max = world.connections_max // len(settings.client_listeners)  # gRPC counts each port by itself
+    # gRPC applies its connection limit to each port separately, so the total is divided among the ports.
+    connections_max = world.connections_max // len(settings.client_listeners)
     backend = Backend(
         gateway=node.gateway,
         machine=core.machine,
@@ -449,12 +468,18 @@ def api_server(node: NodeParts) -> ApiServer:
 
 
 def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
-    """Build the node's server of metrics, health and the console. A test cluster has none, and saves the import."""
+    """Build the node's HTTP server for metrics, health checks and the console.
+
+    The import is local because a test cluster has no HTTP server, and should not pay for importing it.
+    """
     from garbagetruck.cluster.observe.http import HttpServer
 
     settings = node.settings
     address = settings.http_listen
     tls = settings.api_tls
+    tls_files = None
+    if settings.console.tls and tls.certificate and tls.key:
+        tls_files = (tls.certificate, tls.key)
     return HttpServer(
         address.host,
         address.port,
@@ -463,12 +488,12 @@ def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
         node.core.metrics,
         invoke=api.invoke,
         hosts=(settings.member.http.host, *settings.console.hosts),
-        tls=(tls.certificate, tls.key) if settings.console.tls and tls.certificate and tls.key else None,
+        tls=tls_files,
     )
 
 
 def handler_reloader(node: NodeParts, loaded: LoadedSettings) -> HandlerReloader:
-    """Build what follows the handlers in the files of `loaded`."""
+    """Build the component that reloads the handlers when the configuration files of `loaded` change."""
     threads = node.world.threads
     joined = node.identity.joined
     return HandlerReloader(
@@ -483,7 +508,7 @@ def handler_reloader(node: NodeParts, loaded: LoadedSettings) -> HandlerReloader
     )
 
 
-def _access(settings: NodeSettings, world: World) -> Access:
+def _build_access_control(settings: NodeSettings, world: World) -> Access:
     watched = "tls_certificate", "tls_client_certificate", "tls_authority"
     others = {f"raft.{key}": getattr(settings.raft, key) for key in watched}
     return Access(
@@ -497,23 +522,26 @@ def _access(settings: NodeSettings, world: World) -> Access:
     )
 
 
-def _stopwatch(monotonic_ns: Callable[[], int], observe: Callable[[float], None]) -> Callable[[], None]:
-    """Start a stopwatch. Calling the result stops it."""
+def _start_stopwatch(monotonic_ns: Callable[[], int], observe: Callable[[float], None]) -> Callable[[], None]:
+    """Start a timer, and return a function that passes the elapsed seconds to `observe`."""
     began_ns = monotonic_ns()
     return lambda: observe((monotonic_ns() - began_ns) / NS_PER_S)
 
 
-def _addresses(member: MemberSettings) -> MemberAddresses:
+def _to_member_addresses(member: MemberSettings) -> MemberAddresses:
     return MemberAddresses(member.id, str(member.api), str(member.http), str(member.raft), str(member.peer))
 
 
-def _raft_identity(identity: NodeIdentity) -> Identity:
-    """The identity in this node's greetings."""
+def _to_raft_identity(identity: NodeIdentity) -> Identity:
+    """Return the identity that this node presents in the handshake with its peers."""
     return Identity(identity.cluster_id, identity.node_id, identity.disk_id, identity.incarnation)
 
 
-def _storage_service(settings: NodeSettings, core: Core, world: World, tuning: Tuning) -> StorageService | None:
-    """Build the archiver, the snapshot copier and the recorder; None without a storage."""
+def _build_storage_service(settings: NodeSettings, core: Core, world: World, tuning: Tuning) -> StorageService | None:
+    """Build the service that copies the log, snapshots and history to the storage.
+
+    Return None if there is no storage.
+    """
     section = settings.storage
     storage = world.storage
     cursor = core.cursor
@@ -555,15 +583,17 @@ def _storage_service(settings: NodeSettings, core: Core, world: World, tuning: T
     return StorageService(
         archiver,
         described(section),
-        recorder=_recorder(section, storage, core, world, tuning),
+        recorder=_build_history_recorder(section, storage, core, world, tuning),
         snapshot_interval_s=section.snapshot_interval_ms / 1_000,
         random=world.random,
         monotonic_ns=world.clocks.monotonic_ns,
     )
 
 
-def _recorder(section: StorageSection, storage: Storage, core: Core, world: World, tuning: Tuning) -> Recorder | None:
-    """Build the writer of the history; None if that is off."""
+def _build_history_recorder(
+    section: StorageSection, storage: Storage, core: Core, world: World, tuning: Tuning
+) -> Recorder | None:
+    """Build the recorder that writes the cleanup history to the storage. Return None if the history is disabled."""
     if not section.history_retention_ms:
         return None
     recorder = Recorder(

@@ -1,6 +1,6 @@
-"""Warns whoever prepares a founder's folder if an earlier cluster with the same id has cleaned its roots.
+"""Warns, when a new cluster's data folder is initialised, if an earlier cluster with the same id used its file roots.
 
-This only informs. The leader decides later what may be cleaned: see `cleanup/root_watch.py`.
+This is only a warning. The leader decides later whether such a root may be cleaned: see `cleanup/root_watch.py`.
 """
 
 import os
@@ -21,36 +21,42 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.notices import reused_root_warning
 
 CHECK_S_MAX = 5.0
-"""A root that hangs delays the founding by this long."""
+"""The time limit for the check, so that a root on a hanging file system delays initialisation by no more than this."""
 
 _log = structlog.get_logger(__name__)
 
 
 def warn_of_reused_roots(settings: NodeSettings) -> None:
-    """Log a warning for each root that has an earlier cluster's progress file. Blocks."""
+    """Log a warning for each file root that contains an earlier cluster's progress file.
+
+    This blocks for up to `CHECK_S_MAX`.
+    """
     try:
         roots = configured_roots(settings.handlers.values())
-    except HandlerSettingsError:  # the node's start reports it
+    except HandlerSettingsError:  # this error is reported when the node starts
         return
     files = [ProgressFile(root, "", settings.cluster.id).path for root in roots]
-    check = threading.Thread(target=_warn_of_abandoned, args=(files,), name="founding-check", daemon=True)
+    check = threading.Thread(target=_warn_of_abandoned_files, args=(files,), name="founding-check", daemon=True)
     check.start()
     check.join(CHECK_S_MAX)
 
 
-def _warn_of_abandoned(files: list[Path]) -> None:
-    """Warn of the files that nobody writes. A file that changes belongs to other founders that run already."""
-    before = _contents(files)
+def _warn_of_abandoned_files(files: list[Path]) -> None:
+    """Log a warning for each progress file that exists but is not being updated.
+
+    A file that changes is being written by the new cluster itself, whose other nodes are already running.
+    """
+    before = _read_files(files)
     if not before:
         return
     time.sleep(3 * LOOK_EVERY_S)
-    for file, content in _contents(files).items():
+    for file, content in _read_files(files).items():
         if content == before.get(file):
             _log.warning("root_reused", warning=reused_root_warning(str(file)))
 
 
-def _contents(files: list[Path]) -> dict[Path, bytes]:
-    """The content of each file that can be read."""
+def _read_files(files: list[Path]) -> dict[Path, bytes]:
+    """Return the content of each file by its path. Files that cannot be read are skipped."""
     contents = {}
     for file in files:
         with suppress(OSError), closing(open_regular_file(file, os.O_RDONLY)) as descriptor:

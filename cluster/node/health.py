@@ -1,6 +1,7 @@
-"""A node's health: its readiness, its checks, its status for others, its clock's speed, and a lost majority.
+"""Monitors a node's health: its readiness, its disk and links, the speed of cluster time, and the loss of a majority.
 
-Apart from the checks, everything here only reads the node's state, from memory.
+This module also serves the node's status to others. Apart from the active checks of disk and links, it only reads the
+node's state from memory.
 """
 
 import asyncio
@@ -28,15 +29,24 @@ from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.status import REACH, NodeStatus, RestartFacts
 
 HANDLERS_MAX = 100
-"""A status that is sent lists at most this many handlers of each kind."""
+"""The most handlers that a reported status includes in each of its lists of unknown or disabled handlers."""
 CLOCK_SPAN_MS = 5_000
+"""The minimum interval between two samples from which the speed of cluster time is computed."""
 CLOCK_SPANS = 7
+"""The number of intervals over which the median speed of cluster time is taken."""
 CHECK_S_MAX = 0.5
 CHECK_STEP_S = 0.02
-"""Calls within one step share their record and messages, which bounds what a flood of calls costs."""
+"""The polling interval of a health check.
+
+Requests that arrive within one interval share one disk write and one set of messages, which limits the cost of a flood
+of requests.
+"""
 ROUTINE_CHECK_S = 2.0
 STUCK_CHECKS_MAX = 2
-"""A disk hangs if it syncs nothing during more routine checks. All disks may be slow at once, and must stay ready."""
+"""The disk counts as hanging once more than this many routine checks in a row have seen no write complete.
+
+A disk that is merely slow must not make the node unready, because all nodes' disks may be slow at the same time.
+"""
 
 _log = structlog.get_logger(__name__)
 
@@ -55,27 +65,28 @@ class LeadershipLogger(LeadershipObserver):
 
 @dataclass
 class Health:
-    """Whether this node can answer clients now, and why not."""
+    """Determines whether this node is ready to serve clients, and the reasons if it is not."""
 
     log: ReplicatedLog
     applier: Applier
     enrolment: Enrolment
     can_reach: Callable[[str], bool]
-    """Whether requests can be forwarded to the given node."""
+    """A callback that returns True if requests can be forwarded to the node with the given id."""
     draining: bool = field(default=False, init=False)
     connecting: bool = field(default=False, init=False)
-    """The node has just started, and some peers have not had the time to connect."""
+    """True just after the start, while the node is still waiting for its peers to connect."""
     stuck_checks: int = field(default=0, init=False)
+    """The number of consecutive routine checks during which no disk write completed."""
 
     @property
     def ready(self) -> bool:
         return not self.reasons_not_ready()
 
     def reasons_not_ready(self) -> tuple[str, ...]:
-        """What keeps the node from being ready, as sentences; empty when nothing does."""
+        """Return a message for each reason why the node is not ready. The result is empty if the node is ready."""
         status = self.log.status
         lag_entries = status.commit_index - self.applier.applied_index
-        found = (
+        conditions = (
             (self.draining, "the node is shutting down"),
             (status.leader is None, "no leader is known"),
             (
@@ -87,12 +98,15 @@ class Health:
             (not self.enrolment.complete, "the cluster does not have this node's record yet"),
             (self.connecting, "the other nodes are still connecting"),
         )
-        return tuple(reason for applies, reason in found if applies)
+        return tuple(reason for applies, reason in conditions if applies)
 
 
 @dataclass
 class NodeStatusBoard(PeerStatus):
-    """The status of any member, with its digest, and this node's checks. They need no leader and no log entry."""
+    """Fetches the status of any member, including its state digest, and runs this node's health checks.
+
+    Neither needs a leader or a log entry.
+    """
 
     node_id: str
     status: Callable[[], NodeStatus]
@@ -100,8 +114,12 @@ class NodeStatusBoard(PeerStatus):
     peers: PeerMesh
     log: Replica
     routine_failures: tuple[tuple[str, str], ...] = field(default=(), init=False)
+    """The failures of the latest routine check, each as (what the node could not do, the peer's id or "")."""
     check_restart: Callable[[float], Awaitable[RestartFacts | None]] | None = field(default=None, init=False)
-    """`RestartCheck.facts`, in a node that has a process and files of its own."""
+    """The callback that checks whether this node could restart, which is `RestartCheck.facts`.
+
+    It is None unless the node runs as its own process, with its own configuration files.
+    """
     _synced: int = field(default=0, init=False)
 
     @override
@@ -120,23 +138,35 @@ class NodeStatusBoard(PeerStatus):
         nodes = (self.node_id, *self.peers.connected) if check_s else ()
         if member.id != self.node_id:
             return (await self.peers.ask_status(member.id, nodes, check_s)).status(member.id)
-        return await self.checked(self.local_status(), nodes, check_s) if check_s else self.local_status()
+        if not check_s:
+            return self.local_status()
+        return await self.checked(self.local_status(), nodes, check_s)
 
     async def checked(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
-        """Add to the status what fails now, and what would fail at a restart."""
-        vitals = self._check_vitals(status, nodes, check_s)
+        """Run the health checks, and return `status` with their failures and with any problem that would prevent a
+        restart.
+        """
+        vitals = self._check_disk_and_links(status, nodes, check_s)
         if self.check_restart is None:
             return await vitals
         status, restart = await asyncio.gather(vitals, self.check_restart(min(check_s, CHECK_S_MAX)))
         return replace(status, restart=restart)
 
-    async def _check_vitals(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
-        """Sync a new record, and exchange a large message at both ports with each of `nodes`. Add what fails."""
+    async def _check_disk_and_links(
+        self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX
+    ) -> NodeStatus:
+        """Check this node's disk and its links to `nodes`, and return `status` with the failures added.
+
+        The check syncs a new record to the journal, and exchanges a large message with each node at both its Raft port
+        and its peer port.
+        """
         now_s = asyncio.get_running_loop().time
         peers = sorted({*nodes} - {self.node_id})
         number = int(now_s() / CHECK_STEP_S) + 1
-        await asyncio.sleep(CHECK_STEP_S)  # so all calls that share a number have begun before its check does
-        until_s = now_s() + (check_s := min(check_s, CHECK_S_MAX))
+        # Wait until the step is over, so that the check starts after all requests that share its number.
+        await asyncio.sleep(CHECK_STEP_S)
+        check_s = min(check_s, CHECK_S_MAX)
+        until_s = now_s() + check_s
         while True:
             vitals = self.log.check(number)
             answered = self.peers.check_links(number)
@@ -158,29 +188,33 @@ class NodeStatusBoard(PeerStatus):
         return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)
 
     async def check_routinely(self, health: Health) -> None:
-        """For readiness and the metrics, until cancelled. A node that is down is left to other alerts.
+        """Run the health checks periodically until cancelled, to keep readiness and the metrics up to date.
 
-        A peer that starts or stops has only some of its connections, so it counts once it has stayed for a whole round.
+        Only peers that stay connected for a whole round are checked, because a peer that is starting or stopping has
+        only some of its connections. Nodes that are down are covered by other alerts.
         """
         while True:
             synced = self._synced
-            connected = self._connected()
+            connected = self._connected_peers()
             await asyncio.sleep(ROUTINE_CHECK_S)
-            status = await self._check_vitals(self.status(), connected & self._connected())
-            gone = connected - self._connected()
+            status = await self._check_disk_and_links(self.status(), connected & self._connected_peers())
+            gone = connected - self._connected_peers()
             self.routine_failures = tuple((what, peer) for what, peer in status.failures if peer not in gone)
-            health.stuck_checks = health.stuck_checks + 1 if self._synced == synced else 0
+            if self._synced == synced:
+                health.stuck_checks += 1
+            else:
+                health.stuck_checks = 0
 
-    def _connected(self) -> frozenset[str]:
-        """The peers that are connected at either port."""
+    def _connected_peers(self) -> frozenset[str]:
+        """Return the ids of the peers that are connected at the Raft port, the peer port, or both."""
         return self.peers.connected | self.log.status.connected
 
 
 class ClockWatch(ApplyListener):
-    """Compares cluster time with real time while this node leads.
+    """Measures how fast cluster time advances compared with real time, while this node is the leader.
 
-    `speed` is the median of the latest spans. An outage stops the clock by design (I7), and does not count: nothing is
-    applied meanwhile, so it falls into one span.
+    `speed` is the median over the most recent intervals. An outage stops the cluster clock by design (I7), but does not
+    affect the median. Nothing is applied during an outage, so all of it falls into a single interval.
     """
 
     def __init__(self, leadership: Leadership, monotonic_ns: Callable[[], int]) -> None:
@@ -188,7 +222,7 @@ class ClockWatch(ApplyListener):
         self._monotonic_ns = monotonic_ns
         self._epoch = 0
         self._readings: deque[tuple[int, int]] = deque(maxlen=CLOCK_SPANS + 1)
-        """(real time, cluster time), in milliseconds."""
+        """The most recent samples, each as (real time, cluster time) in milliseconds."""
 
     @override
     def on_progress(self) -> None:
@@ -201,6 +235,7 @@ class ClockWatch(ApplyListener):
 
     @property
     def speed(self) -> float:
+        """The ratio of cluster time to real time. It is 1.0 if this node does not lead, or has too few samples."""
         if not self._leadership.leading or len(self._readings) <= CLOCK_SPANS:
             return 1.0
         return median((end[1] - start[1]) / (end[0] - start[0]) for start, end in pairwise(self._readings))
@@ -208,14 +243,17 @@ class ClockWatch(ApplyListener):
 
 # -- Warning of a lost majority ----------------------------------------------------------------------------------------
 
-LOOK_S = 1.0
+MAJORITY_POLL_S = 1.0
 WARN_AFTER_MS = 5_000
-"""The wait before the first warning. Ordinary elections and restarts take less."""
+"""How long a majority must be missing before the first warning. Ordinary elections and restarts take less time."""
 WARN_AGAIN_MS = 60_000
 
 
 class MajorityWatch:
-    """Logs a warning with remedies every minute while there is no majority, and its return. Runs on the main loop."""
+    """Logs a warning with recovery advice every minute while the cluster has no majority, and logs when it is back.
+
+    It runs on the node's main loop.
+    """
 
     def __init__(
         self, *, node_id: str, status: Callable[[], LogStatus], data_dir: Path, monotonic_ns: Callable[[], int]
@@ -224,35 +262,35 @@ class MajorityWatch:
         self._status = status
         self._data_dir = data_dir
         self._monotonic_ns = monotonic_ns
-        self._alone_since_ns: int | None = None
+        self._no_majority_since_ns: int | None = None
         self._warned_ns: int | None = None
 
     async def run(self) -> None:
-        """Check for as long as the node serves."""
+        """Check for a majority periodically, until cancelled."""
         while True:
             self.look()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(MAJORITY_POLL_S)
 
     def look(self) -> None:
-        """Check once."""
+        """Check once whether there is a majority, and log a warning or the recovery if that is due."""
         now_ns = self._monotonic_ns()
-        missing = self._missing()
+        missing = self._find_missing_voters()
         if not missing:
             if self._warned_ns is not None:
-                _log.info("majority_found_again", without_it_ms=self._since(self._alone_since_ns, now_ns))
-            self._alone_since_ns = self._warned_ns = None
+                _log.info("majority_found_again", without_it_ms=self._elapsed_ms(self._no_majority_since_ns, now_ns))
+            self._no_majority_since_ns = self._warned_ns = None
             return
-        if self._alone_since_ns is None:
-            self._alone_since_ns = now_ns
-        warned_lately = self._warned_ns is not None and self._since(self._warned_ns, now_ns) < WARN_AGAIN_MS
-        if self._since(self._alone_since_ns, now_ns) >= WARN_AFTER_MS and not warned_lately:
+        if self._no_majority_since_ns is None:
+            self._no_majority_since_ns = now_ns
+        warned_lately = self._warned_ns is not None and self._elapsed_ms(self._warned_ns, now_ns) < WARN_AGAIN_MS
+        if self._elapsed_ms(self._no_majority_since_ns, now_ns) >= WARN_AFTER_MS and not warned_lately:
             self._warned_ns = now_ns
-            self._warn(missing)
+            self._log_no_majority(missing)
 
-    def _missing(self) -> list[str]:
-        """The disconnected voters, if there is neither a leader nor a connected majority; else empty.
+    def _find_missing_voters(self) -> list[str]:
+        """Return the ids of the disconnected voters if there is neither a leader nor a connected majority, else `[]`.
 
-        A non-voter reports nothing. It is joining or was removed, and logs that elsewhere.
+        The result is always empty on a non-voter. Such a node is joining or was removed, which is logged elsewhere.
         """
         status = self._status()
         if self._node_id not in status.voters:
@@ -262,7 +300,7 @@ class MajorityWatch:
             return []
         return sorted(status.voters - connected)
 
-    def _warn(self, missing: list[str]) -> None:
+    def _log_no_majority(self, missing: list[str]) -> None:
         voters = len(self._status().voters)
         needed = voters // 2 + 1
         _log.warning(
@@ -279,5 +317,5 @@ class MajorityWatch:
         )
 
     @staticmethod
-    def _since(began_ns: int | None, now_ns: int) -> int:
+    def _elapsed_ms(began_ns: int | None, now_ns: int) -> int:
         return 0 if began_ns is None else (now_ns - began_ns) // NS_PER_MS

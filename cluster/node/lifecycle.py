@@ -1,13 +1,14 @@
 """Runs one node as a process, from its settings to its exit code.
 
-`serve` sets up logging, opens the folder, builds the node, runs it until a signal, drains it and stops it.
+`serve` sets up logging, opens the data folder, builds the node, runs it until a signal arrives, and shuts it down.
 
-- SIGTERM or SIGINT drains the node. A second signal ends the process at once.
-- A fatal error ends the process at once, with one last log line and its exit code. Nothing more is acknowledged,
-  expired or cleaned.
-- All threads come from here: for Raft, snapshots, the storage, handlers' blocking calls, plug-ins and name lookups.
+- SIGTERM or SIGINT starts a graceful shutdown. A second signal ends the process immediately.
+- A fatal error ends the process immediately, with one last log line and the error's exit code. After that, no write is
+  acknowledged, no lease expires and no cleanup runs on this node.
+- All threads are created here: for Raft, snapshots, the storage, handlers' blocking calls, plug-ins and DNS lookups.
 
-Must not know: the node's parts (`compose`), or the order in which they start and stop (`running`).
+This module must not depend on the node's components (`compose`), or on the order in which they start and stop
+(`running`).
 """
 
 import asyncio
@@ -52,13 +53,13 @@ _log = structlog.get_logger(__name__)
 EXIT_DONE = 0
 EXIT_REFUSED = 1
 EXIT_DAMAGED = 65
-"""The data folder must not be served. This code and the next three are those of sysexits.h."""
+"""The exit code for a data folder that is damaged or otherwise unusable. This and the next three follow sysexits.h."""
 EXIT_REMOVED = 69
-"""The node was removed from its cluster, so a restart is useless."""
+"""The exit code for a node that has been removed from its cluster, and so should not be restarted."""
 EXIT_BUG = 70
-"""An internal error."""
+"""The exit code for an internal error."""
 EXIT_DISK = 74
-"""The disk refused to write or to read."""
+"""The exit code for a failed disk read or write."""
 EXIT_KILLED = 130
 
 NOBODY_TO_JOIN = (
@@ -70,12 +71,15 @@ WITHOUT_ASSERTIONS = (
     " without PYTHONOPTIMIZE in its environment"
 )
 BLOCKING_THREADS = 256
-"""For handlers' file system calls, created on demand. Each root takes at most twelve, and keeps them if it hangs."""
+"""The maximum size of the thread pool for handlers' file system calls. Threads are created on demand.
+
+Each file root uses at most twelve threads, and keeps them blocked if its file system hangs.
+"""
 STORAGE_THREADS = 2
 EXIT_FLUSH_S_MAX = 2.0
-"""How long an exiting process waits to write its log. The pipe may be full, and its reader stopped."""
+"""How long an exiting process waits to write its log. Writing blocks if the pipe is full and its reader has stopped."""
 GC_THRESHOLDS = (50_000, 20, 50)
-"""With the defaults, collections take a quarter of the time to load a state."""
+"""The thresholds for Python's garbage collector. With the defaults, it takes a quarter of the time to load a state."""
 
 _EXITS: dict[type[Exception], tuple[str, int]] = {
     DiskFailed: ("disk_failed", EXIT_DISK),
@@ -89,7 +93,7 @@ _EXITS: dict[type[Exception], tuple[str, int]] = {
     StateDiverged: ("state_diverged", EXIT_BUG),
     EntryNotApplied: ("node_died", EXIT_BUG),
 }
-"""The last log event and the exit code of each error whose text names a remedy."""
+"""The final log event and the exit code for each expected fatal error. These errors' messages say how to recover."""
 
 ResultT = TypeVar("ResultT")
 
@@ -104,11 +108,14 @@ def serve(
     disk: Disk = REAL_DISK,
     clocks: Clocks = SYSTEM_CLOCKS,
 ) -> int:
-    """Run one node until it is stopped, and end the process. Returns an exit code only if it could not serve.
+    """Run one node until it is stopped, and then exit the process. Return an exit code only if the node could not
+    serve.
 
-    In an empty folder, `bootstrap` founds a new cluster, and `join` joins an existing one. `disk` and `clocks` are for
-    fault injection. It configures logging and signals, so it needs the main thread of its own process. `init_only`
-    returns once the folder has this node's identity, and may be repeated.
+    If the data folder is empty, `bootstrap` creates a new cluster, and `join` joins an existing one. With `init_only`,
+    return as soon as the folder has this node's identity; such a call may be repeated. `disk` and `clocks` can be
+    replaced to inject faults.
+
+    This function configures logging and signal handlers, so it must run on the main thread of a dedicated process.
     """
     settings = loaded.settings
     configure_logs(
@@ -117,39 +124,40 @@ def serve(
     gc.set_threshold(*GC_THRESHOLDS)
     for warning in loaded.warnings:
         _log.warning("settings", warning=warning)
-    if reason := _reason_to_refuse(settings, join=join):
+    if reason := _find_reason_not_to_start(settings, join=join):
         _log.critical("refused", reason=reason)
         return EXIT_REFUSED
     folder = DataFolder(settings.node.data_dir)
     try:
         with folder:
             disk_id = random.SystemRandom().randbytes(16).hex()
-            founds = bootstrap and not (init_only and folder.has_identity)
+            creates_cluster = bootstrap and not (init_only and folder.has_identity)
             identity = folder.open(
                 cluster_id=settings.cluster.id,
                 node_id=settings.node.id,
-                bootstrap_disk_id=disk_id if founds else None,
+                bootstrap_disk_id=disk_id if creates_cluster else None,
                 join_disk_id=disk_id if join else None,
                 join_incarnation=settings.cluster.incarnation,
             )
             if init_only:
-                if founds:
+                if creates_cluster:
                     warn_of_reused_roots(settings)
                 _log.info("initialized", data_dir=str(folder.path))
                 return EXIT_DONE
             folder.note_reach(loopback_only=all(each.is_loopback for each in settings.client_listeners.values()))
             with asyncio.Runner(loop_factory=lambda: ResolvingLoop(_make_thread)) as runner:
-                runner.run(_run(loaded, identity, folder, environ, disk, clocks))
+                runner.run(_run_node(loaded, identity, folder, environ, disk, clocks))
     except HandlerSettingsError as error:
         _log.critical("refused", reason=str(to_config_problem(error)))
     except (IdentityError, StorageNotInstalled, OSError, RaftError) as error:
-        event, code = _exit_of(error) or ("cannot_start", EXIT_REFUSED)
+        event, code = _find_exit_event_and_code(error) or ("cannot_start", EXIT_REFUSED)
         _log.critical(event, reason=str(error))
         return code
     return EXIT_REFUSED
 
 
-def _reason_to_refuse(settings: NodeSettings, *, join: bool) -> str:
+def _find_reason_not_to_start(settings: NodeSettings, *, join: bool) -> str:
+    """Return the reason why the node must not start, or an empty string if it may."""
     if not __debug__:
         return WITHOUT_ASSERTIONS
     if join and not settings.peers:
@@ -157,7 +165,7 @@ def _reason_to_refuse(settings: NodeSettings, *, join: bool) -> str:
     return str(next(check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority), ""))
 
 
-async def _run(
+async def _run_node(
     loaded: LoadedSettings,
     identity: NodeIdentity,
     folder: DataFolder,
@@ -165,11 +173,11 @@ async def _run(
     disk: Disk,
     clocks: Clocks,
 ) -> Never:
-    """Serve, drain, and end the process. Raises what keeps the node from serving."""
+    """Build and run the node, and exit the process once it has stopped. Errors that prevent serving are raised."""
     settings = loaded.settings
     raise_descriptor_limit()
-    with _threads() as threads:
-        with _conflicts_refused():
+    with _create_thread_pools() as threads:
+        with _translate_settings_conflicts():
             real = real_world(settings, identity, threads=threads, on_fatal=die)
             assert real.memory is not None, "a process measures its memory"
             world = replace(real, disk=disk, clocks=clocks)
@@ -186,12 +194,15 @@ async def _run(
         _log.critical("removed", reason=f"{reason}; nothing is served from {folder.path} any more")
     else:
         _log.info("stopped")
-    _end(EXIT_REMOVED if removed else EXIT_DONE)
+    _flush_and_exit(EXIT_REMOVED if removed else EXIT_DONE)
 
 
 @contextlib.contextmanager
-def _threads() -> Iterator[Threads]:
-    """The process's thread pools. At the end only the snapshots' thread is awaited, since the others may hang."""
+def _create_thread_pools() -> Iterator[Threads]:
+    """Create the process's thread pools, and shut them down on exit.
+
+    Only the snapshot thread is waited for, because the other threads may be stuck in calls that hang.
+    """
     loop = asyncio.get_running_loop()
     blocking = ThreadPoolExecutor(BLOCKING_THREADS, thread_name_prefix="blocking")
     snapshots = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
@@ -209,8 +220,11 @@ def _threads() -> Iterator[Threads]:
 
 
 @contextlib.contextmanager
-def _conflicts_refused() -> Iterator[None]:
-    """Turn a part's `ValueError` into a refusal: the settings are valid by themselves, but conflict with the folder."""
+def _translate_settings_conflicts() -> Iterator[None]:
+    """Convert a `ValueError` from building the node into an `IdentityError`, so that the node refuses to start.
+
+    Such an error means that the settings are valid in themselves, but conflict with the data folder.
+    """
     try:
         yield
     except HandlerSettingsError:
@@ -220,12 +234,14 @@ def _conflicts_refused() -> Iterator[None]:
 
 
 async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notifier, loaded: LoadedSettings) -> bool:
-    """Returns whether the node was removed."""
+    """Start the node, and serve until it stops. Return True if it stopped because it was removed from the cluster."""
     reloader = handler_reloader(node, loaded)
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, number, stop)
-    with notifier.starting():  # it does not wait for a majority, or the first of three nodes would never start
+    # systemd is told that the node is ready without waiting for a majority. Otherwise the first of three nodes would
+    # never finish starting.
+    with notifier.starting():
         await reloader.record_file_versions()
         await node.start()
         folder.note_journal(node.identity)
@@ -243,12 +259,13 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
 
 
 def _freeze_heap() -> None:
-    """Let later collections skip all that exists now, since their pauses delay heartbeats."""
+    """Exclude all existing objects from future garbage collections, because long collections delay heartbeats."""
     gc.collect()
     gc.freeze()
 
 
 def _on_signal(number: signal.Signals, stop: asyncio.Event) -> None:
+    """Start a graceful shutdown on the first signal, and exit immediately on the second."""
     if stop.is_set():
         with _exit_if_stuck(EXIT_KILLED):
             _log.critical("ended_by_a_second_signal", signal=number.name)
@@ -258,26 +275,28 @@ def _on_signal(number: signal.Signals, stop: asyncio.Event) -> None:
 
 
 def die(error: BaseException) -> Never:
-    """Log a fatal error, and end the process at once."""
-    known = _exit_of(error)
+    """Log a fatal error, and exit the process immediately."""
+    known = _find_exit_event_and_code(error)
     event, code = known or ("node_died", EXIT_BUG)
     with _exit_if_stuck(code):
         if isinstance(error, EntryNotApplied):
             _log.error("entry_not_applied", index=error.index, exc_info=error.__cause__)
-        _log.critical(event, reason=str(error) or type(error).__name__, **({} if known else {"exc_info": error}))
-    _end(code)
+        traceback_field = {} if known else {"exc_info": error}
+        _log.critical(event, reason=str(error) or type(error).__name__, **traceback_field)
+    _flush_and_exit(code)
 
 
-def _exit_of(error: BaseException) -> tuple[str, int] | None:
+def _find_exit_event_and_code(error: BaseException) -> tuple[str, int] | None:
+    """Return the log event and the exit code for an expected fatal error, or None for any other error."""
     return next((found for kind, found in _EXITS.items() if isinstance(error, kind)), None)
 
 
-def _end(code: int) -> Never:
-    """Flush the output and exit, without stopping anything first."""
+def _flush_and_exit(code: int) -> Never:
+    """Flush standard output and standard error, and exit the process without any further shutdown."""
     try:
         with _exit_if_stuck(code):
             for stream in (sys.stdout, sys.stderr):
-                if stream is not None:  # None if the process was started without it
+                if stream is not None:  # a stream is None if the process was started with it closed
                     stream.flush()
     finally:
         os._exit(code)
@@ -285,10 +304,10 @@ def _end(code: int) -> Never:
 
 @contextlib.contextmanager
 def _exit_if_stuck(code: int) -> Iterator[None]:
-    """End the process with `code` if writing within this block hangs."""
+    """Exit the process with `code` if the block takes longer than `EXIT_FLUSH_S_MAX`, as when a log write hangs."""
     timer = threading.Timer(EXIT_FLUSH_S_MAX, os._exit, (code,))
     timer.daemon = True
-    with contextlib.suppress(RuntimeError):  # thread exhaustion may be the reason for this exit
+    with contextlib.suppress(RuntimeError):  # the process may be exiting because it cannot start threads
         timer.start()
     try:
         yield

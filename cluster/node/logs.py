@@ -1,7 +1,7 @@
-"""The log of a node's process: its own lines and those of libraries, in one format.
+"""Sets up logging for a node's process, so that its own lines and those of libraries have the same format.
 
-A line is written at once, and a line that cannot be written never ends the node. The node's own lines do not pass
-through the module `logging`, which would triple their cost: the leader writes one for each cleanup.
+Each line is written immediately, and a failure to write a line never ends the node. The node's own lines bypass the
+standard `logging` module, which would triple their cost. That matters because the leader logs a line for each cleanup.
 """
 
 import contextlib
@@ -34,20 +34,20 @@ def configure_logs(
     stream: TextIO | None = None,
     wall_ns: Callable[[], int] = time.time_ns,
 ) -> None:
-    """Set up structlog and standard logging in one format, with the node's id in every line.
+    """Configure structlog and standard logging to use one format, with the node's id in every line.
 
-    `log_format` is auto, json or console. `stream` defaults to standard error. `wall_ns` gives the timestamps, since
-    1970. Libraries log from `warning` up. A `Secret` renders as asterisks.
+    `log_format` is "auto", "json" or "console". `stream` defaults to standard error. `wall_ns` returns the Unix time in
+    nanoseconds for the timestamps. Libraries log only warnings and above. A `Secret` is rendered as asterisks.
     """
     target = sys.stderr if stream is None else stream
     as_json = log_format == "json" or (log_format == "auto" and not target.isatty())
-    render = _as_json if as_json else _for_console(colors=target.isatty())
+    render = _render_json if as_json else _make_console_renderer(colors=target.isatty())
 
     def add_node_and_time(_logger: Any, _method: str, event: EventDict) -> EventDict:
-        # Not a context variable: the Raft thread's lines need it, too, and contexts do not cross threads.
+        # A context variable would not work for the node id, because the Raft thread would not inherit it.
         event["node"] = node_id
         second, rest_ns = divmod(wall_ns(), NS_PER_S)
-        event["timestamp"] = f"{_date_and_time(second)}.{rest_ns // 1_000:06}Z"
+        event["timestamp"] = f"{_format_timestamp(second)}.{rest_ns // 1_000:06}Z"
         return event
 
     shared: list[Processor] = [structlog.stdlib.add_log_level, structlog.stdlib.add_logger_name, add_node_and_time]
@@ -68,7 +68,7 @@ def configure_logs(
 
 
 class _Logger:
-    """Writes structlog's events to a handler's stream, under that handler's lock. Used from any thread."""
+    """A structlog logger that writes directly to a `logging` handler's stream, under its lock. It is thread-safe."""
 
     def __init__(self, name: str, handler: "logging.StreamHandler[TextIO]", render: Processor) -> None:
         self.name = name
@@ -77,7 +77,8 @@ class _Logger:
         self._render = render
 
     def msg(self, event: EventDict) -> None:
-        with contextlib.suppress(Exception):  # a full disk, a closed pipe, or a value that cannot be shown
+        """Render the event and write it as one line. Errors are ignored."""
+        with contextlib.suppress(Exception):  # the disk may be full, the pipe closed, or a value unprintable
             line = f"{self._render(self, '', event)!s}\n"
             with self._lock:
                 self._stream.write(line)
@@ -87,31 +88,34 @@ class _Logger:
 
 
 @lru_cache(maxsize=1)
-def _date_and_time(second: int) -> str:
+def _format_timestamp(second: int) -> str:
     return f"{datetime.fromtimestamp(second, tz=UTC):%Y-%m-%dT%H:%M:%S}"
 
 
 _encode = json.JSONEncoder(default=str).encode
 
 
-def _as_json(logger: Any, method: str, event: EventDict) -> str:
+def _render_json(logger: Any, method: str, event: EventDict) -> str:
     return _encode(structlog.processors.format_exc_info(logger, method, event))
 
 
-def _for_console(*, colors: bool) -> Processor:
-    render = structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=_traceback)
-    return lambda logger, method, event: render(logger, method, _escape(event))
+def _make_console_renderer(*, colors: bool) -> Processor:
+    render = structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=_write_traceback)
+    return lambda logger, method, event: render(logger, method, _escape_unprintable(event))
 
 
-def _escape(event: EventDict) -> EventDict:
-    """For the console; JSON escapes by itself. The console shows the `repr` of a value that is not a `str`."""
+def _escape_unprintable(event: EventDict) -> EventDict:
+    """Make the console renderer escape unprintable characters in the event's strings. JSON output does not need this.
+
+    Field values are wrapped in `UserString`, because the renderer shows the `repr` of any value that is not a `str`.
+    """
     for key, value in event.items():
         if isinstance(value, str) and not value.isprintable():
             event[key] = printable(value) if key == "event" else UserString(value)
     return event
 
 
-def _traceback(target: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
-    """Every line is indented, so that no part of an exception's message can pass for a line of the log."""
+def _write_traceback(target: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
+    """Write a traceback with every line indented, so that an exception's message cannot be mistaken for a log line."""
     lines = "".join(traceback.format_exception(*exc_info)).rstrip("\n").split("\n")
     target.writelines(f"\n    {printable(line)}" for line in lines)

@@ -1,13 +1,17 @@
-"""The memory alarm: decides when this node has no room for new leases and sessions.
+"""The memory alarm, which decides when this node has no room for new leases and sessions.
 
-The alarm begins when about half of the limit is resident. The other half is for a snapshot that the node receives while
-it still has its own state, for a restart, and for the records that releases leave behind.
+The alarm turns on when the process's resident memory reaches about half of its limit. The other half is needed for a
+snapshot that the node receives while it still holds its own state, for a restart, and for the records that released
+leases leave behind.
 
-Python reuses freed memory, but returns little of it. So the alarm notes how many leases, sessions and resources there
-were when it began, and ends when a tenth of them are gone. Near the limit it stays on, whatever their number.
+Python reuses freed memory, but returns little of it to the system, so resident memory does not show when there is room
+again. Instead, the alarm records the number of leases, sessions and resources when it turns on, and turns off when a
+tenth of them are gone.
 
-A spike, such as a received snapshot, also leaves free memory resident. So except near the limit, the alarm is off while
-a generous estimate of the state fits its share.
+A temporary spike, such as a received snapshot, also leaves free memory resident. So the alarm stays off while a
+generous estimate of the state's size fits into the state's share of the memory.
+
+Close to the limit (`CEILING_SHARE`), the alarm is always on.
 """
 
 import ctypes
@@ -29,24 +33,37 @@ from garbagetruck.cluster.node.world import Memory
 from garbagetruck.cluster.replication.applier import ApplyListener
 
 PROGRAM_BYTES = 80 * MIB
-"""What an empty node needs."""
+"""The memory that a node needs with an empty state."""
 STATE_SHARE = 0.45
-"""The state's share of the remaining memory."""
+"""The fraction of the memory limit, after subtracting `PROGRAM_BYTES`, that the replicated state may use."""
 CEILING_SHARE = 0.8
+"""The fraction of the memory limit above which the alarm is on, however small the state is."""
 RESUME_SHARE = 0.9
+"""The alarm turns off when usage falls below this fraction of the level at which it turned on."""
 RECORD_BYTES_MAX = 16 * 1024
-"""No lease, session or resource is larger. With fewer records than fit at this size, they are not the cause."""
+"""An upper bound on the memory that one lease, session or resource uses.
+
+If the records could not fill the state's share even at this size, they are not the cause of the high memory use.
+"""
 LOG_SHARE = 1 / 64
+"""The cap on `raft.snapshot_log_bytes`, as a fraction of the memory limit."""
 BACKLOG_SHARE = 1 / 8
-LOOK_MS = 50
+"""The cap on `storage.archive_backlog_bytes_max`, as a fraction of the memory limit."""
+MEASURE_EVERY_MS = 50
+"""The minimum interval between two measurements of resident memory."""
 REVIEW_MS = 2_000
-"""How often the limit is read again, and a full node returns its free pages."""
+"""The interval at which the memory limit is read again and, while the alarm is on, free pages are returned to the
+system.
+"""
 
 _log = structlog.get_logger(__name__)
 
 
 class ProcessMemory(Memory):
-    """This process's memory on Linux. `configured_bytes` can only lower the limit."""
+    """Measures this process's memory use and limit on Linux.
+
+    The limit is the lowest of `configured_bytes`, the cgroup limits and the machine's physical memory.
+    """
 
     def __init__(self, configured_bytes: int | None, root: Path = Path("/")) -> None:
         machine_bytes = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
@@ -56,23 +73,24 @@ class ProcessMemory(Memory):
 
     @override
     def resident_bytes(self) -> int:
-        with suppress(OSError):  # without a free descriptor, the last value counts
-            self._resident_bytes = int((self._root / "proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+        with suppress(OSError):  # if no file descriptor is free, the previous value is returned
+            resident_pages = int((self._root / "proc/self/statm").read_bytes().split()[1])
+            self._resident_bytes = resident_pages * mmap.PAGESIZE
         return self._resident_bytes
 
     @override
     def limit_bytes(self) -> int:
         limits = [self._configured_bytes]
-        with suppress(OSError):  # without a free descriptor, the last value counts
-            for file in self._limit_files():
-                with suppress(FileNotFoundError, PermissionError, ValueError):  # absent, or "max"
+        with suppress(OSError):  # if no file descriptor is free, the previous value is returned
+            for file in self._cgroup_limit_files():
+                with suppress(FileNotFoundError, PermissionError, ValueError):  # the file may be missing or say "max"
                     limits.append(int(file.read_bytes()))
             self._limit_bytes = min(limits)
         return self._limit_bytes
 
     @override
     def trim(self) -> None:
-        with suppress(AttributeError):  # only glibc has it
+        with suppress(AttributeError):  # only glibc has malloc_trim
             ctypes.CDLL(None).malloc_trim(0)
 
     @override
@@ -82,8 +100,10 @@ class ProcessMemory(Memory):
         gc.freeze()
         self.trim()
 
-    def _limit_files(self) -> Iterator[Path]:
-        """The limits of this process's cgroup and of those above it, in versions 2 and 1."""
+    def _cgroup_limit_files(self) -> Iterator[Path]:
+        """Yield the files that may hold a memory limit for this process's cgroup or its ancestors, in cgroup v2 and
+        v1.
+        """
         mount = self._root / "sys/fs/cgroup"
         for line in (self._root / "proc/self/cgroup").read_bytes().splitlines():
             _, controllers, path = os.fsdecode(line).split(":", 2)
@@ -91,13 +111,16 @@ class ProcessMemory(Memory):
             for group in (own, *own.parents):
                 if not controllers:
                     yield mount / group / "memory.max"
-                    yield mount / group / "memory.high"  # above it the kernel throttles the process to a standstill
+                    # memory.high counts as a limit too, because above it the kernel throttles the process severely.
+                    yield mount / group / "memory.high"
                 elif "memory" in controllers.split(","):
                     yield mount / "memory" / group / "memory.limit_in_bytes"
 
 
 def fit_log_into(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
-    """Lower the bounds of the log, which is kept in memory, to their share of the limit."""
+    """Return `settings` with the size limits of the Raft log lowered to fit `limit_bytes`, since the log is kept in
+    memory.
+    """
     raft = settings.raft
     storage = settings.storage
     backlog_bytes = min(storage.archive_backlog_bytes_max, int(limit_bytes * BACKLOG_SHARE))
@@ -109,7 +132,10 @@ def fit_log_into(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
 
 
 class MemoryAlarm(ApplyListener):
-    """Measures after entries were applied, and calls `announce` with each change. Runs on the node's main loop."""
+    """Measures memory use after entries are applied, and calls `announce` whenever the alarm turns on or off.
+
+    It runs on the node's main loop.
+    """
 
     def __init__(
         self, memory: Memory | None, machine: Machine, monotonic_ns: Callable[[], int], announce: Callable[[bool], None]
@@ -121,16 +147,23 @@ class MemoryAlarm(ApplyListener):
         self.is_on = self._has_state = False
         self.resident_bytes = self.limit_bytes = 0
         self._records_max: int | None = None
-        """How many records filled the state's share. None while less than that is resident."""
-        self._look_ms = self._review_ms = 0
+        """The number of leases, sessions and resources at which the state counts as full.
+
+        It is None while resident memory is below the alarm's threshold.
+        """
+        self._next_measurement_ms = self._next_review_ms = 0
 
     @override
     def on_restored(self) -> None:
-        """Free the former state. It has reference cycles, and the collector skips what existed at the start."""
+        """Free the state that a snapshot has replaced.
+
+        That needs a full garbage collection, because the state has reference cycles, and objects that existed at
+        startup are excluded from ordinary collections.
+        """
         if self._memory is not None and self._has_state:
             self._memory.collect()
         elif self._memory is not None:
-            self._memory.trim()  # the buffers of the load
+            self._memory.trim()  # there was no earlier state, so only the buffers for loading need to be freed
         self._has_state = True
         self._records_max = None
 
@@ -141,16 +174,16 @@ class MemoryAlarm(ApplyListener):
     @override
     def on_progress(self) -> None:
         now_ms = self._monotonic_ns() // NS_PER_MS
-        if self._memory is None or now_ms < self._look_ms:
+        if self._memory is None or now_ms < self._next_measurement_ms:
             return
-        self._look_ms = now_ms + LOOK_MS
-        if now_ms >= self._review_ms:
-            self._review_ms = now_ms + REVIEW_MS
+        self._next_measurement_ms = now_ms + MEASURE_EVERY_MS
+        if now_ms >= self._next_review_ms:
+            self._next_review_ms = now_ms + REVIEW_MS
             self.limit_bytes = self._memory.limit_bytes()
             if self.is_on:
                 self._memory.trim()
         self.resident_bytes = self._memory.resident_bytes()
-        if self._is_full() == self.is_on:
+        if self._is_memory_low() == self.is_on:
             return
         self.is_on = not self.is_on
         sizes = {"resident_mib": self.resident_bytes // MIB, "limit_mib": self.limit_bytes // MIB}
@@ -160,7 +193,8 @@ class MemoryAlarm(ApplyListener):
             _log.info("memory_alarm_ended", **sizes)
         self._announce(self.is_on)
 
-    def _is_full(self) -> bool:
+    def _is_memory_low(self) -> bool:
+        """Return True if the alarm should be on, by the rules in the module's docstring."""
         margin = RESUME_SHARE if self.is_on else 1
         share_bytes = (self.limit_bytes - PROGRAM_BYTES) * STATE_SHARE
         if self.resident_bytes < PROGRAM_BYTES + share_bytes * margin:

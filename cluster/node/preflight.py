@@ -1,7 +1,8 @@
-"""What `config check` examines before a node starts: files, the storage, and the other members.
+"""The checks that `config check` runs before a node starts: of its files, the storage, and the other members.
 
-It reads and connects as the node would, and changes nothing. A certificate is tested by a handshake with itself,
-which fails where a peer's or a client's would. Handlers check their own surroundings.
+The checks read files and open connections as the node would, but change nothing. A certificate is tested by a TLS
+handshake with itself, which fails whenever a handshake with a peer or a client would. Each handler checks its own
+environment.
 
 `deploy/systemd/install` runs this module with the path of a new configuration, before it replaces any file.
 """
@@ -37,26 +38,31 @@ from garbagetruck.cluster.store_comparison import find_duplicate_handlers
 
 MEMBER_TIMEOUT_S = 3.0
 
-_MAKE_ONE = "`garbagetruck tls init` makes one"
+_TLS_INIT_HINT = "`garbagetruck tls init` makes one"
 
 
 def check_configuration(
     path: Path, environ: Mapping[str, str], flags: Mapping[str, str], *, warn: Callable[[str], None]
 ) -> list[Problem]:
-    """Return every problem. `warn` gets each warning and note at once, since the later checks may block for seconds."""
+    """Run all checks on the configuration file at `path`, and return the problems.
+
+    Warnings and notes are passed to `warn` as soon as they are found, because later checks may block for seconds.
+    """
     try:
         loaded = load_settings(path, environ, flags)
     except SettingsError as error:
         return [*error.problems, *check_handlers(error.handlers)]
     settings = loaded.settings
-    for warning in (*loaded.warnings, *_handler_warnings(settings), *_second_name_warnings(settings)):
+    for warning in (*loaded.warnings, *_handler_warnings(settings), *_duplicate_database_warnings(settings)):
         warn(f"Warning: {warning}")
-    for silent in _silent_members(settings):
+    for silent in _describe_unreachable_members(settings):
         warn(f"Note: {silent}")
     problems = [*_check_files(settings)]
-    problems += () if any(each.key == "storage.password_file" for each in problems) else check_access(settings.storage)
-    for warning in () if problems else (*history_warnings(settings.storage), *_grant_warnings(settings)):
-        warn(f"Warning: {warning}")
+    if not any(each.key == "storage.password_file" for each in problems):
+        problems += check_access(settings.storage)
+    if not problems:
+        for warning in (*history_warnings(settings.storage), *_grant_warnings(settings)):
+            warn(f"Warning: {warning}")
     return [
         *problems,
         *check_handlers(settings.handlers, data_dir=settings.node.data_dir, cluster_id=settings.cluster.id),
@@ -64,7 +70,10 @@ def check_configuration(
 
 
 def check_start(path: Path, environ: Mapping[str, str]) -> list[str]:
-    """What is wrong with a node's own files. It looks at no store and no storage, since a node starts without them."""
+    """Return the problems in a node's own files that would prevent it from starting.
+
+    The storage and the handlers' stores are not contacted, because a node can start while they are down.
+    """
     try:
         settings = load_settings(path, environ).settings
         open_storage(settings.storage, settings.cluster.id, Executor(), who="check")
@@ -74,7 +83,7 @@ def check_start(path: Path, environ: Mapping[str, str]) -> list[str]:
 
 
 def _check_files(settings: NodeSettings) -> Iterator[Problem]:
-    """Check the certificates, the grants and the storage's password of valid settings. Blocks."""
+    """Yield the problems with the certificate, grant and password files that the settings name. This call blocks."""
     yield from check_peer_certificate(settings)
     yield from check_api_certificate(settings)
     yield from check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority)
@@ -87,14 +96,18 @@ def _check_files(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def check_authorities(of_nodes: Path | None, of_clients: Path | None) -> Iterator[Problem]:
-    """A node checks this at its start, too."""
+    """Yield a problem if the nodes' CA also accepts client certificates, which would let a client pose as a node.
+
+    A node also runs this check when it starts.
+    """
     with suppress(OSError):  # other checks report unusable files
         if of_nodes and of_clients and vouches_for(of_nodes, of_clients):
             problem = "raft.tls_authority accepts the same certificates, so a client could pass for a node"
-            yield Problem("api_tls.client_authority", problem, f"use another authority for clients; {_MAKE_ONE}")
+            yield Problem("api_tls.client_authority", problem, f"use another authority for clients; {_TLS_INIT_HINT}")
 
 
 def check_grants(path: Path | None) -> Iterator[Problem]:
+    """Yield a problem if the grants file at `path` is unreadable or invalid."""
     try:
         if path is not None:
             parse_grants(read_grants(path))
@@ -105,28 +118,34 @@ def check_grants(path: Path | None) -> Iterator[Problem]:
 
 
 def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
-    """The entries of valid grants that match no configured store."""
+    """Yield a warning for each entry in the grants file that matches no configured store. The file must be valid."""
     if settings.access.grants is None:
         return
     grants = parse_grants(read_grants(settings.access.grants))
     for warning in Spellings(configured_stores(settings.handlers)).with_routes(grants).warnings(grants):
         moved = " (a store that has moved keeps its first targets; `access check` knows those)"
-        yield warning + (moved if warning.endswith(UNMATCHED) else "")
+        if warning.endswith(UNMATCHED):
+            yield warning + moved
+        else:
+            yield warning
 
 
 def check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
-    """Check that clients could connect with the files of `[api_tls]`."""
+    """Yield a problem if clients could not connect with the certificate and key in `[api_tls]`."""
     try:
         now_ms = SYSTEM_CLOCKS.wall_ns() // NS_PER_MS
-        if (tls := api_tls(settings)) and (why := load_certificates(tls).why_invalid(tls, now_ms)):
+        tls = api_tls(settings)
+        if tls and (why := load_certificates(tls).why_invalid(tls, now_ms)):
             key, _, problem = why.partition(": ")
             yield Problem(key, problem, "check the clock, or run `garbagetruck tls renew`")
     except OSError as error:
-        yield Problem("api_tls", str(error).removeprefix("api_tls."), _MAKE_ONE)
+        yield Problem("api_tls", str(error).removeprefix("api_tls."), _TLS_INIT_HINT)
 
 
-def _second_name_warnings(settings: NodeSettings) -> Iterator[str]:
-    """Warn of `sql` handlers that give one database two names in their targets."""
+def _duplicate_database_warnings(settings: NodeSettings) -> Iterator[str]:
+    """Yield a warning for each pair of `sql` handlers that use different names for the same database in their
+    targets.
+    """
     stores = configured_stores({name: each for name, each in settings.handlers.items() if each.kind == "sql"})
     for place, first, second in find_duplicate_handlers(stores):
         yield (
@@ -136,33 +155,37 @@ def _second_name_warnings(settings: NodeSettings) -> Iterator[str]:
 
 
 def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
-    """What handlers accept, though it may not do what the operator expects."""
+    """Yield warnings about handler options that are valid, but may not do what the operator expects."""
     for each in settings.handlers.values():
         options = each.options_with_secrets()
         if each.kind == "sql":
             yield from find_statement_warnings(each.name, options)
         elif each.kind == "file":
-            with suppress(HandlerSettingsError):  # `check_handlers` reports it
-                yield from filter(None, map(mount_warning, map(os.path.realpath, configured_roots([each]))))
+            with suppress(HandlerSettingsError):  # `check_handlers` reports this error
+                real_roots = map(os.path.realpath, configured_roots([each]))
+                yield from filter(None, map(mount_warning, real_roots))
         elif each.kind == "s3" and options.get("endpoint_url") and "uploads" not in options:
-            yield (  # no answer of the store shows it
+            # This behaviour cannot be detected from the store's responses, so every custom endpoint gets the warning.
+            yield (
                 f"handlers.{each.name}: a store that lists unfinished uploads by exact key only, as MinIO does after a"
                 " restart, keeps them when a prefix is cleaned; let the store expire them, and set uploads = true"
                 " to end this warning"
             )
 
 
-def _silent_members(settings: NodeSettings) -> list[str]:
-    """A note for each unreachable member. It is not an error, since the cluster may not run yet."""
+def _describe_unreachable_members(settings: NodeSettings) -> list[str]:
+    """Return a note for each member that cannot be reached. That is not an error, as the cluster may not be running
+    yet.
+    """
     node = settings.node
 
-    async def ask(name: str, ports: Mapping[str, Address]) -> str:
-        answers = await asyncio.gather(*map(_answers, ports.values()))
+    async def probe_member(name: str, ports: Mapping[str, Address]) -> str:
+        answers = await asyncio.gather(*map(_accepts_connection, ports.values()))
         silent = [f"{ports[kind]} ({kind})" for kind, answered in zip(ports, answers, strict=True) if not answered]
-        told = f"member {name} does not answer at {' and '.join(silent)}; if it runs, check addresses and firewalls"
-        return told if silent else ""
+        note = f"member {name} does not answer at {' and '.join(silent)}; if it runs, check addresses and firewalls"
+        return note if silent else ""
 
-    async def ask_all() -> list[str]:
+    async def probe_all_members() -> list[str]:
         ports = {
             each.id: {
                 "raft": node.raft_routes.get(each.id, each.raft),
@@ -171,12 +194,12 @@ def _silent_members(settings: NodeSettings) -> list[str]:
             for each in settings.cluster.members
             if each.id != node.id
         }
-        return await asyncio.gather(*(ask(name, each) for name, each in ports.items()))
+        return await asyncio.gather(*(probe_member(name, each) for name, each in ports.items()))
 
-    return list(filter(None, asyncio.run(ask_all())))
+    return list(filter(None, asyncio.run(probe_all_members())))
 
 
-async def _answers(address: Address) -> bool:
+async def _accepts_connection(address: Address) -> bool:
     try:
         async with asyncio.timeout(MEMBER_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address.host, address.port)
@@ -187,7 +210,7 @@ async def _answers(address: Address) -> bool:
 
 
 def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
-    """Check that a peer with the same CAs would accept this node's certificate."""
+    """Yield the problems for which a peer that trusts the same CAs would reject this node's certificate."""
     files = raft_settings(settings).tls
     if files is None:
         return
@@ -205,7 +228,7 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
             read_pem(path)
         except FileError as error:
             unreadable = True
-            yield Problem(key, error.what, f"{error.remedy}; {_MAKE_ONE}")
+            yield Problem(key, error.what, f"{error.remedy}; {_TLS_INIT_HINT}")
     if unreadable:
         return
     try:
@@ -214,9 +237,10 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
         problem = f"raft.tls_authority does not vouch for {' or '.join(certificates.values())}: {explain(error)}"
         yield Problem("raft.tls_certificate", problem, "have it signed anew by the authority of all nodes")
     except OSError as error:
-        yield Problem("raft.tls_certificate", str(error), f"use PEM files that belong together; {_MAKE_ONE}")
+        yield Problem("raft.tls_certificate", str(error), f"use PEM files that belong together; {_TLS_INIT_HINT}")
     else:
-        cluster_id, node_id = settings.cluster.id, settings.node.id
+        cluster_id = settings.cluster.id
+        node_id = settings.node.id
         for (key, certificate), names in zip(certificates.items(), shown, strict=False):
             if names is None or not names.speak_for(cluster_id=cluster_id, node_id=node_id):
                 problem = f"{certificate} does not speak for node {node_id} of cluster {cluster_id}"
@@ -224,4 +248,5 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
 
 
 if __name__ == "__main__":
-    sys.exit("\n".join(f"Error: {each}" for each in check_start(Path(sys.argv[1]), os.environ)) or None)
+    errors = [f"Error: {each}" for each in check_start(Path(sys.argv[1]), os.environ)]
+    sys.exit("\n".join(errors) or None)

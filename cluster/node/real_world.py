@@ -1,4 +1,4 @@
-"""The `World` of a real node: this machine's clocks, disk and TCP, and the storage and handlers of its settings."""
+"""Builds the `World` of a real node: the system's clocks, disk and TCP, and the configured storage and handlers."""
 
 import random
 import resource
@@ -18,9 +18,10 @@ from garbagetruck.cluster.replication.clock import ClusterClock
 
 
 def real_world(settings: NodeSettings, identity: NodeIdentity, *, threads: Threads, on_fatal: OnFatal) -> World:
-    """Build it without opening anything. Tests and fault injection change single fields with `dataclasses.replace`.
+    """Build the `World` of a real node, without opening any connection or file.
 
-    Raises `StorageNotInstalled` and `HandlerSettingsError`.
+    Tests and fault injection replace single fields with `dataclasses.replace`. Raise `StorageNotInstalled` if the
+    storage's driver is missing, and `HandlerSettingsError` if a handler's settings are invalid.
     """
     descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return World(

@@ -1,11 +1,14 @@
-"""Finds out whether a running node could start again and rejoin, with its files as they are now.
+"""Checks whether a running node could restart and rejoin the cluster, with its files as they are now.
 
-A node keeps its last good files and its open connections, so it works on long after a start would fail.
+A running node keeps using the last valid version of its files, and its open connections. So it can work for a long time
+after a change that would make its next start fail.
 
 Invariants:
-- It judges the files that the next start would read. So a change that needs a restart does not forbid that restart.
-- It reports only what is certain. A node starts without its stores and its storage, so those are not examined.
-- It changes nothing, and no error in it ends the node.
+- The check examines the files that the next start would read. So a change that requires a restart is not itself
+  reported as a problem.
+- Only definite problems are reported. A node can start while the storage and the handlers' stores are down, so they are
+  not examined.
+- The check changes nothing, and an error in it never ends the node.
 """
 
 import asyncio
@@ -35,30 +38,36 @@ from garbagetruck.cluster.node.preflight import (
 from garbagetruck.cluster.raft.tls import load
 from garbagetruck.cluster.status import RestartFacts
 
-REUSE_S = 0.1
-"""A result answers all questions for this long, which bounds what a flood of calls costs."""
+RESULT_CACHE_S = 0.1
+"""How long the result of a check is cached, which limits the cost of a flood of status requests."""
 PROBLEM_CHARACTERS_MAX = 1_000
 PEM_BYTES_MAX = 32_768
-"""Larger certificate files are not sent to peers, and so not compared with theirs."""
+"""The most certificate data that is sent to peers for comparison. If the files are larger, they are not compared."""
 
 _log = structlog.get_logger(__name__)
 
 
 class RestartCheck:
-    """Runs on the node's main loop, and reads the files on one thread at a time."""
+    """Checks on request whether this node could restart.
+
+    It runs on the node's main loop, and reads the files on a thread, one check at a time.
+    """
 
     def __init__(self, loaded: LoadedSettings, node: NodeParts) -> None:
         self._at_start = loaded
         self._latest = loaded
         self._node = node
-        self._good_version: object = None
-        """The version of the configuration's files when they last had no problem."""
+        self._last_valid_fingerprint: object = None
+        """The fingerprint of the configuration files at the last check that found no problem in them."""
         self._facts: RestartFacts | None = None
         self._wanted = asyncio.Event()
         self._done = asyncio.Event()
 
     async def facts(self, within_s: float) -> RestartFacts | None:
-        """Check now. If that takes longer than `within_s`, return the previous result; None before the first."""
+        """Request a check, and return its result.
+
+        If the check takes longer than `within_s`, return the previous result, or None if there is none yet.
+        """
         self._wanted.set()
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
@@ -66,49 +75,52 @@ class RestartCheck:
         return self._facts
 
     async def run(self) -> None:
-        """Check whenever `facts` asks, until cancelled."""
+        """Run a check whenever `facts` requests one, until cancelled."""
         while True:
             await self._wanted.wait()
             try:
-                self._take(await self._node.world.threads.run_blocking(self._examine))
-            except Exception:  # noqa: BLE001 - all nodes read the same files, and none may die of them
+                self._store_result(await self._node.world.threads.run_blocking(self._run_check))
+            except Exception:  # noqa: BLE001 - a bad file must not crash the node, as all nodes read the same files
                 _log.exception("restart_not_checked")
             self._done.set()
-            await asyncio.sleep(REUSE_S)
+            await asyncio.sleep(RESULT_CACHE_S)
             self._done.clear()
             self._wanted.clear()
 
-    def _take(self, facts: RestartFacts) -> None:
+    def _store_result(self, facts: RestartFacts) -> None:
+        """Store the result of a check, and log a warning if it has a new problem."""
         before = self._facts.problem if self._facts else ""
         if facts.problem and facts.problem != before:
             _log.warning("cannot_restart", reason=facts.problem)
         self._facts = facts
 
-    # -- These block ---------------------------------------------------------------------------------------------------
+    # -- Blocking methods, which run on a thread -----------------------------------------------------------------------
 
-    def _examine(self) -> RestartFacts:
-        if problem := next(self._problems(), None):
+    def _run_check(self) -> RestartFacts:
+        """Return the first problem that would prevent a restart or, if there is none, this node's peer certificates."""
+        if problem := next(self._find_problems(), None):
             return RestartFacts(problem=str(problem)[:PROBLEM_CHARACTERS_MAX])
-        return _peer_certificates(self._latest.settings)
+        return _read_peer_certificates(self._latest.settings)
 
-    def _problems(self) -> Iterator[Problem | str]:
-        version = self._version()
-        if version != self._good_version:
+    def _find_problems(self) -> Iterator[Problem | str]:
+        fingerprint = self._fingerprint_configuration()
+        if fingerprint != self._last_valid_fingerprint:
             if problem := next(self._configuration_problems(), None):
                 yield problem
                 return
-            self._good_version = version
+            self._last_valid_fingerprint = fingerprint
         settings = self._latest.settings
         yield from self._peer_tls_problems(settings)
         yield from _api_tls_problems(settings)
-        if settings.node.data_dir == self._at_start.settings.node.data_dir:  # otherwise it moves while the node is down
+        # If node.data_dir has changed, the folder will be moved while the node is down, so it cannot be checked yet.
+        if settings.node.data_dir == self._at_start.settings.node.data_dir:
             yield from self._folder_problems(settings)
         level_used = self._node.core.machine.level_used
         if settings.node.feature_level < level_used:
             yield Problem("node.feature_level", f"the cluster uses level {level_used} already", "remove the setting")
 
-    def _version(self) -> object:
-        """A value that changes with the configuration, and with every file that it names."""
+    def _fingerprint_configuration(self) -> object:
+        """Return a value that changes whenever the configuration, or any file that it refers to, changes."""
         settings = self._latest.settings
         registry = self._node.world.handlers
         values = (attrgetter(".".join(leaf.path))(settings) for leaf in leaves())
@@ -123,15 +135,15 @@ class RestartCheck:
             if self._at_start.files:
                 self._latest = self._at_start.read_again()
         except SettingsError as error:
-            # Only a restart can bring a new variable, and this process cannot see whether it will.
+            # Missing environment variables are ignored, because the restarted process may get a new environment.
             yield from (each for each in error.problems if each.remedy != SET_THE_VARIABLE)
         settings = self._latest.settings
         registry = self._node.world.handlers
-        proven = [] if registry.problem else [each.settings for each in registry.handlers]
-        unproven = {name: each for name, each in settings.handlers.items() if each not in proven}
-        yield from check_handlers(unproven, look=False)
+        running_handlers = [] if registry.problem else [each.settings for each in registry.handlers]
+        changed_handlers = {name: each for name, each in settings.handlers.items() if each not in running_handlers}
+        yield from check_handlers(changed_handlers, look=False)
         yield from check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority)
-        if Mode(settings.access.mode) is Mode.ENFORCE:  # it would start, but refuse every call
+        if Mode(settings.access.mode) is Mode.ENFORCE:  # with bad grants, the node would refuse every call
             yield from check_grants(settings.access.grants)
 
     def _peer_tls_problems(self, settings: NodeSettings) -> Iterator[Problem]:
@@ -140,7 +152,7 @@ class RestartCheck:
         if files is not None and is_alone:
             with suppress(OSError):
                 load(files)
-                return  # nobody judges its certificate
+                return  # a single node has no peer that would verify its certificate
         yield from check_peer_certificate(settings)
 
     def _folder_problems(self, settings: NodeSettings) -> Iterator[str]:
@@ -162,12 +174,16 @@ def _api_tls_problems(settings: NodeSettings) -> Iterator[Problem | str]:
             check_authority_stays(authorities, settings.node.data_dir / LAST_AUTHORITY)
     except OSError as error:
         yield str(error)
-    if tls.serves_api:  # with wrong dates it would start, but no client could connect
+    if tls.serves_api:  # with an expired certificate the node would start, but no client could connect
         yield from check_api_certificate(settings)
 
 
-def _peer_certificates(settings: NodeSettings) -> RestartFacts:
-    """The facts of a node whose own files are good. Only a comparison with its peers can still show a problem."""
+def _read_peer_certificates(settings: NodeSettings) -> RestartFacts:
+    """Return the certificates and CAs that this node would use with its peers after a restart.
+
+    This is the result for a node whose own files are valid. Comparing it with the peers' results may still reveal a
+    problem.
+    """
     files = raft_settings(settings).tls
     if files is None:
         return RestartFacts()
@@ -179,5 +195,5 @@ def _peer_certificates(settings: NodeSettings) -> RestartFacts:
         if sum(map(len, (authorities, *chains))) > PEM_BYTES_MAX:
             return RestartFacts()
         return RestartFacts(chains=tuple(map(without_keys, chains)), authorities=without_keys(authorities))
-    except (OSError, ValueError):  # a file is being replaced
+    except (OSError, ValueError):  # one of the files is being replaced right now
         return RestartFacts()

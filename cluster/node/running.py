@@ -1,8 +1,10 @@
-"""Runs a node's parts: starts them in order, serves, drains them, and stops them in reverse order.
+"""Starts a node's components in order, serves, shuts down gracefully, and stops the components in reverse order.
 
-`Node` is a whole node without ports for clients, as the simulator runs it. `ServerNode` adds gRPC and HTTP.
+`Node` is a complete node without any ports for clients, which is what the simulator runs. `ServerNode` adds the gRPC
+and HTTP servers.
 
-Must not know: whether it has a process of its own. Signals, logging and exit codes belong to `lifecycle`.
+This module must not depend on whether the node has its own process. Signals, logging and exit codes are handled by
+`lifecycle`.
 """
 
 import asyncio
@@ -23,35 +25,44 @@ from garbagetruck.cluster.node.world import World
 READY_POLL_S = 0.05
 CONNECT_MARGIN_S = 0.5
 STORAGE_DRAIN_S = 5.0
-"""How long a draining node copies to the storage. The other nodes have whatever it misses."""
+"""The most time that a stopping node spends finishing its copies to the storage. Other nodes can copy what is left."""
 REMOVAL_WAIT_S_MAX = 20.0
-"""How long a removed node waits for its record to go. The leader may be restarting, or may have disconnected it."""
+"""How long a removed node waits for its member record to be deleted, before it exits anyway.
+
+The node may never see the deletion, because the leader may be restarting or may already have disconnected it.
+"""
 
 _log = structlog.get_logger(__name__)
 
 
 class Node(NodeParts):
-    """Call `start`, and then `serve`. Or call `become_ready`, `drain` and `stop`, of which only `stop` is required.
+    """A node that can be started and stopped, without any ports for clients.
 
-    The log replays its entries before any port opens. Clients can connect from then on, and health shows when the node
-    is ready.
+    Call `start` and then `serve`. Instead of `serve`, you can call `become_ready`, `drain` and `stop`, of which only
+    `stop` is required.
+
+    The log is replayed before any port for clients opens. Clients can connect from then on, and the health check shows
+    when the node is ready.
     """
 
     def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
         super().__init__(settings, identity, world, tuning)
         self.tasks = Tasks(world.on_fatal)
         self._started: list[Callable[[], Awaitable[None]]] = []
-        """How to stop what was started, in the order of starting."""
+        """The stop functions of the components that have been started, in the order in which they were started."""
 
     async def start(self) -> None:
-        """Start all parts, without waiting for other nodes. Raises what opening the disk or a port raises."""
+        """Start all components, without waiting for other nodes.
+
+        If opening the data folder or a port fails, stop the components again, and raise that error.
+        """
         try:
-            await self._start()
+            await self._start_components()
         except BaseException:
             await self.stop()
             raise
 
-    async def _start(self) -> None:
+    async def _start_components(self) -> None:
         core = self.core
         core.access.load()
         run_blocking = self.world.threads.run_blocking
@@ -60,7 +71,7 @@ class Node(NodeParts):
         await self.world.handlers.start()
         self._started.append(self.world.handlers.stop)
         if core.access.grants.by_name:
-            with contextlib.suppress(TimeoutError):  # a hanging disk keeps no node from starting
+            with contextlib.suppress(TimeoutError):  # a hanging disk must not prevent the node from starting
                 async with asyncio.timeout(REFRESH_INTERVAL_S):
                     await run_blocking(core.access.follow_links)
         try:
@@ -100,23 +111,27 @@ class Node(NodeParts):
         on_stopping: Callable[[], None],
         on_removed: Callable[[], None],
     ) -> bool:
-        """Serve until `stop` is set or the cluster removes this node. Then drain and stop; the process must exit next.
+        """Serve until `stop` is set or the cluster removes this node, and then shut down. The process must exit
+        afterwards.
 
-        Returns whether the node was removed. `on_removed` is called once its vote is no longer needed. Raises
-        `IdentityError`.
+        Return True if the node was removed. In that case, `on_removed` is called once the node's vote is no longer
+        needed. Raise `IdentityError` if the node cannot register with the cluster.
         """
-        removed = await self._serve_until(stop, on_ready)
+        removed = await self._serve_until_stopped_or_removed(stop, on_ready)
         on_stopping()
         await self.drain()
         if removed:
             await wait_until_unneeded(stop, self.core.enrolment.gone)
             on_removed()
-        await self._leave_ports()
+        await self._finish_client_calls()
         await self.stop()
         return removed
 
-    async def _serve_until(self, stop: asyncio.Event, on_ready: Callable[[], None]) -> bool:
-        """Wait for `stop` or the node's removal, even before it is ready. Returns whether it was removed."""
+    async def _serve_until_stopped_or_removed(self, stop: asyncio.Event, on_ready: Callable[[], None]) -> bool:
+        """Wait until `stop` is set or this node is removed, even if it is not ready yet.
+
+        Return True if it was removed.
+        """
         removed = self.core.enrolment.removed
 
         async def serve_until_stopped() -> None:
@@ -125,13 +140,16 @@ class Node(NodeParts):
             await stop.wait()
 
         serving = asyncio.create_task(serve_until_stopped())
-        await _first_of(serving, stop.wait(), removed.wait())
+        await _wait_for_first(serving, stop.wait(), removed.wait())
         if not (serving.cancelled() or removed.is_set()):
             serving.result()
         return removed.is_set()
 
     async def become_ready(self) -> None:
-        """Return when the cluster has this node's record, and the node can answer. Raises `IdentityError`."""
+        """Register this node with the cluster, and wait until it is ready to serve clients.
+
+        Raise `IdentityError` if the node cannot register.
+        """
         await self.core.enrolment.register(self.gateway)
         self.core.directory.caught_up()
         self.tasks.start(self.core.enrolment.keep(self.gateway), "member-record")
@@ -143,7 +161,9 @@ class Node(NodeParts):
         _log.info("ready", leader=status.leader, term=status.term, applied_index=self.core.applier.applied_index)
 
     async def drain(self) -> None:
-        """Prepare a graceful shutdown in a bounded time: refuse new work, finish cleanups, hand over leadership."""
+        """Prepare for shutdown: refuse new work, finish running cleanups, and hand over leadership. Each step has a
+        timeout.
+        """
         timeout_s = self.settings.node.drain_timeout_ms / 1_000
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         _log.info("draining", leading=self.core.leadership.leading)
@@ -155,22 +175,22 @@ class Node(NodeParts):
         if self.core.leadership.leading and len(self.core.log.status.voters) > 1:
             handed_over = await self.core.leadership.hand_over()
             _log.info("leadership_handed_over" if handed_over else "leadership_not_handed_over")
-        if self.storage is not None:  # after the handover, so that the cluster does not wait for the copy
+        if self.storage is not None:  # this follows the handover, so that writes do not wait for the copy
             await self.storage.drain(min(timeout_s, STORAGE_DRAIN_S))
         self.forward_handler.drain()
-        with contextlib.suppress(TimeoutError):  # with an older address book, the next start asks its peers
+        with contextlib.suppress(TimeoutError):  # if the address book is outdated, peers supply the addresses
             async with asyncio.timeout_at(deadline_s):
                 await self.core.directory.stored.wait()
 
     async def stop(self) -> None:
-        """Stop all started parts in reverse order, even if some raise. Idempotent."""
+        """Stop all started components in reverse order, even if some of them raise. This is idempotent."""
         await self.tasks.stop()
         errors: list[Exception] = []
         while self._started:
             stop = self._started.pop()
             try:
                 await stop()
-            except Exception as error:  # noqa: BLE001 - raised again below, together
+            except Exception as error:  # noqa: BLE001 - all errors are raised together below
                 errors.append(error)
         if errors:
             raise ExceptionGroup("the node did not stop cleanly", errors)
@@ -178,17 +198,17 @@ class Node(NodeParts):
     # -- Ports for clients, which only `ServerNode` has ----------------------------------------------------------------
 
     async def _open_ports(self) -> None:
-        """Begin to accept clients."""
+        """Start accepting client connections. Only `ServerNode` implements this."""
 
     async def _drain_ports(self) -> None:
-        """Refuse new calls, and end streams."""
+        """Refuse new client calls, and close open streams. Only `ServerNode` implements this."""
 
-    async def _leave_ports(self) -> None:
-        """Let running calls end, and keep refusing new ones until the process exits."""
+    async def _finish_client_calls(self) -> None:
+        """Wait for running client calls, and keep refusing new ones until exit. Only `ServerNode` implements this."""
 
 
 class ServerNode(Node):
-    """A node that answers clients over gRPC, and serves metrics, health and the console over HTTP."""
+    """A node that also serves the gRPC API, and an HTTP port for metrics, health checks and the console."""
 
     def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World) -> None:
         super().__init__(settings, identity, world, Tuning())
@@ -220,7 +240,10 @@ class ServerNode(Node):
         self.tasks.start(self.board.check_routinely(self.health), "routine-checks")
 
     async def _wait_for_peers(self) -> None:
-        """Delay readiness until each running member has dialled again, or a status would report it as down."""
+        """Keep the node unready until every running member has had time to reconnect.
+
+        Otherwise a status report from this node would show those members as down.
+        """
         retry_s = raft_settings(self.settings).connection_retry_ms_max / 1_000
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(retry_s + CONNECT_MARGIN_S):
@@ -237,7 +260,7 @@ class ServerNode(Node):
         await self.api.drain()
 
     @override
-    async def _leave_ports(self) -> None:
+    async def _finish_client_calls(self) -> None:
         await self.api.leave(self.settings.node.drain_timeout_ms / 1_000)
         self._started.remove(self._stop_api)
 
@@ -246,15 +269,17 @@ class ServerNode(Node):
 
 
 async def wait_until_unneeded(stop: asyncio.Event, gone: asyncio.Event) -> None:
-    """After removal, keep answering Raft until the record is gone, `stop` is set, or time runs out.
+    """Keep a removed node running until its member record is `gone`, `stop` is set, or `REMOVAL_WAIT_S_MAX` has passed.
 
-    Until the removal is sealed, restarted nodes may need this node's vote. The leader drops the record after that.
+    Until the new set of voters is final, a restarted node may still need this node's vote. The leader deletes the
+    member record only after that.
     """
     _log.info("taking_leave", at_most_s=REMOVAL_WAIT_S_MAX)
-    await _first_of(stop.wait(), gone.wait(), asyncio.sleep(REMOVAL_WAIT_S_MAX))
+    await _wait_for_first(stop.wait(), gone.wait(), asyncio.sleep(REMOVAL_WAIT_S_MAX))
 
 
-async def _first_of(*waits: Awaitable[object]) -> None:
+async def _wait_for_first(*waits: Awaitable[object]) -> None:
+    """Wait until one of the awaitables finishes, and then cancel the others."""
     tasks = [asyncio.ensure_future(each) for each in waits]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

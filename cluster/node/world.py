@@ -1,7 +1,8 @@
-"""What a node takes from outside: clocks, randomness, threads, disk, network, storage, handlers, memory and exit.
+"""Defines `World`, which holds a node's external dependencies, so that tests and the simulator can replace them.
 
-`compose` hands the fields of one `World` to the parts. `real_world` builds it for a process. The simulator and
-`garbagetruck.testing` build their own. No field has a default, so a new one must be supplied by all three.
+They are its clocks, randomness, threads, disk, network, storage, handlers and memory, and the way it exits. `compose`
+passes the fields of one `World` to the node's components. `real_world` builds the `World` of a real process. The
+simulator and `garbagetruck.testing` build their own. No field has a default, so all three must supply any new field.
 """
 
 import random
@@ -27,20 +28,27 @@ from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.storage.protocol import Storage
 
 DESCRIPTORS_RESERVED = 256
-"""64 each for the HTTP port, for strangers at the Raft and peer ports, for members, and for files and the storage."""
+"""The number of file descriptors that are not available to API clients.
+
+There are 64 each for the HTTP port, for unidentified connections at the Raft and peer ports, for connections to
+members, and for files and the storage.
+"""
 DESCRIPTORS_PER_CLEANUP = 4
 CONNECTIONS_MAX = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class Clocks:
-    """Where a process reads the time, in nanoseconds. May be called from any thread."""
+    """The clocks that a process reads, all in nanoseconds. They may be called from any thread."""
 
     monotonic_ns: Callable[[], int]
     boottime_ns: Callable[[], int]
-    """Monotonic, and counts suspend: for deadlines of effects outside the cluster."""
+    """A monotonic clock that keeps counting during system suspend. It is used for deadlines of external effects."""
     wall_ns: Callable[[], int]
-    """Since 1970. For people, and for retention by age: nothing in the cluster is decided by it."""
+    """The wall clock, as Unix time.
+
+    It is used for display and for retention by age, never for the cluster's decisions.
+    """
 
     def wall_ms(self) -> int:
         return self.wall_ns() // NS_PER_MS
@@ -54,99 +62,109 @@ SYSTEM_CLOCKS = Clocks(
 
 
 class Memory(Protocol):
-    """The memory of a process."""
+    """The interface for measuring and freeing the memory of a process."""
 
     def resident_bytes(self) -> int: ...
 
     def limit_bytes(self) -> int: ...
 
     def trim(self) -> None:
-        """Return free pages to the system."""
+        """Return free heap pages to the operating system."""
 
     def collect(self) -> None:
-        """Free all garbage. It takes about a second for a million leases."""
+        """Run a full garbage collection. This takes about a second for a million leases."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Threads:
-    """Where a node runs work beside its main loop. Whoever made the executors shuts them down."""
+    """The threads and executors on which a node runs work outside its main loop. Their creator must shut them down."""
 
     make: Callable[[Callable[[], None], str], threading.Thread]
-    """Returns an unstarted thread for a function and a name."""
+    """A factory that takes a function and a name, and returns a thread that has not been started."""
     run_blocking: RunBlocking
     snapshots: Executor
-    """Has one thread, which writes, reads and decodes snapshots."""
+    """The single-threaded executor that writes, reads and decodes snapshots."""
     storage: Executor
-    """Reads and writes the storage. It may hang for long, so nothing else uses it."""
+    """The executor for calls to the storage. These may hang for a long time, so no other work shares it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class World:
-    """Everything outside one node that the node uses. Nothing in it is started or connected yet."""
+    """All external dependencies of one node. None of them has been started or connected yet."""
 
     clocks: Clocks
     random: random.Random
-    """In a process, a `random.SystemRandom`: lease ids are drawn from it."""
+    """The source of randomness. A real process uses a `random.SystemRandom`, because lease ids must be unguessable."""
     threads: Threads
     make_clock: Callable[..., ClusterClock]
+    """The factory for the `ClusterClock`. `garbagetruck.testing` passes a subclass that can skip time."""
     make_machine: Callable[..., Machine]
-    """These two take the arguments of their classes. Only `garbagetruck.testing` passes subclasses, which skip time."""
+    """The factory for the `Machine`. `garbagetruck.testing` passes a subclass that can skip time."""
     make_replica: Callable[..., Replica]
-    """Takes the arguments of `Replica`. The simulator's subclass runs the Raft thread on a simulated loop."""
+    """The factory for the `Replica`. The simulator passes a subclass that runs the Raft thread on a simulated loop."""
     disk: Disk
-    """Holds the journal and snapshots. No setting replaces it."""
+    """The file system for the journal and the snapshots. It can be replaced only in code, not by a setting."""
     read_only_disk: Disk
-    """The same files, for copying snapshots to the storage."""
+    """A read-only view of the files on `disk`, which is used to copy snapshots to the storage."""
     address_book: AddressBook
     raft_network: Network | None
-    """None stands for TCP, with TLS if the settings name it."""
+    """The network for Raft's connections. None means TCP, with TLS if that is configured."""
     peer_network: Network | None
-    """The same, for the connections between the nodes' main loops."""
+    """The network for forwarded requests and status requests. None means TCP, with TLS if that is configured."""
     connections_max: int
-    """How many clients may be connected at once: see `descriptors_for_clients`."""
+    """The maximum number of concurrent client connections. See `descriptors_for_clients`."""
     storage: Storage | None
-    """None for a node that keeps no copies outside the nodes."""
+    """The storage for backups and the cleanup history, or None if none is configured."""
     handlers: HandlerRegistry
     memory: Memory | None
-    """None for a node that shares its process, and so has no memory alarm."""
+    """The memory of the node's process. It is None if the node shares its process, which disables the memory alarm."""
     on_fatal: Callable[[BaseException], None]
-    """Ends the node, promptly and with a failure."""
+    """The callback for fatal errors. It must end the node promptly, with a failure status."""
     has_lasting_roots: bool
-    """Whether the roots of its `file` handlers outlive its state, and so have to remember how far that had come."""
+    """True if the `file` handlers' roots can outlive the cluster's state.
+
+    The leader then keeps a progress file in each root, by which it detects lost writes (`cleanup/root_watch.py`).
+    """
 
 
 # -- Ids of leases, sessions and holds ---------------------------------------------------------------------------------
 
-IDS_AT_ONCE = 256
+IDS_PER_BATCH = 256
 
 
 def id_source(random: random.Random) -> Callable[[], str]:
-    """Draw unguessable ids of 130 bits, many at once, because each draw of a `SystemRandom` is a system call."""
+    """Return a function that generates unguessable 130-bit ids.
 
-    def ids() -> Iterator[str]:
+    The random bytes are fetched for many ids at a time, because each call to a `SystemRandom` is a system call.
+    """
+
+    def generate_ids() -> Iterator[str]:
         while True:
-            text = encode_id(random.randbytes(ID_LENGTH * IDS_AT_ONCE))
+            text = encode_id(random.randbytes(ID_LENGTH * IDS_PER_BATCH))
             for start in range(0, len(text), ID_LENGTH):
                 yield text[start : start + ID_LENGTH]
 
-    return ids().__next__
+    return generate_ids().__next__
 
 
 # -- File descriptors --------------------------------------------------------------------------------------------------
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the limit on open files as far as allowed. Services get only 1,024 by default."""
+    """Raise the soft limit on open files to the hard limit. By default, services get a soft limit of only 1,024."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):  # the system may have its own bound below the hard limit
+    with suppress(OSError, ValueError):  # the kernel's own maximum may be below the hard limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def descriptors_for_clients(limit: int, cleanups: int) -> int:
-    """How many clients may connect at once, over all ports of the API, beside so many running cleanups.
+    """Return the most client connections that the API may accept, over all its ports.
 
-    A node without descriptors cannot open a journal file, and ends. Its clients would then end the next node too.
+    `limit` is the process's limit on file descriptors, and `cleanups` is the most cleanups that can run concurrently.
+    The cap is needed because a node that runs out of descriptors cannot open a journal file, and exits. Its clients
+    would then move to the next node, and bring that down too.
     """
     if limit == resource.RLIM_INFINITY:
         return CONNECTIONS_MAX
-    return min(max(limit - DESCRIPTORS_RESERVED - cleanups * DESCRIPTORS_PER_CLEANUP, limit // 4), CONNECTIONS_MAX)
+    unreserved = limit - DESCRIPTORS_RESERVED - cleanups * DESCRIPTORS_PER_CLEANUP
+    return min(max(unreserved, limit // 4), CONNECTIONS_MAX)
