@@ -1,10 +1,10 @@
-"""A node's configuration.
+"""A node's configuration: how it is declared, loaded and validated.
 
 - `settings` declares each setting with its meaning, bounds and default.
-- `executor` has the records that the cleanup executor takes.
-- `values` checks a value against its bounds, by its kind (`whole`, `duration`, ...).
-- `tables` does the same for the two settings that are tables: members and handlers.
-- `checks` checks the relations between settings.
-- `loading` merges file, environment and flags, and runs all these checks.
+- `executor` defines the settings of the cleanup executor.
+- `values` parses and validates single values, such as numbers and durations.
+- `tables` parses and validates the two settings that are tables: the members and the handlers.
+- `checks` finds conflicts between settings.
+- `loading` merges the file, the environment and the flags, and runs all of these checks.
 - `reference` generates docs/reference/configuration.md.
 """

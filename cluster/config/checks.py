@@ -1,7 +1,7 @@
-"""Checks the relations between settings, and builds the settings of Raft and of the storage from them.
+"""Finds conflicts between settings, and builds the settings objects for Raft, the API's TLS and the storage.
 
-Each value is already within its own bounds here (`values`). Everything is pure. A problem names the key to change, what
-it conflicts with, and a value that would work. It never contains a password.
+Each single value has already been validated by `values`. All functions here are pure. A `Problem` names the key to
+change, what it conflicts with, and a value that would work. It never contains a password.
 """
 
 from collections.abc import Iterator, Mapping
@@ -23,31 +23,35 @@ from garbagetruck.storage.records import Retention
 
 PAUSE_AFTER_MS_MIN = 5_000
 PAUSE_AFTER_INTERVALS = 3
-"""An idle cluster archives once a second, or once per `storage.archive_interval`.
+"""The minimum for `storage.cleanups_pause_after`, as a multiple of `storage.archive_interval`.
 
-A shorter `storage.cleanups_pause_after` would pause the cleanups of a healthy cluster.
+An idle cluster writes to the storage only once a second, or once per `storage.archive_interval`. A shorter
+`storage.cleanups_pause_after` would therefore pause the cleanups of a healthy cluster.
 """
-_TIMES: Mapping[float, str] = {1: "", 3: "three times ", 4: "four times "}
+_FACTOR_WORDS: Mapping[float, str] = {1: "", 3: "three times ", 4: "four times "}
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing to correct: the key, what is wrong, and the remedy. Contains no secret."""
+    """One error in the configuration: the key, what is wrong with it, and how to fix it. It never contains a secret."""
 
     key: str
     problem: str
     remedy: str = ""
-    """Empty when `problem` already makes the remedy clear."""
+    """How to fix the problem. It is empty if `problem` already makes that clear."""
 
     @override
     def __str__(self) -> str:
-        return printable(f"{self.key}: {self.problem}{'; ' if self.remedy else ''}{self.remedy}")
+        text = f"{self.key}: {self.problem}"
+        if self.remedy:
+            text += f"; {self.remedy}"
+        return printable(text)
 
 
 class SettingsError(Exception):
-    """The configuration cannot be used. `problems` lists every problem that was found.
+    """The configuration is invalid. `problems` lists every problem that was found.
 
-    `handlers` are the handlers that could be parsed, so that the caller can report on their own options, too.
+    `handlers` holds the handlers that could be parsed, so that the caller can also check their options.
     """
 
     def __init__(self, problems: tuple[Problem, ...], handlers: Mapping[str, HandlerSettings] | None = None) -> None:
@@ -57,7 +61,7 @@ class SettingsError(Exception):
 
 
 def check_relations(settings: NodeSettings) -> Iterator[Problem]:
-    """Yield every conflict between settings."""
+    """Yield a problem for every conflict between settings."""
     ids = [member.id for member in settings.cluster.members]
     if settings.node.id not in ids:
         yield Problem(
@@ -69,7 +73,7 @@ def check_relations(settings: NodeSettings) -> Iterator[Problem]:
     yield from _check_access(settings)
     yield from _check_raft(settings)
     yield from _check_clock(settings)
-    yield from _check_listening(settings)
+    yield from _check_duplicate_listeners(settings)
     yield from check_storage(settings.storage)
     if settings.node.skip_entries and not features.for_level(settings.node.feature_level).skipped_entries:
         needed = Features.skipped_entries.level
@@ -84,7 +88,7 @@ def check_relations(settings: NodeSettings) -> Iterator[Problem]:
             f"{settings.queue.batch_operations_max} is more than the queue holds",
             f"use at most queue.operations_max, {settings.queue.operations_max}",
         )
-    yield from _at_most("api.timeout", settings.api.timeout_ms, settings.api.timeout_ms_max, "api.timeout_max")
+    yield from _check_at_most("api.timeout", settings.api.timeout_ms, settings.api.timeout_ms_max, "api.timeout_max")
 
 
 def warn_of(settings: NodeSettings) -> Iterator[str]:
@@ -101,12 +105,17 @@ def warn_of(settings: NodeSettings) -> Iterator[str]:
 
 
 def allows_remote_members(settings: NodeSettings) -> bool:
-    """Traffic between nodes carries the whole state and meets no check of rights, so plaintext stays on loopback."""
+    """Return True if nodes may connect to each other at addresses other than loopback.
+
+    That needs TLS, or `raft.insecure_plaintext` while access control is not enforced. The reason is that traffic
+    between nodes carries the whole state, and is not subject to access checks.
+    """
     raft = settings.raft
     return raft.tls_certificate is not None or (raft.insecure_plaintext and settings.access.mode != "enforce")
 
 
 def _check_access(settings: NodeSettings) -> Iterator[Problem]:
+    """Yield a problem for a missing grants file, and for each file in `[api_tls]` that is missing or unused."""
     if settings.access.mode != "off" and settings.access.grants is None:
         problem = f"it is missing, and access.mode is {settings.access.mode}"
         yield Problem("access.grants", problem, "name the grants file; `garbagetruck access token` prints a grant")
@@ -124,6 +133,7 @@ def _check_access(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def _check_loopback(settings: NodeSettings) -> Iterator[Problem]:
+    """Yield a problem for each Raft or peer address that is not on loopback, unless remote members are allowed."""
     if allows_remote_members(settings):
         return
     remedy = (
@@ -151,7 +161,10 @@ def _check_loopback(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def _check_raft_tls(settings: NodeSettings) -> Iterator[Problem]:
-    """The TLS files must be given together or not at all. The pair for outgoing connections is optional."""
+    """Yield a problem if only some of Raft's TLS files are set, or if TLS is combined with `insecure_plaintext`.
+
+    The separate certificate and key for outgoing connections are optional.
+    """
     raft = settings.raft
     files = {
         "raft.tls_certificate": raft.tls_certificate,
@@ -164,14 +177,16 @@ def _check_raft_tls(settings: NodeSettings) -> Iterator[Problem]:
             "raft.tls_client_key": raft.tls_client_key,
         }
     given = {key: path for key, path in files.items() if path is not None}
-    for key in files.keys() - given.keys() if given else ():
+    if not given:
+        return
+    for key in files.keys() - given.keys():
         yield Problem(key, f"it is missing, while {', '.join(given)} is set", "give all of them, or none")
-    if given and raft.insecure_plaintext:
+    if raft.insecure_plaintext:
         yield Problem("raft.insecure_plaintext", "it is set, and so is TLS", "remove one of them")
 
 
 def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
-    """Report all conflicts by their configuration keys. Then let `RaftSettings` run its own, further checks."""
+    """Yield the conflicts among Raft's timeouts. If there are none, yield any error from `RaftSettings`' own checks."""
     problems = [problem for rule in TIMING_RULES for problem in _check_timing(rule, settings.raft)]
     yield from problems
     if not problems:
@@ -184,26 +199,26 @@ def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
 def _check_timing(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
     key = key_of("raft", rule.name)
     value_ms = getattr(raft, rule.name)
-    bound = _TIMES.get(rule.factor, f"{rule.factor} times ") + key_of("raft", rule.other)
+    bound = _FACTOR_WORDS.get(rule.factor, f"{rule.factor} times ") + key_of("raft", rule.other)
     if rule.limit == "at least":
-        return _at_least(key, value_ms, rule.bound_ms(raft), bound)
-    return _at_most(key, value_ms, rule.bound_ms(raft), f"{bound}, so {rule.harm}")
+        return _check_at_least(key, value_ms, rule.bound_ms(raft), bound)
+    return _check_at_most(key, value_ms, rule.bound_ms(raft), f"{bound}, so {rule.harm}")
 
 
-def _at_least(key: str, value_ms: int, bound_ms: int, bound: str) -> Iterator[Problem]:
+def _check_at_least(key: str, value_ms: int, bound_ms: int, bound: str) -> Iterator[Problem]:
     if value_ms < bound_ms:
         remedy = f"use at least {format_duration(bound_ms)}"
         yield Problem(key, f"{format_duration(value_ms)} is less than {bound}", remedy)
 
 
-def _at_most(key: str, value_ms: int, bound_ms: int, bound: str) -> Iterator[Problem]:
+def _check_at_most(key: str, value_ms: int, bound_ms: int, bound: str) -> Iterator[Problem]:
     if value_ms > bound_ms:
         remedy = f"use at most {format_duration(bound_ms)}"
         yield Problem(key, f"{format_duration(value_ms)} is longer than {bound}", remedy)
 
 
 def raft_settings(settings: NodeSettings) -> RaftSettings:
-    """Build the settings of the replicated log. Raises `ValueError` when they conflict."""
+    """Build the settings of the Raft log. Raise `ValueError` if they conflict with each other."""
     raft = settings.raft
     return RaftSettings(
         heartbeat_ms=raft.heartbeat_ms,
@@ -217,13 +232,14 @@ def raft_settings(settings: NodeSettings) -> RaftSettings:
         snapshot_entries=raft.snapshot_entries,
         snapshot_log_bytes=raft.snapshot_log_bytes,
         snapshot_interval_ms=raft.snapshot_interval_ms,
-        tls=_tls_files(raft),
+        tls=_build_raft_tls_files(raft),
         entry_format=settings.node.feature_level,
         insecure_plaintext=raft.insecure_plaintext,
     )
 
 
 def api_tls(settings: NodeSettings) -> ApiTls | None:
+    """Build the API's TLS settings, or return None if no certificate and key are configured."""
     tls = settings.api_tls
     if tls.certificate is None or tls.key is None:
         return None
@@ -231,7 +247,7 @@ def api_tls(settings: NodeSettings) -> ApiTls | None:
     return ApiTls(tls.certificate, tls.key, *listeners, tls.client_authority)
 
 
-def _tls_files(raft: RaftSection) -> TlsFiles | None:
+def _build_raft_tls_files(raft: RaftSection) -> TlsFiles | None:
     if raft.tls_certificate is None or raft.tls_key is None or raft.tls_authority is None:
         return None
     certificate = raft.tls_client_certificate
@@ -245,10 +261,11 @@ def _check_clock(settings: NodeSettings) -> Iterator[Problem]:
         (settings.clock.step_ms, "clock.step, so cluster time would fall behind in a healthy cluster"),
         (settings.raft.election_timeout_ms_max, "raft.election_timeout_max, so cleanups would stall between probes"),
     )
-    return _at_most("clock.probe_interval", settings.clock.probe_interval_ms, bound_ms // 2, f"half of {bound}")
+    return _check_at_most("clock.probe_interval", settings.clock.probe_interval_ms, bound_ms // 2, f"half of {bound}")
 
 
-def _check_listening(settings: NodeSettings) -> Iterator[Problem]:
+def _check_duplicate_listeners(settings: NodeSettings) -> Iterator[Problem]:
+    """Yield a problem for each listener that has the same address as another listener of this node."""
     seen: dict[str, str] = {}
     for key, address in (
         *settings.client_listeners.items(),
@@ -262,7 +279,7 @@ def _check_listening(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def check_storage(storage: StorageSection) -> Iterator[Problem]:
-    """Yield every conflict within the `storage` section."""
+    """Yield a problem for every conflict within the `storage` section."""
     least_ms = max(PAUSE_AFTER_MS_MIN, PAUSE_AFTER_INTERVALS * storage.archive_interval_ms)
     if storage.cleanups_pause_after_ms and not storage.is_used:
         yield Problem("storage.cleanups_pause_after", "no storage is configured", "name one, or use 0s")
@@ -292,7 +309,7 @@ def check_storage(storage: StorageSection) -> Iterator[Problem]:
 
 
 def postgres_settings(storage: StorageSection, *, application_name: str = "garbagetruck") -> PostgresSettings:
-    """Build the backend's settings. Raises ValueError, which contains no secret, when they conflict."""
+    """Build the settings of the PostgreSQL storage. Raise `ValueError`, without any secret in it, if they conflict."""
     assert storage.dsn is not None, "postgres has an address"
     return PostgresSettings(
         dsn=storage.dsn.value,
@@ -310,7 +327,7 @@ def postgres_settings(storage: StorageSection, *, application_name: str = "garba
 
 
 def retention(storage: StorageSection) -> Retention:
-    """The rule for which snapshots the storage keeps."""
+    """Build the retention policy that decides which snapshots the storage keeps."""
     return Retention(
         count_min=storage.snapshots_min, count_max=storage.snapshots_max, age_ms_max=storage.snapshot_age_ms_max
     )

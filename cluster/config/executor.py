@@ -6,51 +6,59 @@ from garbagetruck.cluster.handlers.settings import ATTEMPT_TIMEOUT_MS_MAX
 from garbagetruck.cluster.machine.model import LONG_CLAIM_MS_MAX, Bounds
 
 BATCH_MAX = 256
-"""Cleanups in one proposal. The commit queue would cut a larger one in parts."""
+"""The most cleanups in one proposal. The commit queue would split a larger proposal into several batches."""
 CALLED_WITHIN_MS = 1_000
-"""For so long after a call, cleanups yield to the next one."""
+"""For this long after an application's call, the cluster counts as busy, and cleanups give priority to further
+calls.
+"""
 MARGIN_MS = 1_000
-"""A claim lasts this much longer than its attempt."""
+"""How much longer a cleanup's claim lasts than the timeout of its attempt."""
 assert Bounds().claim_ms_max >= ATTEMPT_TIMEOUT_MS_MAX + MARGIN_MS, "every feature level grants such a claim"
 LONG_ATTEMPT_MS_MAX = 24 * 3_600_000
-"""The most that a handler's own table may set."""
+"""The largest `attempt_timeout` that a handler's table in the configuration may set."""
 assert LONG_CLAIM_MS_MAX >= LONG_ATTEMPT_MS_MAX + MARGIN_MS, "the machine grants the longest claim"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerSettings:
-    """When a handler's breaker opens, and how long it waits between trials."""
+    """The settings that decide when a handler's circuit breaker opens, and how long it waits between trial attempts."""
 
     failures_min: int = 10
-    """The breaker opens only after this many failures within the window; 0: it never opens."""
+    """The minimum number of failed attempts within the window for the breaker to open. 0 disables the breaker."""
     share: float = 0.5
-    """The failures must also exceed this share of the attempts in the window."""
+    """The breaker opens only if more than this fraction of the attempts within the window have failed."""
     window_ms: int = 60_000
     pause_ms: int = 5_000
-    """From its opening to the first trial, in cluster time; twice as long after each trial that fails."""
+    """The cluster time from the breaker's opening to its first trial attempt. It doubles after each failed trial."""
     pause_ms_max: int = 300_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorSettings:
-    """Bounds of the executor. Claims beyond a bound are not proposed; what is due waits its turn."""
+    """The limits and timeouts of the cleanup executor.
+
+    Due cleanups that would exceed a limit wait until there is room.
+    """
 
     slots_max: int = 64
-    """Attempts at once, over all handlers."""
+    """The maximum number of concurrent attempts, over all handlers."""
     file_attempts_max: int = 0
-    """A quick `file` or `s3` handler without a bound of its own may run this many, whatever `slots_max` is."""
+    """The most concurrent attempts for a `file` or `s3` handler whose deletions are fast, regardless of `slots_max`.
+
+    It applies only to handlers that do not set their own `slots`.
+    """
     attempt_timeout_ms: int = 30_000
-    """How long an attempt may take, from the proposal of its claim, unless its handler has its own."""
+    """The timeout of an attempt, counted from when its claim is proposed. A handler can override it."""
     observe_timeout_ms: int = 10_000
-    """How long a target may take to be observed, before its claim is proposed."""
+    """The timeout for a handler's `observe` call, which inspects the target before the claim is proposed."""
     rest_ms: int = 250
-    """How long a cleanup is left alone after its claim was refused or lost."""
+    """The delay before a cleanup is tried again after its claim was refused or lost."""
     resting_max: int = 1_000
-    """With this many resting cleanups nothing is started, since the cluster evidently grants no claims."""
+    """No cleanup is started while this many are waiting out `rest_ms`, since the cluster evidently grants no claims."""
     idle_pause_ms: int = 50
-    """The pause before waiting for work again, when none of the waiting cleanups could be started."""
+    """How long the executor sleeps before it looks for work again, when none of the due cleanups could be started."""
     report_retry_ms_min: int = 50
     report_retry_ms_max: int = 1_000
     breaker: BreakerSettings = BreakerSettings()
     cancel_ms_max: int = 5_000
-    """How long cancelled attempts may take to stop, before they are left behind with an error in the log."""
+    """How long to wait for cancelled attempts to stop. After that they are abandoned, and an error is logged."""

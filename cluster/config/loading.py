@@ -1,11 +1,12 @@
-"""Merges a file, the environment and flags into checked settings.
+"""Loads a node's settings from a file, environment variables and flags, and validates them.
 
-A flag overrides a variable, a variable the file, and the file the default. The origin of each value is recorded.
+A flag overrides a variable, a variable overrides the file, and the file overrides the default. The origin of each value
+is recorded.
 
 Invariants:
 
-- Loading returns complete settings, or raises `SettingsError` with every problem that it found.
-- An unknown key in the file or among the flags is a problem. The message suggests the closest key.
+- Loading either returns complete settings, or raises `SettingsError` with every problem that it found.
+- An unknown key in the file or among the flags is an error. The message suggests the most similar key.
 - A secret is read from a file or from the environment, and never appears in a message.
 """
 
@@ -33,27 +34,32 @@ from garbagetruck.cluster.secret import Secret
 
 VARIABLE_PREFIX = "GARBAGETRUCK_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
-"""Prefixes of clients' variables that resemble settings."""
+"""The prefixes of the client's environment variables, which must not be reported as misspelled node settings."""
 UNKNOWN_KEYS_SHOWN_MAX = 20
 SET_THE_VARIABLE = "set it, or name another"
-"""The remedy for a secret whose environment variable is missing, and for nothing else."""
+"""The remedy for a secret whose environment variable is not set.
+
+The restart check identifies that problem by this text, so no other problem may use it.
+"""
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
 )
-"""A handler's option with such a key is a secret, and must not be written in the configuration itself."""
+"""Matches the keys of handler options that are secrets, whose values must not be written in the configuration
+itself.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """One setting, as its annotation describes it."""
+    """The description of one setting (a leaf in the tree of `NodeSettings`), derived from its field's annotation."""
 
     key: str
-    """Dotted, as in a file: `raft.heartbeat`. The table of handlers is plain `handlers`."""
+    """The setting's dotted key, such as `raft.heartbeat`. The key of the handlers' table is just `handlers`."""
     path: tuple[str, ...]
-    """The fields that lead to it in `NodeSettings`."""
+    """The attribute names that lead from `NodeSettings` to this setting."""
     kind: ValueKind[Any]
     default: object
-    """`MISSING` when it must be given."""
+    """The default value, or `MISSING` if the setting is required."""
 
     @property
     def variable(self) -> str:
@@ -66,11 +72,11 @@ class Leaf:
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where a value came from: `source` is default, file, environment or flag."""
+    """Where a setting's value came from. `source` is "default", "file", "environment" or "flag"."""
 
     source: str
     where: str = ""
-    """The file, the variable or the flag."""
+    """The path of the file, or the name of the environment variable or flag."""
 
     @override
     def __str__(self) -> str:
@@ -82,18 +88,20 @@ DEFAULT = Origin("default")
 
 @dataclass(frozen=True, slots=True)
 class LoadedSettings:
-    """A checked tree, with the origin of each key."""
+    """A node's validated settings, together with the origin of each value and any warnings."""
 
     settings: NodeSettings
     origins: Mapping[str, Origin]
     warnings: tuple[str, ...]
     files: tuple[Path, ...]
-    """The files that can declare handlers. Empty if one of them is a pipe, which cannot be read again."""
+    """The configuration files to watch for changed handlers. Empty if one is a pipe, which cannot be read again."""
     read_again: Callable[[], "LoadedSettings"] = field(compare=False, repr=False)
-    """Loads the same file with the same variables and flags. Blocks. Raises `SettingsError`."""
+    """A blocking function that reloads the settings with the same file, variables and flags, or raises
+    `SettingsError`.
+    """
 
     def shown(self) -> Iterator[tuple[str, str, Origin]]:
-        """Every key with its value as a file would hold it (secrets hidden) and its origin, in the tree's order."""
+        """Yield (key, value as TOML, origin) for every setting, in the order of declaration. Secrets are hidden."""
         for leaf in leaves():
             value = attrgetter(".".join(leaf.path))(self.settings)
             yield leaf.key, "" if value is None else leaf.kind.show(value), self.origins[leaf.key]
@@ -101,8 +109,8 @@ class LoadedSettings:
 
 @cache
 def leaves() -> tuple[Leaf, ...]:
-    """Every setting there is, in the order of the tree."""
-    return tuple(_leaves_of(NodeSettings, ()))
+    """Return the descriptions of all settings, in the order in which they are declared."""
+    return tuple(_walk_settings(NodeSettings, ()))
 
 
 def load_settings(
@@ -112,10 +120,10 @@ def load_settings(
     *,
     table: Mapping[str, object] | None = None,
 ) -> LoadedSettings:
-    """Merge the sources and check them.
+    """Merge the file, the environment and the flags into validated settings.
 
-    `flags` maps dotted keys to the text given. `table` stands for the file's content. Raises `SettingsError` with all
-    that is wrong.
+    `flags` maps dotted keys to the text that was given for them. If `table` is given, it is used instead of reading the
+    file. Raise `SettingsError` with all problems that were found.
     """
     known = {leaf.key: leaf for leaf in leaves()}
     raw: dict[str, tuple[object, Origin]] = {}
@@ -128,7 +136,7 @@ def load_settings(
     for key, text in (flags or {}).items():
         raw[key] = (text, Origin("flag", known[key].flag if key in known else key))
 
-    problems = _unknown_keys(raw, known)
+    problems = _check_unknown_keys(raw, known)
     sections: defaultdict[str, dict[str, object]] = defaultdict(dict)
     for key, leaf in known.items():
         if key not in raw:
@@ -136,32 +144,34 @@ def load_settings(
                 remedy = f"set it in the file, or {leaf.variable}"
                 problems.append(Problem(key, "must be given and has no default", remedy))
         elif leaf.kind is not HANDLERS:
-            (section, name), (value, origin) = leaf.path, raw[key]
-            with _collecting(problems, key, origin):
-                sections[section][name] = _absolute(leaf.kind.parse(value), origin)
-    of_handlers: list[Problem] = []
+            section, name = leaf.path
+            value, origin = raw[key]
+            with _collect_problem(problems, key, origin):
+                sections[section][name] = _make_path_absolute(leaf.kind.parse(value), origin)
+    handler_problems: list[Problem] = []
     further = sections["cleanup"].get("handlers_file")
-    assert further is None or isinstance(further, Path), "it was parsed as one"
-    tables = _handler_tables(*raw.get("handlers", ({}, DEFAULT)), further, of_handlers)
-    handlers = _parse_handlers(tables, environment, of_handlers)
+    assert further is None or isinstance(further, Path), "cleanup.handlers_file is parsed as a path"
+    tables = _collect_handler_tables(*raw.get("handlers", ({}, DEFAULT)), further, handler_problems)
+    handlers = _parse_handlers(tables, environment, handler_problems)
     if problems:
-        raise SettingsError((*problems, *of_handlers), handlers)
+        raise SettingsError((*problems, *handler_problems), handlers)
 
     classes = get_type_hints(NodeSettings)
     settings = NodeSettings(handlers=handlers, **{name: classes[name](**values) for name, values in sections.items()})
-    problems = [*check_relations(settings), *of_handlers]  # handlers depend on no other setting
+    problems = [*check_relations(settings), *handler_problems]  # bad handlers do not affect these checks
     if problems:
         raise SettingsError(tuple(problems), settings.handlers)
     origins = {key: raw[key][1] if key in raw else DEFAULT for key in known}
     has_s3 = any(each.kind == "s3" for each in handlers.values())
-    warnings = (*_warn_of_variables(environment, known, has_s3=has_s3), *warn_of(settings))
+    warnings = (*_find_variable_warnings(environment, known, has_s3=has_s3), *warn_of(settings))
     files = tuple(each for each in (file, further) if each is not None)
-    followed = () if any(each.exists() and not each.is_file() for each in files) else files
+    has_pipe = any(each.exists() and not each.is_file() for each in files)
+    followed = () if has_pipe else files
     return LoadedSettings(settings, origins, warnings, followed, partial(load_settings, file, environment, flags))
 
 
 def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, Any]:
-    """The tables in a file of further handlers, by name. Raises `SettingsError`."""
+    """Read a file of additional handlers, and return its tables by name. Raise `SettingsError` if it is invalid."""
     content = _read_file(file)
     tables = content.get("handlers", {})
     if set(content) - {"handlers"} or not isinstance(tables, dict):
@@ -175,7 +185,11 @@ def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, An
 
 
 def with_further_handlers(tables: Mapping[str, Any], further: Mapping[str, Any]) -> dict[str, Any]:
-    """A further table replaces one of the same name, but adds to `file`. One with a `default_root` comes first."""
+    """Merge the additional handler tables `further` into `tables`, and return the result.
+
+    An additional table replaces a table of the same name, except that the two `file` tables are merged. Additional
+    tables that have a `default_root` are placed first.
+    """
     first = {name: each for name, each in further.items() if isinstance(each, Mapping) and each.get("default_root")}
     joined = {**first, **tables, **further}
     if isinstance(tables.get("file"), Mapping):
@@ -183,11 +197,11 @@ def with_further_handlers(tables: Mapping[str, Any], further: Mapping[str, Any])
     return joined
 
 
-def _leaves_of(section: type, path: tuple[str, ...]) -> Iterator[Leaf]:
+def _walk_settings(section: type, path: tuple[str, ...]) -> Iterator[Leaf]:
     for each in fields(section):
         inner = (*path, each.name)
         if isinstance(each.type, type):
-            yield from _leaves_of(each.type, inner)
+            yield from _walk_settings(each.type, inner)
         else:
             default = each.default if each.default_factory is MISSING else each.default_factory()
             yield Leaf(key_of(*inner), inner, get_args(each.type)[1], default)
@@ -197,70 +211,84 @@ def _read_file(file: Path) -> dict[str, object]:
     try:
         return read_toml(file)
     except FileError as error:
-        remedy = error.remedy + (", or write one: garbagetruck config example" if error.is_missing else "")
+        remedy = error.remedy
+        if error.is_missing:
+            remedy += ", or write one: garbagetruck config example"
         raise SettingsError((Problem(str(file), error.problem, remedy),)) from error
 
 
 def _flatten(table: Mapping[str, object], known: Mapping[str, Leaf], prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield (dotted key, value) for the entries of a nested TOML table. A known setting's value is not flattened."""
     for name, value in table.items():
         key = f"{prefix}{name}"
-        if key not in known and isinstance(value, Mapping) and (value or key in _sections()):
+        if key not in known and isinstance(value, Mapping) and (value or key in _section_names()):
             yield from _flatten(value, known, f"{key}.")
         else:
             yield key, value
 
 
 @cache
-def _sections() -> set[str]:
+def _section_names() -> set[str]:
     return {leaf.key.partition(".")[0] for leaf in leaves()}
 
 
-def _unknown_keys(raw: Mapping[str, tuple[object, Origin]], known: Mapping[str, Leaf]) -> list[Problem]:
+def _check_unknown_keys(raw: Mapping[str, tuple[object, Origin]], known: Mapping[str, Leaf]) -> list[Problem]:
     unknown = [(key, origin) for key, (_, origin) in raw.items() if key not in known]
-    problems = [_unknown(key, origin, known) for key, origin in unknown[:UNKNOWN_KEYS_SHOWN_MAX]]
+    problems = [_unknown_key_problem(key, origin, known) for key, origin in unknown[:UNKNOWN_KEYS_SHOWN_MAX]]
     if more := unknown[UNKNOWN_KEYS_SHOWN_MAX:]:
         problem = f"has {len(unknown):,} keys that are not settings"
         problems.append(Problem(more[0][1].where, problem, "check that it is the right file"))
     return problems
 
 
-def _unknown(key: str, origin: Origin, known: Mapping[str, Leaf]) -> Problem:
+def _unknown_key_problem(key: str, origin: Origin, known: Mapping[str, Leaf]) -> Problem:
+    """Return the problem for a key that is not a setting, with the most similar known key as a suggestion."""
     last = key.rpartition(".")[2]
-    # Prefer the same name in another section to a name that only looks similar.
-    near = [each for each in known if each.rpartition(".")[2] == last][:1]
-    near = near or difflib.get_close_matches(key[:NAME_LENGTH_MAX], known, n=1, cutoff=0.6)
-    remedy = f"did you mean {near[0]}?" if near else "remove it; `garbagetruck docs configuration` lists every key"
+    # A key with the same name in another section is a better suggestion than a key that only looks similar.
+    suggestions = [each for each in known if each.rpartition(".")[2] == last][:1]
+    suggestions = suggestions or difflib.get_close_matches(key[:NAME_LENGTH_MAX], known, n=1, cutoff=0.6)
+    remedy = (
+        f"did you mean {suggestions[0]}?"
+        if suggestions
+        else "remove it; `garbagetruck docs configuration` lists every key"
+    )
     return Problem(key, f"is not a setting ({origin})", remedy)
 
 
 @contextmanager
-def _collecting(problems: list[Problem], key: str, origin: Origin) -> Iterator[None]:
-    """Add an `InvalidValueError` to `problems`, and continue after the block."""
+def _collect_problem(problems: list[Problem], key: str, origin: Origin) -> Iterator[None]:
+    """Catch an `InvalidValueError` from the block, and append it to `problems` instead of raising it."""
     try:
         yield
     except InvalidValueError as error:
         problems.append(Problem(key + error.at, f"{error.problem} ({origin})", error.remedy))
 
 
-def _absolute(value: object, origin: Origin) -> object:
-    """A relative path starts at the configuration file's folder, or else at the working folder."""
+def _make_path_absolute(value: object, origin: Origin) -> object:
+    """Make a path value absolute, and return any other value unchanged.
+
+    A path from the configuration file is relative to that file's folder. Any other is relative to the working
+    directory.
+    """
     if not isinstance(value, Path):
         return value
     base = Path(origin.where).parent if origin.source == "file" else Path()
     return Path(os.path.abspath(base / value))  # noqa: PTH100 - resolve() reads the disk, follows links
 
 
-def _handler_tables(
+def _collect_handler_tables(
     raw: object, origin: Origin, file: Path | None, problems: list[Problem]
 ) -> dict[str, tuple[object, Origin]]:
-    """Each handler's table with its origin, also of those in `file`."""
+    """Return (table, origin) by handler name, for the handlers in the main configuration and in the additional
+    `file`.
+    """
     tables: Mapping[str, object] = {}
     further: Mapping[str, object] = {}
-    with _collecting(problems, "handlers", origin):
+    with _collect_problem(problems, "handlers", origin):
         tables = HANDLERS.parse(raw)
     if file is not None:
         try:
-            with _collecting(problems, "handlers", Origin("file", str(file))):
+            with _collect_problem(problems, "handlers", Origin("file", str(file))):
                 further = HANDLERS.parse(read_handlers_file(file, has_file_handler="file" in tables))
         except SettingsError as error:
             problems += error.problems
@@ -271,67 +299,83 @@ def _handler_tables(
 def _parse_handlers(
     tables: Mapping[str, tuple[object, Origin]], environment: Mapping[str, str], problems: list[Problem]
 ) -> dict[str, HandlerSettings]:
-    """Return the handlers that can be parsed. Add a problem for each of the others."""
+    """Parse the handlers' tables, and return the valid handlers.
+
+    Append a problem to `problems` for each invalid one.
+    """
     handlers = {}
     for name, (table, origin) in tables.items():
-        with _collecting(problems, "handlers", origin):
-            handlers[name] = _with_secrets(parse_handler(name, table), environment)
+        with _collect_problem(problems, "handlers", origin):
+            handlers[name] = _load_handler_secrets(parse_handler(name, table), environment)
     return handlers
 
 
-def _with_secrets(handler: HandlerSettings, environment: Mapping[str, str]) -> HandlerSettings:
-    """The handler with its secrets, and a way to read them again. Raises `InvalidValueError`."""
+def _load_handler_secrets(handler: HandlerSettings, environment: Mapping[str, str]) -> HandlerSettings:
+    """Return the handler with its secrets loaded, and with a `read_again` callback that reloads them.
 
-    def read() -> dict[str, object]:
-        return {key: _resolve(key, value, environment, f".{key}") for key, value in handler.options.items()}
+    Raise `InvalidValueError` if a secret cannot be read.
+    """
 
-    def read_again() -> dict[str, object]:
+    def resolve_options() -> dict[str, object]:
+        return {key: _resolve_secrets(key, value, environment, f".{key}") for key, value in handler.options.items()}
+
+    def reload_secrets() -> dict[str, object]:
         try:
-            return read()
+            return resolve_options()
         except InvalidValueError as error:
             raise HandlerSettingsError(handler.name, error.at[1:], error.problem, error.remedy) from error
 
     with within(f".{handler.name}"):
-        return replace(handler, options=read(), read_again=read_again)
+        return replace(handler, options=resolve_options(), read_again=reload_secrets)
 
 
-def _resolve(key: str, value: object, environment: Mapping[str, str], at: str) -> object:
-    """Replace `{ file = "…" }` and `{ env = "…" }` with the secret, at any depth. The other key may be empty."""
+def _resolve_secrets(key: str, value: object, environment: Mapping[str, str], at: str) -> object:
+    """Replace each `{ file = "…" }` or `{ env = "…" }` in `value`, at any depth, with the secret that it refers to.
+
+    A reference may have both keys if one of them is empty. Raise `InvalidValueError` if a secret is written inline.
+    """
     remedy = 'write { file = "/run/secrets/NAME" } or { env = "NAME" }'
     match value:
         case {"file": str(path), **rest} if not rest or (path and rest == {"env": ""}):
             if "\0" in path:
                 raise InvalidValueError(f"{path!r} is not a path", remedy, at=at)
-            return _secret_of_file(Path(path), at)
+            return _read_secret_file(Path(path), at)
         case {"env": str(variable), **rest} if rest in ({}, {"file": ""}):
             if variable not in environment:
                 raise InvalidValueError(f"the variable {variable} is not set", SET_THE_VARIABLE, at=at)
             return Secret(environment[variable])
         case Mapping():
-            return {name: _resolve(str(name), each, environment, f"{at}.{name}") for name, each in value.items()}
+            return {
+                name: _resolve_secrets(str(name), each, environment, f"{at}.{name}") for name, each in value.items()
+            }
         case list():
-            return [_resolve(key, each, environment, f"{at}[{index}]") for index, each in enumerate(value)]
+            return [_resolve_secrets(key, each, environment, f"{at}[{index}]") for index, each in enumerate(value)]
         case str() if _CREDENTIAL.search(key):
             raise InvalidValueError("a secret is written in the configuration itself", remedy, at=at)
         case _:
             return value
 
 
-def _secret_of_file(path: Path, at: str) -> Secret:
+def _read_secret_file(path: Path, at: str) -> Secret:
     try:
         return Secret(read_secret(path), path)
     except FileError as error:
         raise InvalidValueError(error.what, error.remedy, at=at) from error
 
 
-def _warn_of_variables(environment: Mapping[str, str], known: Mapping[str, Leaf], *, has_s3: bool) -> Iterator[str]:
-    """A variable that resembles a setting is only a warning, because platforms inject variables of their own."""
+def _find_variable_warnings(
+    environment: Mapping[str, str], known: Mapping[str, Leaf], *, has_s3: bool
+) -> Iterator[str]:
+    """Yield warnings for environment variables that look like misspelled settings, or are proxies that `s3` ignores.
+
+    An unknown variable is not an error, because platforms inject variables of their own.
+    """
     variables = [leaf.variable for leaf in known.values()]
     for variable in sorted(environment):
         if has_s3 and variable.lower() in ("http_proxy", "https_proxy") and environment[variable]:
             yield f"the variable {variable} is ignored by `s3` handlers, which connect directly to their store"
         if not variable.startswith(VARIABLE_PREFIX) or variable.startswith(CLIENT_VARIABLES) or variable in variables:
             continue
-        near = difflib.get_close_matches(variable, variables, n=1, cutoff=0.85)
-        if near:
-            yield f"the variable {variable} is not a setting; did you mean {near[0]}?"
+        suggestions = difflib.get_close_matches(variable, variables, n=1, cutoff=0.85)
+        if suggestions:
+            yield f"the variable {variable} is not a setting; did you mean {suggestions[0]}?"

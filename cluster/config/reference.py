@@ -66,34 +66,36 @@ opens it for writing within {reading.WRITER_WAIT_MS} ms. Only `resource import` 
 
 
 def render_reference() -> str:
-    """docs/reference/configuration.md."""
-    return "\n".join([_PREAMBLE, *_sections(), _FILES])
+    """Return the text of docs/reference/configuration.md."""
+    return "\n".join([_PREAMBLE, *_render_sections(), _FILES])
 
 
-def _sections() -> Iterator[str]:
-    for name, its_leaves in groupby(leaves(), lambda leaf: leaf.path[0]):
+def _render_sections() -> Iterator[str]:
+    """Yield the Markdown lines for each section of the configuration: a heading, and a table of its settings."""
+    for name, section_leaves in groupby(leaves(), lambda leaf: leaf.path[0]):
         yield f"## `{name}`\n"
         if name in _SECTIONS:
-            yield f"{_markdown(_SECTIONS[name].__doc__ or '')}\n"
+            yield f"{_to_markdown(_SECTIONS[name].__doc__ or '')}\n"
         yield "| key | takes | default | meaning |\n|---|---|---|---|"
-        for leaf in its_leaves:
+        for leaf in section_leaves:
             takes = ": ".join(filter(None, [leaf.kind.takes, leaf.kind.bounds]))
-            yield f"| `{leaf.key}` | {takes} | {_default(leaf)} | {_meaning(leaf)} |"
+            yield f"| `{leaf.key}` | {takes} | {_format_default(leaf)} | {_describe_setting(leaf)} |"
         yield ""
 
 
-def _meaning(leaf: Leaf) -> str:
-    return _markdown(_field_docstrings(_SECTIONS.get(leaf.path[0], NodeSettings))[leaf.path[-1]])
+def _describe_setting(leaf: Leaf) -> str:
+    """Return a setting's description for the reference, which is the docstring of its field."""
+    return _to_markdown(_field_docstrings(_SECTIONS.get(leaf.path[0], NodeSettings))[leaf.path[-1]])
 
 
-def _markdown(docstring: str) -> str:
-    """One line, in which the paths of pages are links."""
+def _to_markdown(docstring: str) -> str:
+    """Convert a docstring to one line of Markdown, in which paths such as docs/x/y.md become links."""
     return re.sub(r"docs/(\w+/([\w-]+)\.md)", r"[\2](../\1)", " ".join(docstring.split()))
 
 
 @cache
 def _field_docstrings(section: type) -> dict[str, str]:
-    """Python does not keep the docstrings of fields, so they are read from the source."""
+    """Return the docstring of each field in a section. They are parsed from the source, as Python discards them."""
     (definition,) = ast.parse(inspect.getsource(section)).body
     return {
         ast.unparse(field.target): ast.literal_eval(following.value)
@@ -102,7 +104,10 @@ def _field_docstrings(section: type) -> dict[str, str]:
     }
 
 
-def _default(leaf: Leaf) -> str:
+def _format_default(leaf: Leaf) -> str:
     if leaf.default is MISSING:
         return "required"
-    return "not set" if leaf.default is None else f"`{leaf.kind.show(leaf.default).strip(chr(34))}`"
+    if leaf.default is None:
+        return "not set"
+    unquoted = leaf.kind.show(leaf.default).strip('"')
+    return f"`{unquoted}`"

@@ -1,10 +1,12 @@
 """Declares every setting of a node, with its meaning, bounds and default.
 
-To add a setting, add a field here and run tools/generate_reference.py. Its annotation is a kind from `values`, which
-states and checks the bounds. Its docstring goes into the reference. Its key, variable and flag follow from its name.
-The defaults of the API, Raft, the executor and PostgreSQL come from their own settings classes.
+To add a setting, add a field here and run tools/generate_reference.py. The field's annotation contains a `ValueKind`
+from `values`, which describes and checks the bounds. The field's docstring is copied into
+docs/reference/configuration.md. The setting's key, environment variable and flag are derived from the field's name. The
+defaults for the API, Raft, the executor and PostgreSQL come from their own settings classes.
 
-A field with `_ms` in its name is a duration in milliseconds. Its key has no `_ms`, and its value carries a unit.
+A field with `_ms` in its name is a duration in milliseconds. Its key omits the `_ms`, and its value is written with a
+unit.
 """
 
 import re
@@ -46,7 +48,7 @@ from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, RaftSettings
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import CONNECTIONS_MAX, PostgresSettings
 
-# These supply defaults only.
+# These objects are used only as the source of the default values below.
 _API = ApiLimits()
 _RAFT = RaftSettings()
 _EXECUTOR = ExecutorSettings()
@@ -59,21 +61,21 @@ _SKIP = re.compile(r"([1-9][0-9]{0,17}):([0-9a-f]{8})", re.ASCII)
 
 
 def key_of(*path: str) -> str:
-    """The configuration key of the field at this path in `NodeSettings`."""
+    """Return the dotted configuration key for the field at this attribute path in `NodeSettings`."""
     return ".".join(path).replace("_ms", "")
 
 
 @dataclass(frozen=True, slots=True)
 class SkippedEntry:
-    """A log entry that no node can apply.
+    """A log entry that the operator has listed in `node.skip_entries`, because applying it crashes every node.
 
-    It is named by index and checksum, so that no other entry is skipped by mistake. A node that crashes on an entry
-    prints this `INDEX:CRC32` text in its last line.
+    It is identified by both index and checksum, so that no other entry is skipped by mistake. A node that crashes on an
+    entry prints the entry's `INDEX:CRC32` in its last log line.
     """
 
     index: int
     checksum: int
-    """CRC32 of its payload."""
+    """The CRC32 of the entry's payload."""
 
     @override
     def __str__(self) -> str:
@@ -100,96 +102,118 @@ SKIPPED_ENTRIES = ValueKind(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSection:
-    """The cluster that the node belongs to: the same on every node."""
+    """The cluster that this node belongs to. These settings must be the same on every node."""
 
     id: Annotated[str, NAME]
-    """The cluster's name. It never changes: a node refuses data folders and peers with another one."""
+    """The cluster's name, which never changes. A node refuses data folders and peers that have another name."""
     incarnation: Annotated[int, whole(1, INCARNATION_MAX)] = 1
-    """The incarnation that a node with an empty folder joins: 1, or the number that the last restore reported
-    (docs/operations/disaster-recovery.md). Afterwards the folder's number counts, and a folder of an earlier
-    incarnation is refused."""
+    """The incarnation of the cluster that a node with an empty folder joins. It is 1, or the number that the last
+    restore reported (docs/operations/disaster-recovery.md). After joining, the node uses the number in its data folder,
+    and refuses a folder whose number is lower than this one.
+    """
     initial_grace_ms_min: Annotated[int, duration(_GRACE_MS, GRACE_MS_MAX)] = _GRACE_MS
-    """The `--grace-min` of the namespace `default` in a new cluster. It counts only at the founding; afterwards only
-    `garbagetruck namespace set` changes the grace. Other namespaces do not inherit it."""
+    """The `--grace-min` of the namespace `default` in a new cluster. It applies only when the cluster is created. After
+    that, change the grace with `garbagetruck namespace set`. Other namespaces do not inherit it.
+    """
     members: Annotated[tuple[MemberSettings, ...], MEMBERS]
     """Every node of the cluster, including this one, with the addresses at which the others reach it. The list is used
-    to found or join the cluster. Afterwards the cluster's records count (docs/operations/membership.md), and only this
-    node's own entry is read. Let `api` be the port that clients use: they then learn the other members."""
+    to create or join the cluster. After that, the node uses the cluster's member records
+    (docs/operations/membership.md), and reads only its own entry here. Set `api` to the port that clients use, so that
+    they can discover the other members.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSection:
-    """This node."""
+    """The settings that are specific to this node."""
 
     id: Annotated[str, NAME]
     """This node's `id` in `cluster.members`."""
     data_dir: Annotated[Path, FOLDER]
-    """Folder of the identity, the journal and the snapshots. It belongs to one node for ever: never copy or share
-    it."""
+    """The folder for this node's identity, journal and snapshots. It belongs to one node permanently, so never copy or
+    share it.
+    """
     api: Annotated[Address | None, ADDRESS] = None
     """Where the gRPC API listens. Default: the `api` address of this member."""
     http: Annotated[Address | None, ADDRESS] = None
     """Where the console, metrics and health listen. Default: the `http` address of this member."""
     raft: Annotated[Address | None, ADDRESS] = None
-    """Where Raft listens: on loopback, unless nodes have TLS. Default: the `raft` address of this member."""
+    """Where Raft listens. It must be a loopback address, unless the nodes use TLS. Default: the `raft` address of this
+    member.
+    """
     peer: Annotated[Address | None, ADDRESS] = None
-    """Where this node receives requests that other nodes forward to the leader: on loopback, unless nodes have TLS.
-    Default: the `peer` address of this member."""
+    """Where this node receives the requests that other nodes forward to the leader. It must be a loopback address,
+    unless the nodes use TLS. Default: the `peer` address of this member.
+    """
     raft_routes: Annotated[Mapping[str, Address], ROUTES] = field(default_factory=dict)
-    """Addresses at which this node reaches members' Raft ports instead of the recorded ones: behind address
-    translation, or through a proxy."""
+    """Addresses at which this node connects to other members' Raft ports, instead of their recorded addresses. Use this
+    behind NAT or a proxy.
+    """
     peer_routes: Annotated[Mapping[str, Address], ROUTES] = field(default_factory=dict)
-    """The same for their `peer` ports."""
+    """Addresses at which this node connects to other members' `peer` ports, instead of their recorded addresses."""
     drain_timeout_ms: Annotated[int, duration(0, 600_000)] = 10_000
-    """How long a stopping node waits for running cleanups and open calls, each, before it ends them."""
+    """How long a stopping node waits for running cleanups before it cancels them. It then waits just as long for open
+    calls."""
     feature_level: Annotated[int, whole(LEVEL_OLDEST, LEVEL_NEWEST)] = LEVEL_NEWEST
-    """Lower it to roll out a version without its new features, which keeps a way back. Then raise it node by node; see
-    docs/operations/upgrading.md."""
+    """The highest feature level that this node offers. Lower it to roll out a new version without its new features, so
+    that you can still roll back. Then raise it one node at a time; see docs/operations/upgrading.md.
+    """
     skip_entries: Annotated[tuple[SkippedEntry, ...], SKIPPED_ENTRIES] = ()
-    """Log entries that crash every node. They are not applied, and an event records that. The last line of a crashed
-    node gives the text to use. It must be the same on all nodes; see docs/operations/node-failures.md."""
+    """Log entries to skip because applying them crashes every node. An event records each skip. A crashed node prints
+    the value to use in its last log line. The list must be the same on all nodes; see docs/operations/node-failures.md.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSection:
-    """Replication. Give every node the same timeouts."""
+    """Replication between the nodes. Give every node the same timeouts."""
 
     heartbeat_ms: Annotated[int, duration(10, 5_000)] = _RAFT.heartbeat_ms
     """How often the leader sends a heartbeat to its followers."""
     election_timeout_ms_min: Annotated[int, duration(50, 30_000)] = _RAFT.election_timeout_ms_min
-    """The shortest silence of the leader after which a node starts an election. At least four heartbeats."""
+    """The minimum time without a message from the leader before a node starts an election. It must be at least four
+    times `raft.heartbeat`.
+    """
     election_timeout_ms_max: Annotated[int, duration(60, 60_000)] = _RAFT.election_timeout_ms_max
-    """The longest such silence; each node draws its own between the two. At least 1.5 times the shortest. A leader
-    whose main loop hangs for twice as long steps down."""
+    """The maximum time without a message from the leader before a node starts an election. Each node picks a random
+    timeout between the minimum and this value, which must be at least 1.5 times the minimum. A leader whose main loop
+    hangs for twice this long steps down.
+    """
     leader_fallback_ms: Annotated[int, duration(30, 60_000)] = _RAFT.leader_fallback_ms
-    """A leader that no majority answered for this long steps down. From three heartbeats to
-    `raft.election_timeout_max`."""
+    """A leader steps down if no majority has responded for this long. It must be between three times `raft.heartbeat`
+    and `raft.election_timeout_max`.
+    """
     connection_timeout_ms: Annotated[int, duration(60, 300_000)] = _RAFT.connection_timeout_ms
     """A connection on which nothing was read for this long is closed. At least `raft.election_timeout_max`."""
     segment_bytes: Annotated[int, whole(65_536, 1_073_741_824, "bytes")] = _RAFT.segment_bytes
-    """Size of one file of the journal. One is always reserved ahead, and old ones are deleted as a whole."""
+    """The size of one journal file. The next file is always allocated in advance, and old files are deleted whole."""
     free_bytes_alarm: Annotated[int, whole(0, 1_099_511_627_776, "bytes")] = _RAFT.free_bytes_alarm
-    """With less free space on the disk of `node.data_dir`, new leases and sessions are refused with `STORAGE_LOW`, so
-    that renewals still find room. 0 switches the alarm off."""
+    """If the disk of `node.data_dir` has less free space than this, new leases and sessions are refused with
+    `STORAGE_LOW`, so that there is still room for renewals. 0 turns the alarm off.
+    """
     snapshot_entries: Annotated[int, whole(100, 10_000_000, "entries")] = _RAFT.snapshot_entries
-    """A snapshot is taken after this many entries of the log, or up to a quarter fewer. A restart replays what came
-    since, and the journal is kept for the last two."""
+    """A snapshot is taken after this many log entries, or up to a quarter fewer. A restart replays the entries since
+    the last snapshot. The journal is kept back to the snapshot before that.
+    """
     snapshot_log_bytes: Annotated[int, whole(1_048_576, 1_073_741_824, "bytes")] = _RAFT.snapshot_log_bytes
-    """A snapshot is also taken when the log has grown by this much. A restart replays about 20,000 acquires a second,
-    of roughly 300 bytes each. Up to twice this much is held in memory, so at most 1/64 of `memory.limit` counts."""
+    """A snapshot is also taken when the log has grown by this many bytes. A restart replays about 20,000 acquires a
+    second, of roughly 300 bytes each. Up to twice this much is held in memory, so the value is capped at 1/64 of
+    `memory.limit`.
+    """
     snapshot_interval_ms: Annotated[int, duration(1_000, 86_400_000)] = _RAFT.snapshot_interval_ms
-    """Once the last snapshot is this old, or up to twice as old, an eighth of `snapshot_entries` or
-    `snapshot_log_bytes` triggers the next. So a node that is idle after a burst restarts quickly."""
+    """When the last snapshot is this old (or up to twice as old), the next one is taken after only an eighth of
+    `snapshot_entries` or `snapshot_log_bytes`. So a node that is idle after a burst of writes restarts quickly.
+    """
     tls_certificate: Annotated[Path | None, FILE] = None
     """PEM file of this node's certificate, for the connections between nodes: see docs/operations/security.md."""
     tls_key: Annotated[Path | None, FILE] = None
-    """PEM file of its key."""
+    """PEM file of the private key for `tls_certificate`."""
     tls_authority: Annotated[Path | None, FILE] = None
     """PEM file of the authorities that sign the nodes' certificates."""
     tls_client_certificate: Annotated[Path | None, FILE] = None
     """PEM file of the certificate for outgoing connections, if `tls_certificate` is for server use only."""
     tls_client_key: Annotated[Path | None, FILE] = None
-    """PEM file of its key."""
+    """PEM file of the private key for `tls_client_certificate`."""
     insecure_plaintext: Annotated[bool, SWITCH] = _RAFT.insecure_plaintext
     """Allow unencrypted traffic between nodes at addresses that are not on this machine. Anyone who can reach such a
     port can read and write everything."""
@@ -197,18 +221,19 @@ class RaftSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockSection:
-    """Cluster time, as this node keeps it while it leads."""
+    """How this node advances cluster time while it is the leader."""
 
     step_ms: Annotated[int, duration(10, 10_000)] = 250
-    """The most that cluster time advances in one step. A stalled leader over-counts by at most this much, or by
-    up to twice as much where every round trip takes more than half a step."""
+    """How far cluster time may advance after each check that a renewal could be committed. A stalled leader counts at
+    most this much extra time, or up to twice as much if every round trip takes more than half a step.
+    """
     probe_interval_ms: Annotated[int, duration(5, 5_000)] = 100
     """How often the leader checks that a renewal could be committed. At most half of `clock.step`, and of
     `raft.election_timeout_max`."""
     tick_ms: Annotated[int, duration(50, 10_000)] = 1_000
     """How often an idle leader writes the time to the log when no deadline is near."""
     drift_ppm_max: Annotated[int, whole(0, 100_000, "parts per million")] = 500
-    """By how much this machine's oscillator may be fast; cluster time is slowed by as much."""
+    """How much too fast this machine's hardware clock may run. Cluster time is slowed down by the same amount."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -216,15 +241,16 @@ class QueueSection:
     """The commit queue of a leader, where operations wait for the next batch."""
 
     operations_max: Annotated[int, whole(100, 1_000_000, "operations")] = 20_000
-    """Operations that may wait; more are refused with `UNAVAILABLE`, and may be sent again."""
+    """The most operations that may wait in the queue. Further ones are refused with `UNAVAILABLE`, and can be
+    retried."""
     renewals_reserved: Annotated[float, share(0.05, 0.9)] = 0.25
     """The share of `queue.operations_max` that only renewals may use, so that load does not end leases."""
     batch_operations_max: Annotated[int, whole(1, 10_000, "operations")] = 1_000
-    """Operations in one entry of the log."""
+    """The most operations in one log entry."""
     batch_bytes_max: Annotated[int, whole(65_536, PROPOSAL_BYTES_MAX, "bytes")] = 1_048_576
-    """Encoded size of one entry of the log."""
+    """The maximum encoded size of one log entry."""
     batches_in_flight_max: Annotated[int, whole(1, 2, "batches")] = 2
-    """Batches proposed and not yet applied."""
+    """The most batches that may be proposed but not yet applied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,8 +258,10 @@ class CleanupSection:
     """How the leader runs cleanups."""
 
     slots: Annotated[int | None, whole(1, SLOTS_MAX, "cleanups")] = None
-    """Cleanups that run at once. A handler's table may set its own `slots`; the other handlers get equal shares. Unset,
-    there are 64, and a `file` or `s3` handler without `slots` runs up to 256 while its deletions are quick."""
+    """The most cleanups that run concurrently. A handler's table may set its own `slots`, and the other handlers get
+    equal shares. If this is not set, the limit is 64, but a `file` or `s3` handler without its own `slots` runs up to
+    256 while its deletions are fast.
+    """
     attempt_timeout_ms: Annotated[int, ATTEMPT_TIMEOUT] = _EXECUTOR.attempt_timeout_ms
     """How long one attempt may take before it is cancelled and counted as failed. A handler's table may set its own."""
     handlers_file: Annotated[Path | None, FILE] = None
@@ -245,7 +273,7 @@ class CleanupSection:
     breaker_share: Annotated[float, share(0.0, 1.0)] = _BREAKER.share
     """The breaker opens only if more than this share of the attempts that ended within the window failed."""
     breaker_window_ms: Annotated[int, duration(1_000, DAY_MS)] = _BREAKER.window_ms
-    """How far back attempts count."""
+    """The period over which a handler's circuit breaker counts attempts and failures."""
     breaker_pause_ms: Annotated[int, duration(100, DAY_MS)] = _BREAKER.pause_ms
     """How long an open breaker waits before its first trial, in cluster time. The pause doubles with each trial that
     fails."""
@@ -274,27 +302,34 @@ class ApiSection:
     message_bytes_max: Annotated[int, whole(65_536, 16_777_216, "bytes")] = _API.message_bytes_max
     """The largest request; larger ones are refused with `RESOURCE_EXHAUSTED`."""
     calls_max: Annotated[int, whole(1, 100_000, "calls")] = _API.calls_max
-    """Calls answered at once, not counting renewals; more are refused with `UNAVAILABLE`, and may be sent again."""
+    """The most concurrent calls, not counting renewals. Further ones are refused with `UNAVAILABLE`, and can be
+    retried.
+    """
     streams_max: Annotated[int, whole(1, 1_000_000, "streams")] = _API.streams_max
-    """Watches open at once, as many keep-alive streams, and half as many of sessions; more get `UNAVAILABLE`."""
+    """The most watches that may be open at a time. Keep-alive streams have the same limit, and session streams half of
+    it. Further streams get `UNAVAILABLE`.
+    """
     timeout_ms: Annotated[int, duration(100, 300_000)] = _API.timeout_ms
-    """The deadline of a call that sets none."""
+    """The timeout for a call that does not set its own deadline."""
     timeout_ms_max: Annotated[int, duration(100, 300_000)] = _API.timeout_ms_max
-    """A call's own deadline is cut to this."""
+    """The longest timeout for a call. A later deadline is shortened to this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiTlsSection:
-    """TLS for the API, on further ports (docs/operations/security.md). Changed files need no restart."""
+    """TLS for the API, on additional ports (docs/operations/security.md).
+
+    Changed files are reloaded without a restart.
+    """
 
     listen: Annotated[Address | None, ADDRESS] = None
     """Where the API listens with TLS, for callers with a token."""
     certificates_listen: Annotated[Address | None, ADDRESS] = None
     """Where the API listens with TLS, and requires a client certificate."""
     certificate: Annotated[Path | None, FILE] = None
-    """PEM file of the certificate that clients see. Cluster time stands still while the leader's is invalid."""
+    """PEM file of the certificate that clients see. Cluster time stops while the leader's certificate is invalid."""
     key: Annotated[Path | None, FILE] = None
-    """PEM file of its key, without a passphrase."""
+    """PEM file of the private key for `certificate`, without a passphrase."""
     client_authority: Annotated[Path | None, FILE] = None
     """PEM file of the authorities that sign clients' certificates. They must differ from `raft.tls_authority`."""
 
@@ -304,8 +339,10 @@ class AccessSection:
     """Who may do what (docs/operations/security.md)."""
 
     mode: Annotated[str, choice("off", "observe", "enforce")] = "off"
-    """`off`: every caller may do everything. `observe`: the same, and `status` shows what would be refused. `enforce`:
-    a caller may do only what its grant allows. Outside loopback, `enforce` needs TLS between nodes."""
+    """`off`: every caller may do everything. `observe`: every caller may do everything, and `status` shows what would
+    be refused. `enforce`: a caller may do only what its grant allows. Outside loopback, `enforce` needs TLS between
+    nodes.
+    """
     grants: Annotated[Path | None, FILE] = None
     """TOML file of the grants, the same on every node. It is read again when it changes."""
 
@@ -323,14 +360,15 @@ class ConsoleSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemorySection:
-    """The memory alarm."""
+    """The memory alarm, which refuses new leases and sessions before a node runs out of memory."""
 
     limit: Annotated[int | None, size(128)] = None
-    """The memory that this process may use, if that is less than its cgroup and its machine have. When any member uses
-    about half of its limit, new leases and sessions are refused with `MEMORY_LOW`, while renewals and releases go on.
-    The other half is for snapshots and restarts. The alarm ends when a tenth of the leases and resources are gone,
-    unless 80 % of the limit are in use. Set it where nodes share a machine or a cgroup with other programs. Records
-    of ended leases and cleaned resources count, too; `resource stories --keep` shortens their life."""
+    """The memory that this process may use, if that is less than its cgroup and its machine allow. Set it if the node
+    shares a machine or a cgroup with other programs. When any member uses about half of its limit, new leases and
+    sessions are refused with `MEMORY_LOW`, while renewals and releases continue. The other half is needed for snapshots
+    and restarts. The alarm ends when a tenth of the leases and resources are gone, unless 80 % of the limit is in use.
+    Records of ended leases and cleaned resources use memory too; `resource stories --keep` sets how long they are kept.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -338,58 +376,67 @@ class StorageSection:
     """Where snapshots and the log are copied, to survive the loss of every node's disk (docs/operations/storage.md)."""
 
     kind: Annotated[str, choice("directory", "memory", "postgres")] = "directory"
-    """`postgres`: in the database `storage.dsn`. `directory`: in `storage.folder`; without it, and with `memory`, there
-    are no copies outside the nodes."""
+    """`postgres` stores the copies in the database `storage.dsn`. `directory` stores them in `storage.folder`. With
+    `memory`, or with `directory` and no folder, there are no copies outside the nodes.
+    """
     folder: Annotated[Path | None, FOLDER] = None
     """For `directory`: a folder that all nodes share, so they must run on one machine. A separate disk is best."""
     dsn: Annotated[Secret | None, POSTGRES_ADDRESS] = None
     """For `postgres`: the server's libpq URI. Use `sslmode=verify-full` beyond loopback."""
     password_file: Annotated[Path | None, FILE] = None
-    """Holds the password of `storage.dsn` and nothing else; read for every new connection."""
+    """A file that contains only the password for `storage.dsn`. It is read again for every new connection."""
     schema: Annotated[str, NAME] = _POSTGRES.schema
-    """The schema of the tables. Use only `a-z`, `0-9` and `_`, at most 63, and no digit first."""
+    """The PostgreSQL schema for the tables. Use at most 63 characters from `a-z`, `0-9` and `_`, and do not begin with
+    a digit.
+    """
     migrate: Annotated[bool, SWITCH] = _POSTGRES.migrate
-    """Bring an older schema up to date, which needs the role that owns it."""
+    """Upgrade an older database schema automatically. This needs the role that owns the schema."""
     connections_max: Annotated[int, whole(2, CONNECTIONS_MAX, "connections")] = _POSTGRES.connections_max
-    """Connections of this node at once. The history takes at most half."""
+    """The most database connections that this node opens. The cleanup history uses at most half of them."""
     connect_timeout_ms: Annotated[int, duration(100, 60_000)] = _POSTGRES.connect_timeout_ms
-    """For TCP, TLS and log-in together, over all hosts."""
+    """The total timeout for connecting to the database, including TCP, TLS and login, over all hosts."""
     lock_timeout_ms: Annotated[int, duration(100, 600_000)] = _POSTGRES.lock_timeout_ms
-    """How long a statement waits for another writer."""
+    """How long a statement waits for a lock that another writer holds."""
     statement_timeout_ms: Annotated[int, duration(100, 600_000)] = _POSTGRES.statement_timeout_ms
     """The server cancels a statement after this long. At least `storage.lock_timeout`."""
     answer_timeout_ms: Annotated[int, duration(200, 900_000)] = _POSTGRES.answer_timeout_ms
     """The node gives up on an unanswered statement after this long. Longer than `storage.statement_timeout`."""
     archive_interval_ms: Annotated[int, duration(20, 60_000)] = 250
-    """How often the leader archives committed entries; sooner when many wait. Losing every disk loses the writes of
-    about this long."""
+    """How often the leader copies committed log entries to the storage. It does so sooner when many are waiting. If
+    every node's disk is lost, the writes of about this period are lost.
+    """
     archive_backlog_bytes_max: Annotated[int, whole(1_048_576, 1_099_511_627_776, "bytes")] = 536_870_912
-    """Unarchived entries are kept, on disk and in memory, until the journal is this large. Beyond that they are
-    dropped, and a snapshot covers the gap once the storage is back. At most 1/8 of `memory.limit` counts. Outcomes that
-    wait for the history may take another eighth of this."""
+    """Log entries that are not archived yet are kept, on disk and in memory, until the journal is this large. After
+    that they are dropped, and a snapshot covers the gap once the storage is back. The value is capped at 1/8 of
+    `memory.limit`. Cleanup outcomes that are not in the history yet may use another eighth of this value.
+    """
     snapshot_interval_ms: Annotated[int, duration(1_000, 7 * DAY_MS)] = 600_000
     """How often each node copies a snapshot. Each interval is up to a quarter shorter, so that nodes do not all copy at
     once."""
     snapshots_min: Annotated[int, whole(1, 1_000, "snapshots")] = 4
-    """This many snapshots, of all nodes together, are kept regardless of age. After a restore, as many of the previous
-    incarnation are kept, too."""
+    """The number of snapshots, from all nodes together, that are kept regardless of their age. After a restore, the
+    same number are also kept from the previous incarnation.
+    """
     snapshots_max: Annotated[int, whole(1, 10_000, "snapshots")] = 48
     """At most this many snapshots are kept, apart from those of the previous incarnation. More are thinned out, so
     that older ones lie further apart."""
     snapshot_age_ms_max: Annotated[int, duration(0, 3_650 * DAY_MS)] = 2 * DAY_MS
-    """Between these two counts, older snapshots are deleted. The archive goes back to the oldest snapshot, and a
-    cluster can be restored to any moment since then. So this decides the archive's size."""
+    """Snapshots older than this are deleted, as long as `storage.snapshots_min` remain. The archive goes back to the
+    oldest snapshot, and a cluster can be restored to any moment since then. So this setting determines the archive's
+    size.
+    """
     history_retention_ms: Annotated[int, duration(0, 36_500 * DAY_MS)] = 90 * DAY_MS
     """How long the history keeps the outcome of each cleanup. Lowering it deletes the older rows. With `0s` nothing is
     recorded, and the rows that exist stay. The same on every node."""
     cleanups_pause_after_ms: Annotated[int, duration(0, DAY_MS)] = 0
-    """`0s`: an outage of the storage delays nothing. Any other value, at least `5s`, stops the leader from starting
-    cleanups while none of its writes has succeeded for this long, because the cluster may have been restored elsewhere
-    (docs/operations/disaster-recovery.md). The same on every node."""
+    """The leader starts no cleanups while none of its writes to the storage has succeeded for this long, because the
+    cluster may have been restored elsewhere (docs/operations/disaster-recovery.md). With `0s`, an outage of the storage
+    delays nothing. Any other value must be at least `5s`. Use the same value on every node.
+    """
 
     @property
     def is_used(self) -> bool:
-        """Whether there are copies outside the nodes at all."""
+        """True if a storage is configured, so that snapshots and the log are copied outside the nodes."""
         return self.kind == "postgres" or (self.kind == "directory" and self.folder is not None)
 
 
@@ -398,9 +445,11 @@ class LogSection:
     """The node's log, on standard error."""
 
     level: Annotated[str, choice("debug", "info", "warning", "error")] = "info"
-    """The least severe line that is written. Operators' calls are written at every level."""
+    """The lowest severity that is logged. Operators' calls are logged at every level."""
     format: Annotated[str, choice("auto", "json", "console")] = "auto"
-    """`json`: one object a line. `console`: for people. `auto`: `console` on a terminal, else `json`."""
+    """`json` writes one JSON object per line. `console` is for people to read. `auto` uses `console` on a terminal, and
+    `json` otherwise.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -421,19 +470,21 @@ class NodeSettings:
     storage: StorageSection = field(default_factory=StorageSection)
     log: LogSection = field(default_factory=LogSection)
     handlers: Annotated[Mapping[str, HandlerSettings], HANDLERS] = field(default_factory=dict)
-    """The cleanups that clients may name, one table each. `kind` says which handler it is, by default the table's own
-    name: `worker`, `file`, `s3`, `sql`, `kubernetes`, `http`, `grpc`, or a plug-in's. `slots`, `rate`, `burst`,
-    `attempt_timeout`, `attempts` and `embargo` are its own limits; the other keys are the handler's (see
-    docs/operations/handlers.md). Give the same on every node. A running node takes changes by itself."""
+    """The cleanup handlers that clients may name, with one table each. `kind` selects the implementation, and defaults
+    to the table's name: `worker`, `file`, `s3`, `sql`, `kubernetes`, `http`, `grpc`, or the name of a plug-in. `slots`,
+    `rate`, `burst`, `attempt_timeout`, `attempts` and `embargo` set the handler's limits, and the other keys are its
+    options (see docs/operations/handlers.md). Use the same handlers on every node. A running node reloads them when
+    they change.
+    """
 
     @property
     def member(self) -> MemberSettings:
-        """This node's own entry of the members."""
+        """This node's own entry in `cluster.members`."""
         return next(member for member in self.cluster.members if member.id == self.node.id)
 
     @property
     def peers(self) -> tuple[MemberSettings, ...]:
-        """The other members."""
+        """The entries in `cluster.members` for all other nodes."""
         return tuple(member for member in self.cluster.members if member.id != self.node.id)
 
     @property
@@ -454,16 +505,24 @@ class NodeSettings:
 
     @property
     def client_endpoint(self) -> Address:
-        """Where a client reaches this node: with TLS if it has that, and from other machines if they can."""
+        """The address at which a client should connect to this node.
+
+        A TLS port is preferred if there is one. Unless the port listens on loopback only, the host is taken from this
+        node's entry in `cluster.members`.
+        """
         member = self.member
         tls = self.api_tls.listen or self.api_tls.certificates_listen
-        if (listen := tls or self.api_listen).is_loopback:
+        listen = tls or self.api_listen
+        if listen.is_loopback:
             return listen
-        return Address((member.raft if member.api.is_loopback else member.api).host, tls.port) if tls else member.api
+        if not tls:
+            return member.api
+        host = member.raft.host if member.api.is_loopback else member.api.host
+        return Address(host, tls.port)
 
     @property
     def client_listeners(self) -> dict[str, Address]:
-        """Where the API listens, by key."""
+        """The addresses on which the gRPC API listens, by the key of the setting that configures each."""
         tls = self.api_tls
         named = {
             "node.api": self.api_listen,

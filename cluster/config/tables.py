@@ -1,7 +1,8 @@
-"""Parses and shows the two settings that are tables: the members of the cluster and the cleanup handlers.
+"""Parses and formats the two settings that are tables: the cluster's members and the cleanup handlers.
 
-They come from TOML tables, or from JSON in a variable or a flag. Member ids and addresses are unique. A value whose key
-looks like a credential is a `Secret`, and is never shown. Each handler checks its own options when the node is built.
+They are given as TOML tables, or as JSON in an environment variable or a flag. Member ids and addresses must be unique.
+A handler option whose key looks like a credential is held as a `Secret`, and is never displayed. Each handler validates
+its own options when the node is built.
 """
 
 import re
@@ -44,7 +45,7 @@ _MEMBER: Mapping[str, ValueKind[Any]] = {"id": NAME, **dict.fromkeys(_ADDRESSES,
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberSettings:
-    """One node of the cluster, and where the others reach it."""
+    """One entry of `cluster.members`: a node's id, and the addresses at which others reach that node."""
 
     id: str
     api: Address
@@ -54,7 +55,7 @@ class MemberSettings:
 
 
 def _parse_keys(table: Mapping[str, object], kinds: Mapping[str, ValueKind[Any]]) -> dict[str, Any]:
-    """Parse the keys of `table` that have a kind."""
+    """Parse the value of each key of `table` that is listed in `kinds`. Other keys are ignored."""
     values = {}
     for key, kind in kinds.items():
         if key in table:
@@ -110,34 +111,36 @@ _RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
 
 
 def _parse_rate(raw: object) -> Rate:
-    """The default burst is what the rate allows in one second."""
+    """Parse a rate limit such as "20/s". Its burst defaults to the attempts that the rate allows in one second."""
     match = _RATE.fullmatch(raw) if isinstance(raw, str) else None
     if match is None or int(match[1]) > RATE_ATTEMPTS_MAX:
         remedy = f'write a number up to {RATE_ATTEMPTS_MAX} for each second, minute or hour, as in "20/s" or "100/h"'
         raise InvalidValueError(f"{raw!r} is not a rate", remedy)
     attempts = int(match[1])
     period_ms = _PERIODS_MS[match[2]]
-    return Rate(attempts, period_ms, min(BURST_MAX, max(1, attempts * 1_000 // period_ms)))
+    attempts_per_second = attempts * 1_000 // period_ms
+    burst = min(BURST_MAX, max(1, attempts_per_second))
+    return Rate(attempts, period_ms, burst)
 
 
-def _unparse_rate(rate: Rate) -> str:
+def _format_rate(rate: Rate) -> str:
     return next(f"{rate.attempts}/{unit}" for unit, period_ms in _PERIODS_MS.items() if period_ms == rate.period_ms)
 
 
 LIMITS: Mapping[str, ValueKind[Any]] = {
     "slots": whole(1, SLOTS_MAX),
-    "rate": ValueKind("rate", "", _parse_rate, _unparse_rate),
+    "rate": ValueKind("rate", "", _parse_rate, _format_rate),
     "burst": whole(1, BURST_MAX),
     "attempt_timeout": duration(ATTEMPT_TIMEOUT_MS_MIN, LONG_ATTEMPT_MS_MAX),
     "attempts": whole(1, ATTEMPTS_MAX),
     "embargo": duration(0, EMBARGO_MS_MAX),
     "embargo_after_success": SWITCH,
 }
-"""The limits that any handler's table may set. The executor enforces them."""
+"""The limits that can be set for any kind of handler, by key. The cleanup executor enforces them."""
 
 
 def parse_handler(name: str, table: object) -> HandlerSettings:
-    """Read one handler's table. Raises `InvalidValueError`."""
+    """Parse one handler's table from the configuration. Raise `InvalidValueError` if it is invalid."""
     with within(f".{name}"):
         if not isinstance(table, Mapping):
             raise InvalidValueError(f"{table!r} is not a table", _HANDLER_REMEDY)
@@ -160,7 +163,8 @@ def parse_handler(name: str, table: object) -> HandlerSettings:
     )
 
 
-def _unparse_handler(handler: HandlerSettings) -> dict[str, object]:
+def _handler_to_table(handler: HandlerSettings) -> dict[str, object]:
+    """Convert a handler's settings back to the table that a configuration file would have."""
     limits = {
         "slots": handler.slots_max,
         "rate": handler.rate,
@@ -174,8 +178,11 @@ def _unparse_handler(handler: HandlerSettings) -> dict[str, object]:
     return {"kind": handler.kind, **given, **handler.options}
 
 
-def _handler_tables(raw: object) -> Mapping[str, object]:
-    """The loader passes each table to `parse_handler` itself, so that it can report an error for each."""
+def _parse_handler_tables(raw: object) -> Mapping[str, object]:
+    """Return the handlers' tables by name, without parsing their contents.
+
+    The loader calls `parse_handler` for each table separately, so that it can report an error for each handler.
+    """
     tables = from_json(raw, _HANDLER_REMEDY)
     if not isinstance(tables, Mapping):
         raise InvalidValueError("handlers is not a table", _HANDLER_REMEDY)
@@ -187,6 +194,6 @@ def _handler_tables(raw: object) -> Mapping[str, object]:
 HANDLERS = ValueKind(
     "tables",
     f"at most {HANDLERS_MAX}",
-    _handler_tables,
-    lambda handlers: {name: _unparse_handler(each) for name, each in handlers.items()},
+    _parse_handler_tables,
+    lambda handlers: {name: _handler_to_table(each) for name, each in handlers.items()},
 )

@@ -1,10 +1,10 @@
-"""The kinds of setting values. Each kind's `parse` converts a raw value and checks its bounds.
+"""The types of values that settings can have. Each `ValueKind` parses a raw value and checks its bounds.
 
 Invariants:
 
-- A value that `parse` returns is within its bounds. Otherwise the error says what is wrong and what to write.
-- Text from a variable or a flag follows the same rules as a value in a file.
-- No error message and no shown value contains a secret.
+- A value that `parse` returns is within its bounds. Otherwise the error says what is wrong, and what to write instead.
+- Text from an environment variable or a flag follows the same rules as a value in a file.
+- Neither an error message nor a formatted value ever contains a secret.
 """
 
 import ipaddress
@@ -34,15 +34,17 @@ ValueT = TypeVar("ValueT")
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?", re.ASCII)
 _HOST = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?:\.[A-Za-z0-9-]{1,63})*(?<!-)", re.ASCII)
 _WHOLE = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
-_PLUS_BEFORE_PORT = re.compile(r":\+(?=[0-9]+\Z)")  # a port may have a sign, like any whole number here
+_PLUS_BEFORE_PORT = re.compile(r":\+(?=[0-9]+\Z)")  # a port may have a plus sign, as other integers may
 _SIZE = re.compile(r"([0-9]{1,15}) ?(?:([KMGT])iB?)?", re.ASCII)
+_SIZE_UNITS = {"": 1, "K": 1024, "M": 1024**2, "G": 1024**3, "T": 1024**4}
 _DECIMAL = re.compile(r"[+-]?[0-9]{1,9}(?:\.[0-9]{1,9})?", re.ASCII)
 
 
 class InvalidValueError(ProblemError, ValueError):
-    """A value is not what its setting takes. `problem` says what is wrong, `remedy` what to write instead.
+    """A setting has an invalid value. `problem` says what is wrong, and `remedy` says what to write instead.
 
-    `at` is what to append to the setting's key where only a part of its value is at fault, as in `[1].api`.
+    If only a part of the value is invalid, `at` is the path to that part, such as `[1].api`. It is appended to the
+    setting's key in messages.
     """
 
     def __init__(self, problem: str, remedy: str, *, at: str = "") -> None:
@@ -52,7 +54,7 @@ class InvalidValueError(ProblemError, ValueError):
 
 @contextmanager
 def within(part: str) -> Iterator[None]:
-    """Attribute an `InvalidValueError` to a part of the value, such as `[1]` or `.api`."""
+    """Prefix `part`, such as `[1]` or `.api`, to the location of any `InvalidValueError` that the block raises."""
     try:
         yield
     except InvalidValueError as error:
@@ -62,7 +64,7 @@ def within(part: str) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A host and a TCP port. An IPv6 host is held without its brackets."""
+    """A host and a TCP port. An IPv6 host is stored without its brackets."""
 
     host: str
     port: int
@@ -73,17 +75,17 @@ class Address:
 
     @property
     def place(self) -> str:
-        """The canonical text, in which `localhost` and 127.0.0.1 are equal."""
+        """The address as text for comparisons, with `localhost` normalised to 127.0.0.1."""
         return f"127.0.0.1:{self.port}" if self.host == "localhost" else str(self)
 
     @property
     def is_loopback(self) -> bool:
-        """Whether the address can only refer to this machine."""
+        """True if the host is a loopback address, which other machines cannot reach."""
         return is_loopback(self.host)
 
 
 def parse_address(text: object) -> Address:
-    """Read `host:port` or `[ipv6]:port`. Raises `InvalidValueError`."""
+    """Parse `host:port` or `[ipv6]:port`. Raise `InvalidValueError` if the text is not a valid address."""
     remedy = "write host:port with a port from 1 to 65535, as in 127.0.0.1:7101 or [::1]:7101"
     refusal = InvalidValueError(f"{text!r} is not an address", remedy)
     if not isinstance(text, str):
@@ -100,7 +102,7 @@ def parse_address(text: object) -> Address:
 
 
 def as_toml(value: object) -> str:
-    """Format a value as TOML on one line. A `Secret` is hidden."""
+    """Format a value as TOML on one line. The content of a `Secret` is hidden."""
     match value:
         case Mapping():
             pairs = ", ".join(f"{key} = {as_toml(each)}" for key, each in value.items())
@@ -115,27 +117,34 @@ def as_toml(value: object) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ValueKind(Generic[ValueT]):
-    """The values that a setting takes. `takes` and `bounds` describe them in the reference."""
+    """The type of a setting's value, with the functions that parse and format it.
+
+    `takes` and `bounds` describe the type and its allowed range in docs/reference/configuration.md.
+    """
 
     takes: str
     bounds: str
     parse: Callable[[object], ValueT]
-    """Converts a TOML value or a text. Raises `InvalidValueError`."""
+    """The function that converts a TOML value or a string to the setting's type, or raises `InvalidValueError`."""
     unparse: Callable[[Any], object] = lambda value: value
-    """Converts back, where `as_toml` cannot format the value itself."""
+    """The function that converts a parsed value back to plain data, for values that `as_toml` cannot format
+    directly.
+    """
 
     def show(self, value: ValueT) -> str:
+        """Format a parsed value as TOML."""
         return as_toml(self.unparse(value))
 
 
 def whole(minimum: int, maximum: int, unit: str = "number") -> ValueKind[int]:
+    """Return the `ValueKind` for an integer from `minimum` to `maximum`. `unit` names it in the documentation."""
     remedy = f"write a whole number from {minimum} to {maximum}"
 
     def parse(raw: object) -> int:
         if isinstance(raw, str) and _WHOLE.fullmatch(raw.strip()):
             raw = int(raw)
         elif isinstance(raw, str) and raw.strip().lstrip("+-").isdecimal():
-            raise InvalidValueError(f"{reprlib.repr(raw)} is out of bounds", remedy)  # longer than any number here
+            raise InvalidValueError(f"{reprlib.repr(raw)} is out of bounds", remedy)  # it has more than 18 digits
         if not isinstance(raw, int) or isinstance(raw, bool):
             raise InvalidValueError(f"{reprlib.repr(raw)} is not a whole number", remedy)
         if not minimum <= raw <= maximum:
@@ -146,6 +155,7 @@ def whole(minimum: int, maximum: int, unit: str = "number") -> ValueKind[int]:
 
 
 def share(minimum: float, maximum: float) -> ValueKind[float]:
+    """Return the `ValueKind` for a fraction, such as 0.25, from `minimum` to `maximum`."""
     remedy = f"write a number from {minimum} to {maximum}, as in 0.25"
 
     def parse(raw: object) -> float:
@@ -161,7 +171,7 @@ def share(minimum: float, maximum: float) -> ValueKind[float]:
 
 
 def duration(minimum_ms: int, maximum_ms: int) -> ValueKind[int]:
-    """A duration is written with its unit, and parsed into milliseconds."""
+    """Return the `ValueKind` for a duration, which is written with a unit and parsed into milliseconds."""
     bounds = f"{format_duration(minimum_ms)} to {format_duration(maximum_ms)}"
     remedy = f"write a duration from {bounds} with its unit, as in 1500ms, 30s, 5m, 2h, 7d or 2w"
 
@@ -180,14 +190,14 @@ def duration(minimum_ms: int, maximum_ms: int) -> ValueKind[int]:
 
 
 def size(minimum_mib: int) -> ValueKind[int]:
-    """A size is written in bytes or with a binary unit, and parsed into bytes."""
+    """Return the `ValueKind` for a size, which is written in bytes or with a binary unit, and parsed into bytes."""
     remedy = f"write at least {minimum_mib}MiB, as in 512MiB or 4GiB"
 
     def parse(raw: object) -> int:
         if not (matched := _SIZE.fullmatch(str(raw))):
             raise InvalidValueError(f"{reprlib.repr(raw)} is not a size", remedy)
-        size_bytes = int(matched[1]) << 10 * " KMGT".index(matched[2] or " ")
-        if size_bytes < minimum_mib << 20:
+        size_bytes = int(matched[1]) * _SIZE_UNITS[matched[2] or ""]
+        if size_bytes < minimum_mib * _SIZE_UNITS["M"]:
             raise InvalidValueError(f"{raw} is out of bounds", remedy)
         return size_bytes
 
@@ -195,6 +205,8 @@ def size(minimum_mib: int) -> ValueKind[int]:
 
 
 def choice(*choices: str) -> ValueKind[str]:
+    """Return the `ValueKind` for a string that must be one of `choices`."""
+
     def parse(raw: object) -> str:
         if raw not in choices:
             raise InvalidValueError(f"{raw!r} is not known", f"choose one of {', '.join(choices)}")
@@ -210,13 +222,13 @@ def _parse_name(raw: object) -> str:
     return raw
 
 
-def _parse_path(of: str, raw: object) -> Path:
+def _parse_path(file_or_folder: str, raw: object) -> Path:
     if not isinstance(raw, str) or not raw or "\0" in raw:
-        raise InvalidValueError(f"{raw!r} is not a path", f"write the path of a {of}")
+        raise InvalidValueError(f"{raw!r} is not a path", f"write the path of a {file_or_folder}")
     return Path(raw)
 
 
-def _parse_switch(raw: object) -> bool:
+def _parse_boolean(raw: object) -> bool:
     if isinstance(raw, str) and raw.strip() in {"true", "false"}:
         return raw.strip() == "true"
     if not isinstance(raw, bool):
@@ -225,7 +237,7 @@ def _parse_switch(raw: object) -> bool:
 
 
 def _parse_postgres_address(raw: object) -> Secret:
-    """The address is a secret, because it may contain a password."""
+    """Validate a PostgreSQL URI, and return it as a `Secret`, because it may contain a password."""
     remedy = "write postgresql://USER@HOST:PORT/DATABASE, and the password into storage.password_file"
     if not isinstance(raw, str):
         raise InvalidValueError("the value is not text", remedy)
@@ -240,7 +252,8 @@ def _parse_routes(raw: object) -> Mapping[str, Address]:
     remedy = 'write the member\'s id and where this node reaches it, as in ["n2=10.0.0.2:7301"]'
     found: dict[str, Address] = {}
     for row in list_of(raw, ROUTES_MAX, remedy):
-        member, equals, address = (row if isinstance(row, str) else "").partition("=")
+        text = row if isinstance(row, str) else ""
+        member, equals, address = text.partition("=")
         if not equals:
             raise InvalidValueError(f"{row!r} is not a route", remedy)
         if member in found:
@@ -261,7 +274,7 @@ def _parse_hosts(raw: object) -> tuple[str, ...]:
 
 
 def from_json(raw: object, remedy: str) -> object:
-    """Decode a list or table from a variable or a flag. One from a file is already decoded."""
+    """Decode a list or table that was given as JSON in a variable or a flag. A value from a file is only validated."""
     try:
         value = json.loads(raw) if isinstance(raw, str) else raw
         check_value(value)
@@ -274,6 +287,10 @@ def from_json(raw: object, remedy: str) -> object:
 
 
 def list_of(raw: object, rows_max: int, remedy: str) -> Sequence[object]:
+    """Return `raw` as a list, decoding JSON if needed.
+
+    Raise `InvalidValueError` if it is not a list, or is too long.
+    """
     rows = from_json(raw, remedy)
     if not isinstance(rows, list | tuple):
         raise InvalidValueError("the value is not a list", remedy)
@@ -287,7 +304,7 @@ ADDRESS = ValueKind("address", "`host:port`, port 1 to 65535", parse_address)
 FILE = ValueKind("path", "", partial(_parse_path, "file"))
 FOLDER = ValueKind("path", "", partial(_parse_path, "folder"))
 HOSTS = ValueKind("list", f"up to {HOSTS_MAX} names or IP addresses", _parse_hosts)
-SWITCH = ValueKind("switch", "`true`, `false`", _parse_switch)
+SWITCH = ValueKind("switch", "`true`, `false`", _parse_boolean)
 POSTGRES_ADDRESS = ValueKind(
     "address",
     "`postgresql://USER@HOST:PORT/DATABASE?…`",
