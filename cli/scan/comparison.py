@@ -141,7 +141,7 @@ class Comparison:
         """Derive `base` from one thing's target. Raise `ScanError` if the target points outside the scanned store."""
         if self.store.can_verify_target(target):
             self.base = target.removesuffix(self.store.name_to_key(row.name))
-            if remedy := self.store.describe_mismatch(self.base):
+            if remedy := self.store.mismatch(self.base):
                 raise _wrong_target_error(row, target, remedy)
             self._key_of_thing(row, target)
 

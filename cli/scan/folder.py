@@ -143,7 +143,7 @@ class Folder(Store):
         return target.startswith("file:") or (bool(self.host) and target.startswith("worker:"))
 
     @override
-    def describe_mismatch(self, base: str) -> str:
+    def mismatch(self, base: str) -> str:
         is_worker = base.startswith("worker:")
         if is_worker:
             is_this_folder = self._matches_worker_root(base)

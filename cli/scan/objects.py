@@ -40,7 +40,7 @@ class Objects(Store):
         return unquote(key)
 
     @override
-    def describe_mismatch(self, base: str) -> str:
+    def mismatch(self, base: str) -> str:
         if self._bucket.is_target_of("key", f"{base}key"):
             return ""
         return f"names are whole keys, so write --cleanup 'HANDLER,bucket={self._bucket.name}:key={{key}}'"

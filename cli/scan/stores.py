@@ -57,7 +57,7 @@ class Store:
     def key_to_name(self, key: str) -> str:
         return key
 
-    def describe_mismatch(self, base: str) -> str:
+    def mismatch(self, base: str) -> str:
         """Return advice if the targets with the prefix `base` do not point into this store, and otherwise ""."""
         return ""
 
