@@ -138,12 +138,12 @@ class NodeSection:
     http: Annotated[Address | None, ADDRESS] = None
     """Where the console, metrics and health listen. Default: the `http` address of this member."""
     raft: Annotated[Address | None, ADDRESS] = None
-    """Where Raft listens. It must be a loopback address, unless the nodes use TLS. Default: the `raft` address of this
-    member.
+    """Where Raft listens. It must be a loopback address, unless the nodes use TLS or `raft.insecure_plaintext`.
+    Default: the `raft` address of this member.
     """
     peer: Annotated[Address | None, ADDRESS] = None
     """Where this node receives the requests that other nodes forward to the leader. It must be a loopback address,
-    unless the nodes use TLS. Default: the `peer` address of this member.
+    unless the nodes use TLS or `raft.insecure_plaintext`. Default: the `peer` address of this member.
     """
     raft_routes: Annotated[Mapping[str, Address], ROUTES] = field(default_factory=dict)
     """Addresses at which this node connects to other members' Raft ports, instead of their recorded addresses. Use this

@@ -8,7 +8,7 @@ Invariants:
 - Until this node has caught up with a leader, it keeps every member that is in the address book or the configuration.
   Replayed records may be outdated, and if this node disconnected from the leader it would never receive newer ones.
 - After that, only the member records and this node itself are used. While no leader is known, addresses that peers
-  report (`hear`) are used too, with the lowest priority. They are dropped once the records include the leader.
+  report are used too, with the lowest priority. They are dropped once the records include the leader.
 - Nothing in this module makes a node a member or a voter.
 """
 

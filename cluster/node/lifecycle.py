@@ -5,7 +5,7 @@
 - SIGTERM or SIGINT starts a graceful shutdown. A second signal ends the process immediately.
 - A fatal error ends the process immediately, with one last log line and the error's exit code. After that, no write is
   acknowledged, no lease expires and no cleanup runs on this node.
-- All threads are created here: for Raft, snapshots, the storage, handlers' blocking calls, plug-ins and DNS lookups.
+- This module supplies the threads for Raft, snapshots, the storage, handlers' blocking calls, plug-ins and DNS lookups.
 
 This module must not depend on the node's components (`compose`), or on the order in which they start and stop
 (`running`).

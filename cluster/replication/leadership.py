@@ -442,7 +442,7 @@ class Ticker:
         due_ms = self._next_tick_ms()
         stamped_ms = self._queue.stamped_ms()
         if stamped_ms is not None and stamped_ms >= due_ms:
-            return  # the batch in flight advances the clock far enough, and `plan` runs again when it is applied
+            return  # the batch in flight advances the clock far enough, and this runs again when it is applied
         now_ms = self._clock.now_ms()
         if now_ms >= due_ms:
             self._queue.tick()
