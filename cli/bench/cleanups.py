@@ -131,9 +131,9 @@ async def measure_object_cleanups(subject: Subject, run: Run) -> list[Row]:
     store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
     row = await _measure_bucket_cleanup(subject, run, count, [{"key": f"{PREFIX}{number}"} for number in range(count)])
-    store.create_objects(PREFIX, count)
+    store.fill(PREFIX, count)
     with run.timed() as bare:
-        store.delete_objects(PREFIX, count)
+        store.delete(PREFIX, count)
     return [row | {"bare_delete_ms": milliseconds(bare.elapsed_ns)}]
 
 
@@ -142,7 +142,7 @@ async def _measure_bucket_cleanup(subject: Subject, run: Run, count: int, places
     store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
     run.print_progress(f"making {count} objects and their leases")
-    store.create_objects(PREFIX, count)
+    store.fill(PREFIX, count)
     await subject.make_namespace(CLEANED)
     leases = await subject.acquire_cleanups(CLEANED, minio.HANDLER, {str(n): each for n, each in enumerate(places)})
     await _pause_and_release(subject, leases)
