@@ -1,8 +1,8 @@
-"""Storage outside the nodes: snapshots and an archive of the log, for when the cluster has lost its own disks.
+"""Backup storage outside the nodes, from which a cluster that has lost its disks can be restored.
 
-It also keeps the history, which says how each cleanup ended.
+The storage holds snapshots, an archive of the Raft log, and the history, which records how each cleanup ended.
 
-`protocol` says what every backend promises, and `rules` and `history` hold the checks that they share. `memory`,
-`directory` and `postgres` are the backends. `embedded` runs a PostgreSQL server for a machine that has none.
-`postgres.address` and `postgres.pool` serve the `sql` handler, too.
+`protocol` defines the interface of a backend. `rules` and `history` contain the checks that all backends share. The
+backends are `memory`, `directory` and `postgres`. `embedded` runs a PostgreSQL server on a machine that has none. The
+`sql` handler also uses `postgres.address` and `postgres.pool`.
 """

@@ -1,23 +1,23 @@
-"""Storage in a folder, which the processes of one machine may share.
+"""A storage backend that keeps its data in a folder. Several processes on one machine may share the folder.
 
 ::
 
     FOLDER/cluster-ID/
       lock
       incarnations/00000000000000000002     one file for each reserved incarnation
-      snapshots/ID.snap                     complete; ID.part is still being written, and is never read
-      archive/00000000000000000002/         segment files, and `head`, which says what in them is archived
+      snapshots/ID.snap                     a complete snapshot; ID.part is still being written, and is never read
+      archive/00000000000000000002/         segment files, and `head`, which lists their committed content
       history/                              see `directory_history`
 
 Invariants:
 
-- A change becomes visible only under the folder's lock, and writers check the fence there first. The wait for the lock
-  is bounded.
+- A change becomes visible only under the folder's lock, and a writer checks the fence after taking the lock. The wait
+  for the lock has a timeout.
 - A record or snapshot gets its final name only when it is durable, and the name is durable when the call returns.
-- Entries are durable before the head lists them, and the head is replaced atomically. Bytes beyond what it lists were
-  never acknowledged, and the next append overwrites them.
+- Entries are durable before the head lists them, and the head is replaced atomically. Bytes beyond what the head lists
+  were never acknowledged, and the next append overwrites them.
 
-Threads: callers are on the event loop. Everything that touches a file runs on the executor (`ClusterFolder.run`).
+Threads: callers are on the event loop. All file operations run on the executor (`ClusterFolder.run`).
 """
 
 import asyncio
@@ -77,13 +77,13 @@ RecordT = TypeVar("RecordT")
 
 
 def write_record(path: Path, record: object) -> None:
-    """Replace the record at `path` atomically. A crash may leave an `UNFINISHED` file beside it."""
+    """Atomically replace the record file at `path`. A crash may leave a temporary `UNFINISHED` file beside it."""
     body = msgspec.msgpack.encode(record)
     replace_file(path, _MAGIC + body + crc32(body).to_bytes(_CRC_BYTES, "little"), shared_folder=True)
 
 
 def read_record(path: Path, kind: type[RecordT]) -> RecordT | None:
-    """None when there is none. Raises StorageDamaged."""
+    """Read and decode the record at `path`, or return None if the file does not exist. Raises StorageDamaged."""
     try:
         with path.open("rb") as file:
             content = file.read(RECORD_BYTES_MAX)
@@ -107,21 +107,26 @@ R = TypeVar("R")
 
 
 class ClusterFolder:
-    """The folder of one cluster. `executor` may have any number of threads."""
+    """Gives access to one cluster's folder. Blocking calls run on `executor`, which may have any number of threads."""
 
     def __init__(self, folder: Path, executor: Executor) -> None:
         self.folder = folder
         self.snapshots = folder / "snapshots"
         self._executor = executor
 
-    async def run(self, doing: str, job: Callable[[], R], *, lock: bool = False) -> R:
-        """Run a blocking job on the executor. Raises StorageFailed. A cancelled call's outcome is unknown."""
+    async def run(self, action: str, job: Callable[[], R], *, lock: bool = False) -> R:
+        """Run a blocking job on the executor, under the folder's lock if `lock` is set.
 
-        def guarded() -> R:
-            with storage_errors(doing, self.folder), locked(self.folder) if lock else nullcontext():
+        Raises StorageFailed, whose message starts with `action`. If the call is cancelled, the job may still take
+        effect.
+        """
+
+        def run_job() -> R:
+            folder_lock = locked(self.folder) if lock else nullcontext()
+            with storage_errors(action, self.folder), folder_lock:
                 return job()
 
-        return await asyncio.get_running_loop().run_in_executor(self._executor, guarded)
+        return await asyncio.get_running_loop().run_in_executor(self._executor, run_job)
 
     def archive(self, incarnation: int) -> Path:
         return self.folder / "archive" / f"{incarnation:020d}"
@@ -129,33 +134,35 @@ class ClusterFolder:
     def head(self, incarnation: int) -> "Head":
         return read_record(self.archive(incarnation) / "head", Head) or Head()
 
-    def heads(self) -> dict[int, "Head"]:
+    def read_all_heads(self) -> dict[int, "Head"]:
         numbers = sorted(int(path.name) for path in list_folder(self.folder / "archive", "[0-9]*"))
         return {number: self.head(number) for number in numbers}
 
     def whole(self) -> Sequence[StoredSnapshot]:
-        """The complete snapshots, the latest first, without those whose header or end is damaged."""
-        found = [_describe(path) for path in list_folder(self.snapshots, f"*{WHOLE}")]
+        """List the complete snapshots, newest first, skipping any whose header or trailer is damaged."""
+        found = [_read_snapshot_metadata(path) for path in list_folder(self.snapshots, f"*{COMPLETE_SUFFIX}")]
         return sorted((each for each in found if each is not None), key=lambda each: each.age_key, reverse=True)
 
-    def reservations(self) -> Sequence[Reservation]:
+    def read_reservations(self) -> Sequence[Reservation]:
         paths = sorted(path for path in list_folder(self.folder / "incarnations") if path.name.isdigit())
         return [found for path in paths if (found := read_record(path, Reservation))]
 
     def require(self, incarnation: Incarnation) -> None:
-        """Raises Fenced."""
-        rules.require_incarnation(incarnation, *rules.fence(incarnation, self.reservations()))
+        """Raise Fenced unless `incarnation` is the highest reserved one."""
+        rules.require_incarnation(incarnation, *rules.fence(incarnation, self.read_reservations()))
 
 
-def _on_executor(doing: str, *, lock: bool = False) -> Callable[[Callable[P, R]], Callable[P, Coroutine[Any, Any, R]]]:
+def _run_on_executor(
+    action: str, *, lock: bool = False
+) -> Callable[[Callable[P, R]], Callable[P, Coroutine[Any, Any, R]]]:
     """Turn a blocking method into a coroutine that runs it through `self.cluster.run`."""
 
     def decorate(method: Callable[..., R]) -> Callable[..., Coroutine[Any, Any, R]]:
-        async def call(self: Any, *args: object, **kwargs: object) -> R:
+        async def run_method(self: Any, *args: object, **kwargs: object) -> R:
             cluster: ClusterFolder = self.cluster
-            return await cluster.run(doing, partial(method, self, *args, **kwargs), lock=lock)
+            return await cluster.run(action, partial(method, self, *args, **kwargs), lock=lock)
 
-        return call
+        return run_method
 
     return decorate
 
@@ -165,96 +172,97 @@ class DirectoryIncarnations(IncarnationStorage):
     cluster: ClusterFolder
 
     @override
-    @_on_executor("reserving an incarnation in", lock=True)
+    @_run_on_executor("reserving an incarnation in", lock=True)
     def reserve(self, incarnation: Incarnation, *, by: str) -> None:
-        if rules.may_reserve(incarnation, *rules.fence(incarnation, self.cluster.reservations())):
+        if rules.may_reserve(incarnation, *rules.fence(incarnation, self.cluster.read_reservations())):
             path = self.cluster.folder / "incarnations" / f"{incarnation.number:020d}"
             make_folder(path.parent)
             write_record(path, Reservation(incarnation, by))
 
     @override
     async def reserved(self) -> Sequence[Reservation]:
-        return await self.cluster.run("listing incarnations in", self.cluster.reservations)
+        return await self.cluster.run("listing incarnations in", self.cluster.read_reservations)
 
     @override
-    @_on_executor("looking for activity in")
+    @_run_on_executor("looking for activity in")
     def activity(self) -> Activity:
-        highest = max((each.incarnation.number for each in self.cluster.reservations()), default=0)
-        heads = self.cluster.heads().values()
+        highest = max((each.incarnation.number for each in self.cluster.read_reservations()), default=0)
+        heads = self.cluster.read_all_heads().values()
         sizes = []
         for path in list_folder(self.cluster.snapshots):
-            with suppress(FileNotFoundError):  # deleted meanwhile
+            with suppress(FileNotFoundError):  # the file may have been deleted since the listing
                 sizes.append(path.stat().st_size)
         written_at_ms = max((head.written_at_ms for head in heads if head.written_at_ms is not None), default=None)
-        return Activity(f"{highest}:{sum(head.writes for head in heads)}:{len(sizes)}:{sum(sizes)}", written_at_ms)
+        writes = sum(head.writes for head in heads)
+        return Activity(f"{highest}:{writes}:{len(sizes)}:{sum(sizes)}", written_at_ms)
 
 
 # -- Snapshots ---------------------------------------------------------------------------------------------------------
 # Each snapshot is one file:
 #
-#     ID.snap = length of the header (4 bytes), header, its CRC32 (4); chunks; end
+#     ID.snap = length of the header (4 bytes), header, its CRC32 (4); chunks; trailer
 #     chunk   = length (4 bytes), checksum (8), bytes
-#     end     = an empty chunk with a checksum of zeros; then number of chunks (8), their size (8),
+#     trailer = an empty chunk with a checksum of zeros; then number of chunks (8), their size (8),
 #               content digest (16), CRC32 of these three (4)
 
-WHOLE = ".snap"
-PART = ".part"
+COMPLETE_SUFFIX = ".snap"
+PARTIAL_SUFFIX = ".part"
 HEADER_BYTES_MAX = 4_096
 GROUP_BYTES = 4 * 1024 * 1024
-"""Chunks that are synced together."""
+"""How many bytes of chunks are written between two syncs of a snapshot file."""
 
 _LENGTH = struct.Struct("<I")
 _CHUNK = struct.Struct(f"<I{CHECKSUM_BYTES}s")
-_END = struct.Struct(f"<QQ{CONTENT_DIGEST_BYTES}s")
+_TRAILER = struct.Struct(f"<QQ{CONTENT_DIGEST_BYTES}s")
 
 
 class DirectorySink(SnapshotSink):
     def __init__(self, cluster: ClusterFolder, header: SnapshotHeader) -> None:
         self.cluster = cluster
         self._header = header
-        self._part = cluster.snapshots / f"{header.snapshot_id}{PART}"
+        self._part = cluster.snapshots / f"{header.snapshot_id}{PARTIAL_SUFFIX}"
         self._digest = ContentDigest(header.snapshot_id)
         self._unsynced_bytes = 0
-        self._over = False
+        self._is_closed = False
 
     @override
-    @_on_executor("writing a snapshot to")
+    @_run_on_executor("writing a snapshot to")
     def write(self, chunk: bytes) -> None:
-        with self._open() as file:
+        with self._open_for_append() as file:
             file.write(_CHUNK.pack(len(chunk), self._digest.add(chunk)))
             file.write(chunk)
             file.flush()
             self._unsynced_bytes += len(chunk)
             if self._unsynced_bytes >= GROUP_BYTES:
-                os.fdatasync(file.fileno())  # so that the last sync has little to do
+                os.fdatasync(file.fileno())  # syncing early keeps the final sync short
                 self.cluster.require(self._header.incarnation)  # a fenced writer stops early
                 self._unsynced_bytes = 0
 
     @override
-    @_on_executor("finishing a snapshot in", lock=True)
+    @_run_on_executor("finishing a snapshot in", lock=True)
     def finish(self) -> StoredSnapshot:
         digest = self._digest
         self.cluster.require(self._header.incarnation)
-        end = _END.pack(digest.chunks, digest.size_bytes, digest.digest())
-        with self._open() as file:
+        end = _TRAILER.pack(digest.chunks, digest.size_bytes, digest.digest())
+        with self._open_for_append() as file:
             file.write(_CHUNK.pack(0, bytes(CHECKSUM_BYTES)) + end + _LENGTH.pack(crc32(end)))
             file.flush()
             os.fsync(file.fileno())
-        self._part.rename(self._part.with_suffix(WHOLE))
-        self._over = True
+        self._part.rename(self._part.with_suffix(COMPLETE_SUFFIX))
+        self._is_closed = True
         sync_folder(self._part.parent)
         return StoredSnapshot(self._header, digest.chunks, digest.size_bytes)
 
     @override
     async def abandon(self) -> None:
-        if not self._over:
-            self._over = True
-            with suppress(StorageError):  # a later `begin` or `prune` clears it
+        if not self._is_closed:
+            self._is_closed = True
+            with suppress(StorageError):  # a later `begin` or `prune` deletes the file
                 await self.cluster.run("abandoning a snapshot in", self._part.unlink, lock=True)
 
-    def _open(self) -> BinaryIO:
+    def _open_for_append(self) -> BinaryIO:
         """Open the unfinished file for appending. Raises SnapshotUnknown if it was deleted."""
-        assert not self._over
+        assert not self._is_closed
         try:
             fd = os.open(self._part, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -267,25 +275,25 @@ class DirectorySnapshots(SnapshotStorage):
     cluster: ClusterFolder
 
     @override
-    @_on_executor("beginning a snapshot in", lock=True)
+    @_run_on_executor("beginning a snapshot in", lock=True)
     def begin(self, header: SnapshotHeader) -> SnapshotSink:
         rules.check_header(header)
         cluster = self.cluster
         cluster.require(header.incarnation)
         make_folder(cluster.snapshots)
-        part = cluster.snapshots / f"{header.snapshot_id}{PART}"
-        if path_exists(part) or path_exists(part.with_suffix(WHOLE)):
+        part = cluster.snapshots / f"{header.snapshot_id}{PARTIAL_SUFFIX}"
+        if path_exists(part) or path_exists(part.with_suffix(COMPLETE_SUFFIX)):
             raise SnapshotTaken(header.snapshot_id)
-        for path, other in self._unfinished():
+        for path, other in self._iter_unfinished():
             if other is None or (other.node_id, other.incarnation) == (header.node_id, header.incarnation):
                 path.unlink()
         body = msgspec.msgpack.encode(header)
         part.write_bytes(_LENGTH.pack(len(body)) + body + _LENGTH.pack(crc32(body)))
         return DirectorySink(cluster, header)
 
-    def _unfinished(self) -> Iterator[tuple[Path, SnapshotHeader | None]]:
-        """Yield each unfinished file with its header, or with None if the header is torn."""
-        for path in list_folder(self.cluster.snapshots, f"*{PART}"):
+    def _iter_unfinished(self) -> Iterator[tuple[Path, SnapshotHeader | None]]:
+        """Yield (path, header) for each unfinished snapshot file. The header is None if it is incomplete or corrupt."""
+        for path in list_folder(self.cluster.snapshots, f"*{PARTIAL_SUFFIX}"):
             with path.open("rb") as file:
                 yield path, _read_header(file)
 
@@ -295,23 +303,23 @@ class DirectorySnapshots(SnapshotStorage):
 
     @override
     async def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
-        with await self._open(snapshot_id) as file:
+        with await self._open_snapshot(snapshot_id) as file:
             chunks = _read_chunks(snapshot_id, file)
             while chunk := await self.cluster.run("reading a snapshot in", lambda: next(chunks, b"")):
                 yield chunk
 
-    @_on_executor("reading a snapshot in")
-    def _open(self, snapshot_id: str) -> BinaryIO:
+    @_run_on_executor("reading a snapshot in")
+    def _open_snapshot(self, snapshot_id: str) -> BinaryIO:
         try:
-            return (self.cluster.snapshots / f"{snapshot_id}{WHOLE}").open("rb")
+            return (self.cluster.snapshots / f"{snapshot_id}{COMPLETE_SUFFIX}").open("rb")
         except FileNotFoundError:
             raise SnapshotUnknown(snapshot_id) from None
 
     @override
-    @_on_executor("deleting a snapshot in", lock=True)
+    @_run_on_executor("deleting a snapshot in", lock=True)
     def delete(self, snapshot_id: str) -> bool:
         found = False
-        for suffix in (WHOLE, PART):
+        for suffix in (COMPLETE_SUFFIX, PARTIAL_SUFFIX):
             path = self.cluster.snapshots / f"{snapshot_id}{suffix}"
             found |= path_exists(path)
             path.unlink(missing_ok=True)
@@ -320,29 +328,34 @@ class DirectorySnapshots(SnapshotStorage):
         return found
 
     @override
-    @_on_executor("pruning snapshots in", lock=True)
+    @_run_on_executor("pruning snapshots in", lock=True)
     def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> list[str]:
         cluster = self.cluster
         cluster.require(incarnation)
-        whole = self.cluster.whole()
-        doomed = [cluster.snapshots / f"{each}{WHOLE}" for each in rules.superfluous(whole, retention, now_ms)]
-        below = rules.overtaken_below(whole, retention)
-        doomed += [path for path, header in self._unfinished() if header is None or rules.is_overtaken(header, below)]
-        for path in doomed:
+        complete = self.cluster.whole()
+        to_delete = [
+            cluster.snapshots / f"{each}{COMPLETE_SUFFIX}" for each in rules.superfluous(complete, retention, now_ms)
+        ]
+        below = rules.overtaken_below(complete, retention)
+        for path, header in self._iter_unfinished():
+            if header is None or rules.is_overtaken(header, below):
+                to_delete.append(path)
+        for path in to_delete:
             path.unlink(missing_ok=True)
-        if doomed:
+        if to_delete:
             sync_folder(cluster.snapshots)
-        return [path.stem for path in doomed]
+        return [path.stem for path in to_delete]
 
 
 def _read_chunks(snapshot_id: str, file: BinaryIO) -> Iterator[bytes]:
+    """Yield the verified chunks of a snapshot file. Raises SnapshotDamaged."""
     if _read_header(file) is None:
         raise SnapshotDamaged(snapshot_id, "its header is not what was written")
     seen = ContentDigest(snapshot_id)
     while len(head := file.read(_CHUNK.size)) == _CHUNK.size:
         length, checksum = _CHUNK.unpack(head)
         if length == 0:
-            seen.verify_end(_read_end(file))
+            seen.verify_end(_read_trailer(file))
             return
         if length > CHUNK_BYTES_MAX:
             break
@@ -351,8 +364,11 @@ def _read_chunks(snapshot_id: str, file: BinaryIO) -> Iterator[bytes]:
 
 
 def _read_header(file: BinaryIO) -> SnapshotHeader | None:
+    """Read a snapshot file's header, or return None if it is truncated or corrupt."""
     head = file.read(_LENGTH.size)
-    length = _LENGTH.unpack(head)[0] if len(head) == _LENGTH.size else HEADER_BYTES_MAX + 1
+    if len(head) != _LENGTH.size:
+        return None
+    length = _LENGTH.unpack(head)[0]
     if length > HEADER_BYTES_MAX:
         return None
     body = file.read(length)
@@ -365,25 +381,28 @@ def _read_header(file: BinaryIO) -> SnapshotHeader | None:
         return None
 
 
-def _read_end(file: BinaryIO) -> tuple[int, int, bytes] | None:
-    body = file.read(_END.size)
-    if len(body) < _END.size or file.read(_LENGTH.size + 1) != _LENGTH.pack(crc32(body)):
+def _read_trailer(file: BinaryIO) -> tuple[int, int, bytes] | None:
+    """Read the (chunk count, size, digest) at the end of a snapshot file, or return None if they are corrupt."""
+    body = file.read(_TRAILER.size)
+    if len(body) < _TRAILER.size or file.read(_LENGTH.size + 1) != _LENGTH.pack(crc32(body)):
         return None
-    chunks, size_bytes, digest = _END.unpack(body)
+    chunks, size_bytes, digest = _TRAILER.unpack(body)
     return chunks, size_bytes, digest
 
 
-def _describe(path: Path) -> StoredSnapshot | None:
+def _read_snapshot_metadata(path: Path) -> StoredSnapshot | None:
+    """Read a snapshot file's header and trailer. Return None if the file is missing, misnamed or damaged there."""
     try:
         with path.open("rb") as file:
             header = _read_header(file)
-            file.seek(max(0, path.stat().st_size - _END.size - _LENGTH.size))
-            end = _read_end(file)
+            file.seek(max(0, path.stat().st_size - _TRAILER.size - _LENGTH.size))
+            end = _read_trailer(file)
     except FileNotFoundError:
-        return None  # deleted meanwhile
+        return None  # the file was deleted since the listing
     if header is None or end is None or path.stem != header.snapshot_id:
         return None
-    return StoredSnapshot(header, end[0], end[1])
+    chunks, size_bytes, _ = end
+    return StoredSnapshot(header, chunks, size_bytes)
 
 
 # -- Archive -----------------------------------------------------------------------------------------------------------
@@ -393,14 +412,14 @@ def _describe(path: Path) -> StoredSnapshot | None:
 #     entry           = index (8 bytes), term (8), archived at (8), length (4), checksum (8), payload
 
 SEGMENT_BYTES = 16 * 1024 * 1024
-"""A file that has reached this is not appended to."""
+"""The size at which a segment file is full, so that the next append starts a new file."""
 
 _ENTRY = struct.Struct(f"<QQQI{CHECKSUM_BYTES}s")
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One file, all of whose entries are of one span."""
+    """One file of the archive. All of its entries belong to the same span."""
 
     first_index: int
     last_index: int
@@ -416,7 +435,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The only authority on what is archived of one incarnation. It is written after its entries are durable."""
+    """The authoritative record of what one incarnation has archived. It is written after the entries are durable."""
 
     term: int = 0
     writes: int = 0
@@ -425,8 +444,10 @@ class Head:
     segments: tuple[Segment, ...] = ()
 
 
-def append(folder: Path, incarnation: int, head: Head, entries: Sequence[ArchivedEntry]) -> tuple[Segment, ...]:
-    """Write `entries` durably after the head's last span. Returns the updated list of segments."""
+def _append_to_segments(
+    folder: Path, incarnation: int, head: Head, entries: Sequence[ArchivedEntry]
+) -> tuple[Segment, ...]:
+    """Durably write `entries` after the head's last span, and return the updated list of segments."""
     parts = []
     for entry in entries:
         checksum = entry_checksum(incarnation, entry)
@@ -458,8 +479,13 @@ def append(folder: Path, incarnation: int, head: Head, entries: Sequence[Archive
     return (*before, segment)
 
 
-def read(folder: Path, incarnation: int, segments: Sequence[Segment], index: int, last: int) -> Iterator[ArchivedEntry]:
-    """Entries from `index` to `last`. Raises ArchiveDamaged, and EntriesMissing when a file was deleted meanwhile."""
+def _read_segments(
+    folder: Path, incarnation: int, segments: Sequence[Segment], index: int, last: int
+) -> Iterator[ArchivedEntry]:
+    """Yield the entries from `index` to `last` inclusive.
+
+    Raises ArchiveDamaged for a corrupt entry, and EntriesMissing if a segment file was deleted meanwhile.
+    """
     for segment in segments:
         if segment.last_index < index or segment.first_index > last:
             continue
@@ -470,13 +496,14 @@ def read(folder: Path, incarnation: int, segments: Sequence[Segment], index: int
         with file:
             for expected in range(segment.first_index, min(segment.last_index, last) + 1):
                 head = file.read(_ENTRY.size)
-                found, term, at_ms, length, checksum = (
-                    _ENTRY.unpack(head) if len(head) == _ENTRY.size else (0, 0, 0, ENTRY_BYTES_MAX + 1, b"")
-                )
+                if len(head) == _ENTRY.size:
+                    found, term, at_ms, length, checksum = _ENTRY.unpack(head)
+                else:  # the file is truncated, so use values that fail the checks below
+                    found, term, at_ms, length, checksum = 0, 0, 0, ENTRY_BYTES_MAX + 1, b""
                 payload = file.read(length) if length <= ENTRY_BYTES_MAX else b""
                 if found != expected:
                     raise ArchiveDamaged(incarnation, max(index, expected))
-                if expected >= index:  # an earlier entry may be damaged: a snapshot covers it
+                if expected >= index:  # earlier entries are not verified, because a snapshot covers them
                     yield rules.verified_entry(incarnation, ArchivedEntry(found, term, payload, at_ms), checksum)
         index = segment.last_index + 1
     if index <= last:
@@ -484,7 +511,7 @@ def read(folder: Path, incarnation: int, segments: Sequence[Segment], index: int
 
 
 PAGE_ENTRIES_MAX = 64
-"""Entries that are read at once."""
+"""How many entries one job on the executor reads."""
 
 
 @dataclass
@@ -492,40 +519,43 @@ class DirectoryArchive(ArchiveStorage):
     cluster: ClusterFolder
 
     @override
-    @_on_executor("resuming the archive in", lock=True)
+    @_run_on_executor("resuming the archive in", lock=True)
     def resume(self, writer: Writer) -> Span | None:
         head = self._require_writer(writer)
         for left_by_a_crash in self.cluster.archive(writer.incarnation.number).glob(f"*{UNFINISHED}"):
             left_by_a_crash.unlink(missing_ok=True)
-        self._put(writer, head)
+        self._save_head(writer, head)
         return head.spans[-1] if head.spans else None
 
     @override
-    @_on_executor("beginning a span of the archive in", lock=True)
+    @_run_on_executor("beginning a span of the archive in", lock=True)
     def begin_span(self, writer: Writer, first_index: int) -> Span:
         head = self._require_writer(writer)
-        own = [each.header.index for each in self.cluster.whole() if each.header.incarnation == writer.incarnation]
-        rules.require_covered(first_index, head.spans[-1] if head.spans else None, max(own, default=None))
+        complete = self.cluster.whole()
+        snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
+        last_span = head.spans[-1] if head.spans else None
+        rules.require_covered(first_index, last_span, max(snapshot_indexes, default=None))
         span = Span(first_index, first_index - 1, 0)
-        self._put(writer, replace(head, spans=(*head.spans, span)))
+        self._save_head(writer, replace(head, spans=(*head.spans, span)))
         return span
 
     @override
-    @_on_executor("archiving entries in", lock=True)
+    @_run_on_executor("archiving entries in", lock=True)
     def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
         rules.check_run(writer, entries)
         number = writer.incarnation.number
         last = entries[-1]
         head = self._require_writer(writer)
-        rules.require_next(writer, head.spans[-1] if head.spans else None, entries)
-        grown = append(self.cluster.archive(number), number, head, entries)
+        last_span = head.spans[-1] if head.spans else None
+        rules.require_next(writer, last_span, entries)
+        grown = _append_to_segments(self.cluster.archive(number), number, head, entries)
         span = Span(head.spans[-1].first_index, last.index, last.term)
         spans = (*head.spans[:-1], span)
-        self._put(writer, replace(head, spans=spans, segments=grown, written_at_ms=last.archived_at_ms))
+        self._save_head(writer, replace(head, spans=spans, segments=grown, written_at_ms=last.archived_at_ms))
         return span
 
     @override
-    @_on_executor("looking at the archive in")
+    @_run_on_executor("looking at the archive in")
     def spans(self, incarnation: int) -> Sequence[Span]:
         return list(self.cluster.head(incarnation).spans)
 
@@ -535,17 +565,17 @@ class DirectoryArchive(ArchiveStorage):
     ) -> AsyncIterator[ArchivedEntry]:
         head = await self.cluster.run("reading the archive in", lambda: self.cluster.head(incarnation))
         last = rules.last_to_read(head.spans, incarnation, from_index, to_index)
-        entries = read(self.cluster.archive(incarnation), incarnation, head.segments, from_index, last)
+        entries = _read_segments(self.cluster.archive(incarnation), incarnation, head.segments, from_index, last)
         while page := await self.cluster.run("reading the archive in", lambda: list(islice(entries, PAGE_ENTRIES_MAX))):
             for entry in page:
                 yield entry
 
     @override
-    @_on_executor("trimming the archive in", lock=True)
+    @_run_on_executor("trimming the archive in", lock=True)
     def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
         own = writer.incarnation.number
-        self._put(writer, self._require_writer(writer))
-        spans = {number: head.spans for number, head in self.cluster.heads().items()}
+        self._save_head(writer, self._require_writer(writer))
+        spans = {number: head.spans for number, head in self.cluster.read_all_heads().items()}
         needed = rules.needed_from(spans, self.cluster.whole(), own=own, below_index=below_index)
         for number, index in needed.items():
             self._delete_below(number, index, keep_last=number == own)
@@ -557,13 +587,11 @@ class DirectoryArchive(ArchiveStorage):
         head = self.cluster.head(number)
         spans = rules.trimmed(head.spans, needed_index, keep_last=keep_last)
         kept = tuple(each for each in head.segments if any(each.overlaps(span) for span in spans))
-        widened = [
-            replace(
-                span,
-                first_index=min([each.first_index for each in kept if each.overlaps(span)], default=span.next_index),
-            )
-            for span in spans
-        ]
+        # Only whole files are deleted, so each span starts where its first remaining file starts.
+        widened = []
+        for span in spans:
+            starts = [each.first_index for each in kept if each.overlaps(span)]
+            widened.append(replace(span, first_index=min(starts, default=span.next_index)))
         write_record(folder / "head", replace(head, spans=tuple(widened), segments=kept))
         names = {each.name for each in kept}
         for path in folder.glob("*.seg"):
@@ -572,7 +600,10 @@ class DirectoryArchive(ArchiveStorage):
         sync_folder(folder)
 
     def _require_writer(self, writer: Writer) -> Head:
-        """Check the fence for `writer`, and return its head. Raises Fenced."""
+        """Return the head of the writer's archive.
+
+        Raise Fenced if a later incarnation or term has replaced `writer`.
+        """
         self.cluster.require(writer.incarnation)
         folder = self.cluster.archive(writer.incarnation.number)
         make_folder(folder)
@@ -580,13 +611,17 @@ class DirectoryArchive(ArchiveStorage):
         rules.require_term(writer, head.term)
         return head
 
-    def _put(self, writer: Writer, head: Head) -> None:
+    def _save_head(self, writer: Writer, head: Head) -> None:
+        """Store `head` with the writer's term, and count the write for `activity`."""
         head = replace(head, term=writer.term, writes=head.writes + 1)
         write_record(self.cluster.archive(writer.incarnation.number) / "head", head)
 
 
 class DirectoryStorage(Storage):
-    """One cluster's storage in `root`. `executor` runs the blocking calls, and the caller shuts it down."""
+    """A storage backend that keeps one cluster's data in a folder under `root`.
+
+    `executor` runs the blocking calls. The caller is responsible for shutting it down.
+    """
 
     def __init__(self, root: Path, cluster_id: str, executor: Executor) -> None:
         assert is_name(cluster_id)
@@ -602,7 +637,7 @@ class DirectoryStorage(Storage):
         self._history.close()
 
     @override
-    @_on_executor("listing clusters in")
+    @_run_on_executor("listing clusters in")
     def cluster_ids(self) -> Sequence[str]:
         folders = list_folder(self.cluster.folder.parent, f"{PREFIX}*")
         return sorted(each.name.removeprefix(PREFIX) for each in folders if path_exists(each / "incarnations"))

@@ -1,4 +1,4 @@
-"""The lock, the durable writes and the errors that all parts of a storage in a folder share. Every function blocks."""
+"""Blocking helpers that the directory backend uses for locking, durable writes and error translation."""
 
 import errno
 import os
@@ -16,17 +16,17 @@ LOCK_POLL_S = 0.005
 
 
 @contextmanager
-def storage_errors(doing: str, path: Path) -> Iterator[None]:
-    """Translate OSError into StorageFailed."""
+def storage_errors(action: str, path: Path) -> Iterator[None]:
+    """Translate an OSError into the matching StorageFailed, with a message that starts with `action` and `path`."""
     try:
         yield
     except OSError as error:
-        said = f"{doing} {path}: {error.strerror or error}"
+        message = f"{action} {path}: {error.strerror or error}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise StorageFull(said) from error
+            raise StorageFull(message) from error
         if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST):
-            raise StorageMisconfigured(said) from error
-        raise StorageUnreachable(said) from error
+            raise StorageMisconfigured(message) from error
+        raise StorageUnreachable(message) from error
 
 
 @contextmanager

@@ -1,19 +1,19 @@
-"""The history in a folder, as JSON Lines that other programs can read.
+"""Stores the cleanup history in a folder, as JSON Lines files that other programs can read.
 
 ::
 
     FOLDER/cluster-ID/history/
       lock
-      head.json            the extent, and how many bytes of each day's file count
+      head.json            the head: the history's extent, and the committed size of each day's file
       2026-03-14.jsonl     the rows of one UTC day, in the order in which they were written
 
 Invariants:
 
-- The head lists a file before that is created, and counts its rows after they are durable. Bytes beyond that count were
-  never acknowledged: no search reads them, and the next write removes them.
-- People may shorten or delete a day's file. The history then goes on with what is left, and states a gap for that day.
-  A file that the head does not list was put there by people, and counts as it is.
-- Writers hold the history's own lock, and check the fence under it. Readers take no lock.
+- The head lists a file before the file is created, and its committed size grows only after the rows are durable. Bytes
+  beyond that size were never acknowledged: no search reads them, and the next write removes them.
+- Users may truncate or delete a day's file. The history then continues with what is left, and reports a gap for that
+  day. A file that the head does not list was put there by a user, and is accepted as it is.
+- Writers hold a lock that only the history uses, and check the fence while they hold it. Readers take no lock.
 
 Threads: callers are on the event loop. Writes run on one thread, and reads on another.
 """
@@ -53,9 +53,9 @@ from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import Incarnation
 
 BLOCK_BYTES = 128 * 1024
-"""A search reads this much at once, and more only for a longer line."""
+"""How many bytes a search reads at a time. It reads more only if a line does not fit."""
 SLICE_BYTES_MAX = 8 * 1024 * 1024
-"""One page of a search ends once it has read this much."""
+"""The number of bytes after which a search stops reading and returns the current page."""
 EXPIRE_FILES_MAX = 10
 
 HEAD = "head.json"
@@ -67,7 +67,10 @@ Moment = Annotated[dt.datetime, msgspec.Meta(tz=True)]
 
 
 class Line(msgspec.Struct, gc=False):
-    """A row in a file. The fields are named as the columns in PostgreSQL. A reader ignores those it lacks."""
+    """A history row as it is written to a JSON Lines file.
+
+    The fields have the same names as the columns in PostgreSQL. Unknown fields are ignored when reading.
+    """
 
     ended_at: Moment
     namespace: str
@@ -88,15 +91,19 @@ class Line(msgspec.Struct, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The only authority on what the history holds."""
+    """The content of `head.json`, which is the authoritative record of what the history contains."""
 
     extent: Extent | None
     sizes: dict[dt.date, int]
-    """The bytes that count, of each day's file."""
+    """The committed size in bytes of each day's file. Any bytes beyond it are ignored."""
 
 
 class DirectoryHistory(HistoryStorage):
-    """`require` blocks, and raises Fenced. The threads start with the first calls, and end after `close`."""
+    """The cleanup history of the directory backend.
+
+    `require` is a blocking callback that raises Fenced for a superseded incarnation. The reader and writer threads
+    start on first use, and exit after `close`.
+    """
 
     def __init__(self, folder: Path, require: Callable[[Incarnation], None]) -> None:
         self._folder = folder
@@ -110,7 +117,9 @@ class DirectoryHistory(HistoryStorage):
 
     @override
     async def extent(self) -> Extent | None:
-        return await self._run(self._reading, "looking at the history in", lambda: self._head().extent)
+        return await self._run_on_thread(
+            self._reading, "looking at the history in", lambda: self._read_current_head().extent
+        )
 
     @override
     async def append(
@@ -121,51 +130,55 @@ class DirectoryHistory(HistoryStorage):
         rows: Sequence[HistoryRow],
         gap: Gap | None = None,
     ) -> Extent:
-        def job() -> Extent:
-            with self._locked(incarnation) as head:
+        def append_rows() -> Extent:
+            with self._lock_for_writing(incarnation) as head:
                 extent = history.appended(head.extent, incarnation, seen, reached, rows, gap)
-                self._put(Head(extent, self._write(head, rows)))
+                sizes = self._write_rows(head, rows)
+                self._save_head(Head(extent, sizes))
                 return extent
 
-        return await self._run(self._writing, "adding to the history in", job)
+        return await self._run_on_thread(self._writing, "adding to the history in", append_rows)
 
     @override
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
         search = history.storable_search(search)
         rows_max = min(rows_max, PAGE_ROWS_MAX)
-        return await self._run(self._reading, "searching the history in", lambda: self._page(search, after, rows_max))
+        return await self._run_on_thread(
+            self._reading, "searching the history in", lambda: self._search_page(search, after, rows_max)
+        )
 
     @override
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
-        def job() -> bool:
-            with self._locked(incarnation) as head:
+        def delete_old_files() -> bool:
+            with self._lock_for_writing(incarnation) as head:
                 if head.extent is None:
                     return False
-                extent = history.expired(head.extent, before_ms - before_ms % DAY_MS)
-                below = _day(history.storable_ms(min(before_ms, extent.begins_at_ms)))
-                old = sorted(day for day in head.sizes if day < below)
+                start_of_day_ms = before_ms - before_ms % DAY_MS
+                extent = history.expired(head.extent, start_of_day_ms)
+                first_kept_day = _to_utc_date(history.storable_ms(min(before_ms, extent.begins_at_ms)))
+                old = sorted(day for day in head.sizes if day < first_kept_day)
                 if extent != head.extent:
-                    self._put(replace(head, extent=extent))
+                    self._save_head(replace(head, extent=extent))
                 for day in old[:EXPIRE_FILES_MAX]:
-                    self._file(day).unlink(missing_ok=True)
+                    self._path_for_day(day).unlink(missing_ok=True)
                 return len(old) > EXPIRE_FILES_MAX
 
-        return await self._run(self._writing, "expiring the history in", job)
+        return await self._run_on_thread(self._writing, "expiring the history in", delete_old_files)
 
-    async def _run(self, executor: Executor, doing: str, job: Callable[[], R]) -> R:
-        with storage_errors(doing, self._folder):
+    async def _run_on_thread(self, executor: Executor, action: str, job: Callable[[], R]) -> R:
+        with storage_errors(action, self._folder):
             return await asyncio.get_running_loop().run_in_executor(executor, job)
 
-    def _file(self, day: dt.date) -> Path:
+    def _path_for_day(self, day: dt.date) -> Path:
         return self._folder / f"{day}{SUFFIX}"
 
     # --- the head -----------------------------------------------------------------------------------------------------
 
-    def _head(self) -> Head:
-        """The stored head, corrected for what people did to the files."""
-        return self._corrected(self._stored_head(), self._sizes_on_disk())
+    def _read_current_head(self) -> Head:
+        """Read the head, and adjust it for any files that users have changed, added or deleted."""
+        return self._reconcile_with_files(self._read_stored_head(), self._read_file_sizes())
 
-    def _stored_head(self) -> Head:
+    def _read_stored_head(self) -> Head:
         path = self._folder / HEAD
         try:
             return msgspec.json.decode(path.read_bytes(), type=Head)
@@ -175,68 +188,72 @@ class DirectoryHistory(HistoryStorage):
             remedy = "delete it: the rows stay, and the history counts as complete only from then on"
             raise StorageDamaged(f"{path} cannot be read: {error}; {remedy}") from error
 
-    def _sizes_on_disk(self) -> dict[dt.date, int]:
+    def _read_file_sizes(self) -> dict[dt.date, int]:
         sizes = {}
         with suppress(FileNotFoundError), os.scandir(self._folder) as entries:
             for entry in entries:
-                with suppress(ValueError, FileNotFoundError):  # not one of our files, or expired meanwhile
+                with suppress(ValueError, FileNotFoundError):  # the file is not a day's file, or was just deleted
                     day = dt.date.fromisoformat(entry.name.removesuffix(SUFFIX))
                     if entry.name == f"{day}{SUFFIX}":
                         sizes[day] = entry.stat().st_size
         return sizes
 
-    def _corrected(self, head: Head, on_disk: dict[dt.date, int]) -> Head:
+    def _reconcile_with_files(self, head: Head, on_disk: dict[dt.date, int]) -> Head:
+        """Return `head` adjusted to the actual file sizes, with a gap for each day whose file has lost rows."""
         extent = head.extent
         sizes = {}
         for day in sorted({*head.sizes, *on_disk}):
-            path = self._file(day)
-            counted = head.sizes.get(day)
+            path = self._path_for_day(day)
+            committed = head.sizes.get(day)
             size = on_disk.get(day, 0)
-            # Bytes beyond the count are a crash's, unless no line ends at the count any more.
-            is_intact = counted == size or (
-                counted is not None and counted < size and _whole_lines(path, counted) == counted
+            # Extra bytes were left by a crash if a line ends at the committed size. Otherwise a user edited the file.
+            is_intact = committed == size or (
+                committed is not None and committed < size and _find_last_line_end(path, committed) == committed
             )
             if day in on_disk:
-                sizes[day] = (counted or 0) if is_intact else _whole_lines(path, size)
-            if counted and not is_intact and extent is not None:
-                from_ms = max(_number(day) * DAY_MS, extent.begins_at_ms)
-                to_ms = min((_number(day) + 1) * DAY_MS - 1, extent.position.at_ms)
+                if is_intact:
+                    sizes[day] = committed or 0
+                else:
+                    sizes[day] = _find_last_line_end(path, size)
+            if committed and not is_intact and extent is not None:
+                from_ms = max(_days_since_epoch(day) * DAY_MS, extent.begins_at_ms)
+                to_ms = min((_days_since_epoch(day) + 1) * DAY_MS - 1, extent.position.at_ms)
                 if from_ms <= to_ms:
                     extent = history.with_gap(extent, Gap(from_ms, to_ms, FILE_CHANGED))
         return Head(extent, sizes)
 
-    def _put(self, head: Head) -> None:
-        """This also makes the names of new files durable, since it syncs the folder."""
+    def _save_head(self, head: Head) -> None:
+        """Replace `head.json` durably. This syncs the folder, which also makes the names of new files durable."""
         replace_file(self._folder / HEAD, msgspec.json.encode(head) + b"\n")
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _locked(self, incarnation: Incarnation) -> Iterator[Head]:
-        """Exclude other writers, remove what a crash has left, and yield the head. Raises Fenced."""
+    def _lock_for_writing(self, incarnation: Incarnation) -> Iterator[Head]:
+        """Lock out other writers, truncate any bytes left by a crash, and yield the head. Raises Fenced."""
         with locked(self._folder):
             self._require(incarnation)
-            stored = self._stored_head()
-            on_disk = self._sizes_on_disk()
-            head = self._corrected(stored, on_disk)
+            stored = self._read_stored_head()
+            on_disk = self._read_file_sizes()
+            head = self._reconcile_with_files(stored, on_disk)
             if head != stored:
-                self._put(head)
+                self._save_head(head)
             for day, size in head.sizes.items():
                 if on_disk.get(day, 0) > size:
-                    os.truncate(self._file(day), size)
+                    os.truncate(self._path_for_day(day), size)
             yield head
 
-    def _write(self, head: Head, rows: Sequence[HistoryRow]) -> dict[dt.date, int]:
-        """Write the rows durably, and return the sizes that count them."""
+    def _write_rows(self, head: Head, rows: Sequence[HistoryRow]) -> dict[dt.date, int]:
+        """Durably append the rows to their days' files, and return the new file sizes to store in the head."""
         lines = defaultdict(list)
         for row in map(history.storable_row, rows):
-            lines[_day(row.at_ms)].append(_encoded(row))
+            lines[_to_utc_date(row.at_ms)].append(_encode_row(row))
         sizes = dict.fromkeys(lines, 0) | head.sizes
         if sizes != head.sizes:
-            self._put(replace(head, sizes=sizes))
-        for day, of_day in lines.items():
-            content = b"".join(of_day)
-            fd = os.open(self._file(day), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+            self._save_head(replace(head, sizes=sizes))
+        for day, day_lines in lines.items():
+            content = b"".join(day_lines)
+            fd = os.open(self._path_for_day(day), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
             try:
                 write_all(fd, content, sizes[day])
                 os.fdatasync(fd)
@@ -247,17 +264,19 @@ class DirectoryHistory(HistoryStorage):
 
     # --- searching ----------------------------------------------------------------------------------------------------
 
-    def _page(self, search: Search, after: Cursor | None, rows_max: int) -> Page:
-        """A cursor is a day's number and an offset in its file."""
+    def _search_page(self, search: Search, after: Cursor | None, rows_max: int) -> Page:
+        """Return one page of search results. A cursor is (days since 1970, byte offset in that day's file)."""
         found = []
         read_bytes = 0
-        for day, size in sorted(self._head().sizes.items(), reverse=True):
-            number = _number(day)
-            if not _day(search.since_ms) <= day <= _day(search.until_ms) or (after and number > after[0]):
+        for day, size in sorted(self._read_current_head().sizes.items(), reverse=True):
+            number = _days_since_epoch(day)
+            is_in_period = _to_utc_date(search.since_ms) <= day <= _to_utc_date(search.until_ms)
+            was_searched = after and number > after[0]
+            if not is_in_period or was_searched:
                 continue
             end = min(size, after[1]) if after and number == after[0] else size
-            for start, block in _blocks(self._file(day), end):
-                for offset, row in _matching(search, block, start, self._file(day)):
+            for start, block in _read_blocks_backwards(self._path_for_day(day), end):
+                for offset, row in _iter_matching_rows(search, block, start, self._path_for_day(day)):
                     found.append(((number, offset), row))
                     if len(found) == rows_max:
                         return Page(found, (number, offset))
@@ -267,12 +286,11 @@ class DirectoryHistory(HistoryStorage):
         return Page(found, None)
 
 
-def _day(at_ms: int) -> dt.date:
+def _to_utc_date(at_ms: int) -> dt.date:
     return moment(at_ms).date()
 
 
-def _number(day: dt.date) -> int:
-    """Days since 1970."""
+def _days_since_epoch(day: dt.date) -> int:
     return (day - dt.date(1970, 1, 1)).days
 
 
@@ -281,7 +299,7 @@ def _number(day: dt.date) -> int:
 _LINE = msgspec.json.Decoder(Line)
 
 
-def _encoded(row: HistoryRow) -> bytes:
+def _encode_row(row: HistoryRow) -> bytes:
     line = Line(
         ended_at=moment(row.at_ms),
         namespace=row.namespace,
@@ -302,7 +320,7 @@ def _encoded(row: HistoryRow) -> bytes:
     return msgspec.json.encode(line) + b"\n"
 
 
-def _row(line: Line) -> HistoryRow:
+def _row_from_line(line: Line) -> HistoryRow:
     return HistoryRow(
         at_ms=milliseconds(line.ended_at),
         namespace=line.namespace,
@@ -322,8 +340,8 @@ def _row(line: Line) -> HistoryRow:
     )
 
 
-def _matching(search: Search, block: bytes, start: int, path: Path) -> Iterator[tuple[int, HistoryRow]]:
-    """Yield the block's matching rows with their offsets, the last first. Raises StorageDamaged."""
+def _iter_matching_rows(search: Search, block: bytes, start: int, path: Path) -> Iterator[tuple[int, HistoryRow]]:
+    """Yield (offset, row) for each matching row in the block, last row first. Raises StorageDamaged."""
     offset = start + len(block)
     prefix = search.name or search.name_prefix
     for text in reversed(block.split(b"\n")[:-1]):
@@ -332,24 +350,25 @@ def _matching(search: Search, block: bytes, start: int, path: Path) -> Iterator[
             line = _LINE.decode(text)
         except (msgspec.MsgspecError, UnicodeError) as error:
             raise StorageDamaged(f"the line at byte {offset} of {path} is no row: {error}; delete that line") from error
-        # Making a row costs more than decoding its line, so the filters that most lines fail come first.
+        # Building a row costs more than decoding its line, so the filters that reject most lines run first.
         if (
             search.grants(line.namespace, line.resource)
             and line.resource.startswith(prefix)
             and search.matches_target(line.target)
-            and search.matches(row := _row(line))
+            and search.matches(row := _row_from_line(line))
         ):
             yield offset, row
 
 
-def _blocks(path: Path, end: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the whole lines before `end` in blocks, the last block first, each with its offset."""
-    with suppress(FileNotFoundError), path.open("rb") as file:  # it may have expired meanwhile
+def _read_blocks_backwards(path: Path, end: int) -> Iterator[tuple[int, bytes]]:
+    """Read the complete lines before offset `end` backwards, and yield them in blocks as (offset, block)."""
+    with suppress(FileNotFoundError), path.open("rb") as file:  # the file may have just expired
         length = BLOCK_BYTES
         while end > 0:
             start = max(0, end - length)
             block = os.pread(file.fileno(), end - start, start)
-            first, last = block.find(b"\n") + 1 if start else 0, block.rfind(b"\n") + 1
+            first = block.find(b"\n") + 1 if start else 0  # the block may start in the middle of a line
+            last = block.rfind(b"\n") + 1
             if first < last:
                 yield start + first, block[first:last]
                 end = start + first
@@ -360,6 +379,6 @@ def _blocks(path: Path, end: int) -> Iterator[tuple[int, bytes]]:
                 return
 
 
-def _whole_lines(path: Path, end: int) -> int:
-    """The offset after the last whole line before `end`."""
-    return next((start + len(block) for start, block in _blocks(path, end)), 0)
+def _find_last_line_end(path: Path, end: int) -> int:
+    """Return the offset just past the last complete line before `end`, or 0 if there is none."""
+    return next((start + len(block) for start, block in _read_blocks_backwards(path, end)), 0)

@@ -1,16 +1,16 @@
-"""The errors of the storage. There are three kinds under one base class.
+"""The storage's exceptions, which fall into three groups under `StorageError`.
 
-- `StorageRefused`: the storage refused the call. Nothing changed, and a retry gets the same answer.
-- `StorageDamaged`: the data read is not the data written. None of it may be used.
-- `StorageFailed`: the storage could not be reached, or did not answer. **The outcome of a write is unknown** until it
-  is asked again: `archive.resume` returns the archive's end, and `snapshots.whole` the complete snapshots.
+- `StorageRefused`: the storage refused the call. Nothing changed, and a retry gets the same result.
+- `StorageDamaged`: the stored data is corrupt, and must not be used.
+- `StorageFailed`: the storage was unreachable, or did not respond. **The outcome of a write is unknown** until the
+  caller checks it: `archive.resume` returns the archive's end, and `snapshots.whole` the complete snapshots.
 
 No message ever contains a password.
 """
 
 
 class StorageError(Exception):
-    """Root of everything that storage raises on purpose."""
+    """The base class of all exceptions that the storage raises deliberately."""
 
 
 # --- refused --------------------------------------------------------------------------------------------------------
@@ -23,8 +23,8 @@ class StorageRefused(StorageError):
 class Fenced(StorageRefused):
     """A later term or incarnation has replaced the writer, which must stop writing.
 
-    `incarnation` is the highest reserved one. `term` is the latest that wrote in the writer's incarnation. Either may
-    be 0.
+    `incarnation` is the number of the highest reserved incarnation. `term` is the latest term that wrote in the
+    writer's incarnation. Either may be 0.
     """
 
     def __init__(self, reason: str, *, incarnation: int, term: int = 0) -> None:
@@ -34,7 +34,7 @@ class Fenced(StorageRefused):
 
 
 class IncarnationTaken(StorageRefused):
-    """That incarnation, or a later one, is already reserved by somebody else. `highest` is the highest there is."""
+    """Another caller has already reserved this incarnation or a later one. `highest` is the highest reserved number."""
 
     def __init__(self, number: int, highest: int) -> None:
         super().__init__(f"incarnation {number} cannot be reserved: {highest} is; take a higher one, or stop")
@@ -42,7 +42,10 @@ class IncarnationTaken(StorageRefused):
 
 
 class ArchiveMoved(StorageRefused):
-    """The entries do not continue the archive. `next_index` is the expected index; None without a span."""
+    """The appended entries do not directly follow the archive's last entry.
+
+    `next_index` is the index that the archive expects, or None if it has no span yet.
+    """
 
     def __init__(self, first_index: int, next_index: int | None) -> None:
         there = "has no span to follow" if next_index is None else f"goes on at {next_index}"
@@ -51,11 +54,11 @@ class ArchiveMoved(StorageRefused):
 
 
 class SpanUncovered(StorageRefused):
-    """A span cannot begin there: no whole snapshot reaches up to it, or it would overlap what is there."""
+    """A new span cannot start at this index: no complete snapshot covers the gap, or it would not leave a gap."""
 
 
 class EntriesMissing(StorageRefused):
-    """The archive does not hold the entry that was asked for: it was trimmed, skipped, or is yet to come."""
+    """The requested entry is not in the archive, because it was trimmed, skipped or not yet archived."""
 
     def __init__(self, incarnation: int, index: int) -> None:
         super().__init__(f"the archive of incarnation {incarnation} does not hold entry {index}")
@@ -64,39 +67,42 @@ class EntriesMissing(StorageRefused):
 
 
 class SnapshotUnknown(StorageRefused):
-    """There is no such snapshot, or none any more: it was never finished, or was deleted meanwhile."""
+    """The snapshot does not exist: it was never finished, or it has been deleted."""
 
     def __init__(self, snapshot_id: str) -> None:
         super().__init__(f"there is no snapshot {snapshot_id}, or none any more")
 
 
 class SnapshotTaken(StorageRefused):
-    """A snapshot of that id was begun before. Ids are drawn at random: take another."""
+    """The snapshot id is already in use. The caller should generate another random id."""
 
     def __init__(self, snapshot_id: str) -> None:
         super().__init__(f"snapshot {snapshot_id} was begun before; ids are used once")
 
 
 class HistoryMoved(StorageRefused):
-    """Another append came first, perhaps the writer's own whose answer was lost. Read the extent again."""
+    """Another append has changed the history's position, so the writer must read the extent again.
+
+    The other append may be the same writer's earlier call, whose response was lost.
+    """
 
     def __init__(self) -> None:
         super().__init__("the history is no longer at the position that the writer saw")
 
 
 class StillWriting(StorageRefused):
-    """The cluster wrote while it was watched. It is alive, and must not be restored elsewhere."""
+    """The old cluster is still writing to the storage, so it is alive and must not be restored elsewhere."""
 
 
 # --- damaged --------------------------------------------------------------------------------------------------------
 
 
 class StorageDamaged(StorageError):
-    """The data read is not the data written."""
+    """The stored data is corrupt: what was read differs from what was written."""
 
 
 class SnapshotDamaged(StorageDamaged):
-    """`chunk` is the number of the first damaged chunk, from 0; None if the damage is not in one chunk."""
+    """A snapshot is corrupt. `chunk` is the zero-based number of the first bad chunk, or None if that is unknown."""
 
     def __init__(self, snapshot_id: str, reason: str, chunk: int | None = None) -> None:
         place = "" if chunk is None else f", chunk {chunk},"
@@ -105,7 +111,7 @@ class SnapshotDamaged(StorageDamaged):
 
 
 class ArchiveDamaged(StorageDamaged):
-    """`index` is the first damaged entry. All entries before it are intact."""
+    """An archived entry is corrupt or lost. `index` is the first such entry; the entries before it are intact."""
 
     def __init__(self, incarnation: int, index: int, reason: str = "it is not what was written") -> None:
         super().__init__(f"the archive of incarnation {incarnation} is damaged at entry {index}: {reason}")
@@ -117,11 +123,11 @@ class ArchiveDamaged(StorageDamaged):
 
 
 class StorageFailed(StorageError):
-    """The call failed. The outcome of a write is unknown."""
+    """A storage call failed. If the call was a write, it may or may not have taken effect."""
 
 
 class StorageUnreachable(StorageFailed):
-    """No connection, or it broke; the server is starting, stopping, or was replaced by another."""
+    """The connection failed or broke, or the server is starting, stopping or no longer the primary."""
 
 
 class StorageTimedOut(StorageFailed):
@@ -133,11 +139,11 @@ class StorageFull(StorageFailed):
 
 
 class StorageMisconfigured(StorageFailed):
-    """Credentials, privileges, database or schema are wrong. An operator has to correct that."""
+    """The credentials, privileges, database or schema are wrong, and an operator must correct them."""
 
 
 class SchemaTooNew(StorageMisconfigured):
-    """The schema was made by a later version than this one, which must not write to it."""
+    """A newer version of GarbageTruck has migrated the schema, so this version must not write to it."""
 
     def __init__(self, found: int, known: int) -> None:
         super().__init__(f"the schema has version {found}, and this program knows up to {known}: use a newer program")

@@ -1,6 +1,7 @@
-"""The records of the history, which says how each cleanup ended, and the rules that all backends share for it.
+"""The record types of the cleanup history, and the pure functions that all backends use for it.
 
-Everything is pure. Times are times of day, in milliseconds since 1970, and a period includes both of its ends.
+The history has one row for each cleanup that ended. Its *extent* is the period that it covers, and a *gap* is a part of
+that period in which rows may be missing. Times are Unix times in milliseconds, and a period includes both of its ends.
 """
 
 import datetime as dt
@@ -16,17 +17,17 @@ from garbagetruck.storage.errors import HistoryMoved
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
 GAPS_MAX = 256
-"""Beyond this, the two oldest gaps become one, which also covers the time between them."""
+"""The most gaps that an extent lists. Beyond this, the two oldest are merged, including the time between them."""
 PAGE_ROWS_MAX = 1_000
 TIME_MS_MAX = 253_402_214_400_000
-"""The last day of the year 9999. A later time is stored as this one, and a negative one as 0."""
+"""The latest storable time, which is the last day of the year 9999. Times are clamped between 0 and this."""
 
 Cursor = tuple[int, int]
-"""The place where a search goes on. Only the backend knows its meaning, and it accepts any pair of numbers."""
+"""The position from which a search continues. It is opaque to callers, and a backend accepts any pair of numbers."""
 
 
 class HistoryRow(msgspec.Struct, frozen=True, kw_only=True):
-    """The end of one cleanup of a resource. A NUL in a text is stored as U+FFFD, since PostgreSQL has no NUL."""
+    """The record of how one cleanup ended. NUL characters are stored as U+FFFD, since PostgreSQL rejects them."""
 
     at_ms: int
     namespace: str
@@ -40,12 +41,12 @@ class HistoryRow(msgspec.Struct, frozen=True, kw_only=True):
     labels: Mapping[str, str] = msgspec.field(default_factory=dict)
     actor: str = ""
     trash_until_ms: int = 0
-    """0 unless the thing was moved into a trash."""
+    """Until when the target stays in the trash, or 0 if it was not moved to a trash."""
     cause: str = ""
-    """Empty if it is not known."""
+    """Why the resource was cleaned, or empty if that is unknown."""
     reason: str = ""
     removed_bytes: int | None = None
-    """What was deleted, or moved into the trash. None if it is not known."""
+    """The number of bytes that were deleted or moved to the trash, or None if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +60,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A period of which rows may be missing."""
+    """A period for which history rows may be missing."""
 
     from_ms: int
     to_ms: int
@@ -68,9 +69,10 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """After `begins_at_ms` and before `position.at_ms` the history is complete, except in the gaps, which ascend.
+    """The period that the history covers, and the gaps in it in ascending order.
 
-    Those two milliseconds may lack rows, because several log entries can have the same time.
+    Outside the gaps, the history is complete strictly between `begins_at_ms` and `position.at_ms`. Rows of those two
+    milliseconds may be missing, because several log entries can have the same time.
     """
 
     begins_at_ms: int
@@ -78,38 +80,44 @@ class Extent:
     gaps: tuple[Gap, ...] = ()
 
     def gaps_within(self, since_ms: int = 0, until_ms: int = TIME_MS_MAX) -> list[Gap]:
-        """The gaps that overlap the period."""
+        """Return the gaps that overlap the period from `since_ms` to `until_ms`."""
         return [gap for gap in self.gaps if gap.to_ms >= since_ms and gap.from_ms <= until_ms]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Search:
-    """The rows to find. An empty field matches every row."""
+    """The filters of a history search. An empty field matches every row."""
 
     namespace: str = ""
     name: str = ""
     name_prefix: str = ""
     target: str = ""
-    """The row's target contains this text, or is a folder or prefix above it. The scheme may be left out."""
+    """Matches rows whose target contains this text, or is a parent folder or prefix of it. The scheme is optional."""
     outcomes: frozenset[str] = frozenset()
     causes: frozenset[str] = frozenset()
     except_causes: frozenset[str] = frozenset()
     since_ms: int = 0
     until_ms: int = TIME_MS_MAX
     granted_namespaces: tuple[str, ...] = ()
+    """The namespaces that the caller is allowed to see."""
     granted_names: tuple[str, ...] = ()
-    """These two say what the caller may see. A name that ends in "/" stands for everything below it."""
+    """The resource names that the caller is allowed to see. A name that ends in "/" is a prefix."""
 
     @cached_property
     def plain_target(self) -> str:
         return plain(self.target)
 
     def grants(self, namespace: str, name: str) -> bool:
-        """Ask this first, so that the other filters take no time on rows that the caller may not see."""
+        """Return True if the caller is allowed to see this resource.
+
+        Check this before the other filters, so that they spend no time on rows that the caller may not see.
+        """
         if self.granted_namespaces and namespace not in self.granted_namespaces:
             return False
         names = self.granted_names
-        return not names or any(name.startswith(each) if each[-1] == "/" else name == each for each in names)
+        if not names:
+            return True
+        return any(name.startswith(each) if each[-1] == "/" else name == each for each in names)
 
     def matches(self, row: HistoryRow) -> bool:
         return (
@@ -130,12 +138,12 @@ class Search:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Rows that a search found, the latest first. It may be empty although later pages have rows."""
+    """One page of search results, newest first. A page may be empty although later pages have rows."""
 
     found: Sequence[tuple[Cursor, HistoryRow]]
-    """Each row with the cursor that goes on after it, for a caller that passes on only a part of the page."""
+    """The matching rows as (cursor, row). A caller that uses only part of the page can resume from any row's cursor."""
     next_after: Cursor | None
-    """None once everything was searched."""
+    """The cursor for the next page, or None if the search is complete."""
 
     @property
     def rows(self) -> list[HistoryRow]:
@@ -150,11 +158,12 @@ _MILLISECOND = dt.timedelta(milliseconds=1)
 
 
 def storable(text: str) -> str:
-    """Replace the characters that PostgreSQL or UTF-8 cannot hold."""
+    """Replace the characters that PostgreSQL or UTF-8 cannot store with U+FFFD."""
     return text if text.isprintable() else _UNSTORABLE.sub("\ufffd", text)
 
 
 def storable_ms(at_ms: int) -> int:
+    """Clamp a time to the range that the history can store."""
     return min(max(at_ms, 0), TIME_MS_MAX)
 
 
@@ -168,7 +177,7 @@ def milliseconds(at: dt.datetime) -> int:
 
 
 def storable_row(row: HistoryRow) -> HistoryRow:
-    """The row as every backend stores and returns it."""
+    """Return the row with its texts, times and size adjusted to values that every backend can store."""
     if not 0 <= (row.removed_bytes or 0) <= INTEGER_MAX:
         row = msgspec.structs.replace(row, removed_bytes=None)
     texts = [row.namespace, row.resource, row.handler, row.target, row.outcome, row.last_holder, row.actor, row.reason]
@@ -193,7 +202,7 @@ def storable_row(row: HistoryRow) -> HistoryRow:
 
 
 def storable_search(search: Search) -> Search:
-    """The search in the terms of stored rows."""
+    """Apply the same adjustments to the search's filters that `storable_row` applies to rows."""
     return replace(
         search,
         namespace=storable(search.namespace),
@@ -207,12 +216,12 @@ def storable_search(search: Search) -> Search:
 
 
 def plain(target: str) -> str:
-    """The spelling in which targets are compared."""
+    """Return the normalized form of a target, which is the form that searches compare."""
     return storable(normalize_for_search(target))
 
 
 # -- Changing the extent -----------------------------------------------------------------------------------------------
-# A backend calls these under its lock, and stores the result together with the rows.
+# A backend calls these functions under its lock, and stores the result together with the rows.
 
 
 def appended(
@@ -223,12 +232,15 @@ def appended(
     rows: Sequence[HistoryRow],
     gap: Gap | None,
 ) -> Extent:
-    """The extent after an append. Raises HistoryMoved unless the position is still `seen`."""
+    """Return the extent that results from an append. Raise HistoryMoved unless the position is still `seen`."""
     assert reached.incarnation == incarnation.number and reached.at_ms == storable_ms(reached.at_ms)
-    if seen != (None if extent is None else extent.position):
+    current_position = None if extent is None else extent.position
+    if seen != current_position:
         raise HistoryMoved
     if extent is None:
-        times = [reached.at_ms, *(row.at_ms for row in rows), *([gap.from_ms] if gap else [])]
+        times = [reached.at_ms, *(row.at_ms for row in rows)]
+        if gap:
+            times.append(gap.from_ms)
         extent = Extent(storable_ms(min(times)), reached)
     else:
         assert reached != seen or not rows, "a repeated append would store these rows twice"
@@ -237,23 +249,24 @@ def appended(
 
 
 def with_gap(extent: Extent, gap: Gap) -> Extent:
-    """Add a gap. Gaps that touch each other become one if they have the same reason."""
+    """Return the extent with `gap` added. Overlapping gaps are merged if they have the same reason."""
     ends = storable_ms(gap.from_ms), storable_ms(gap.to_ms)  # a clock that was set back may have swapped them
     gaps: list[Gap] = []
-    for each in sorted([*extent.gaps, Gap(min(ends), max(ends), storable(gap.reason))], key=lambda it: it.from_ms):
+    added = Gap(min(ends), max(ends), storable(gap.reason))
+    for each in sorted([*extent.gaps, added], key=lambda it: it.from_ms):
         gaps.append(each)
         if len(gaps) > 1 and gaps[-2].reason == each.reason and gaps[-2].to_ms >= each.from_ms:
-            gaps[-2:] = [_joined(*gaps[-2:])]
+            gaps[-2:] = [_merge_gaps(*gaps[-2:])]
     if len(gaps) > GAPS_MAX:
-        gaps[:2] = [_joined(*gaps[:2])]
+        gaps[:2] = [_merge_gaps(*gaps[:2])]
     return replace(extent, gaps=tuple(gaps))
 
 
-def _joined(first: Gap, second: Gap) -> Gap:
+def _merge_gaps(first: Gap, second: Gap) -> Gap:
     return Gap(first.from_ms, max(first.to_ms, second.to_ms), first.reason)
 
 
 def expired(extent: Extent, before_ms: int) -> Extent:
-    """The extent without the time before `before_ms`. It never begins after its position because of this."""
+    """Return the extent with its start moved forward to `before_ms`, but not past its current position."""
     begins_at_ms = max(extent.begins_at_ms, min(before_ms, extent.position.at_ms))
     return Extent(begins_at_ms, extent.position, tuple(extent.gaps_within(begins_at_ms)))

@@ -1,7 +1,7 @@
-"""Storage in memory, for development and tests. It is the simplest implementation of the protocol.
+"""An in-memory storage backend for development and tests. It is the simplest implementation of the protocol.
 
-No call awaits between a check and a change, so each call is atomic. The data ends with the process. Threads: one event
-loop.
+No method awaits between a check and a change, so each call is atomic. The data is lost when the process exits. All
+calls must come from one event loop.
 """
 
 from bisect import bisect_left, insort
@@ -45,50 +45,51 @@ EXPIRE_ROWS_MAX = 5_000
 
 @dataclass(slots=True)
 class KeptSnapshot:
-    """One snapshot. `whole` is None until it is finished."""
+    """A snapshot that is stored in memory."""
 
     header: SnapshotHeader
     chunks: list[tuple[bytes, bytes]] = field(default_factory=list)
-    """Each with its checksum."""
+    """The chunks written so far, as (chunk, checksum)."""
     whole: tuple[StoredSnapshot, bytes] | None = None
+    """The snapshot's description and content digest, or None until the snapshot is finished."""
 
 
 @dataclass(slots=True)
 class KeptArchive:
-    """The archive of one incarnation."""
+    """The archived log entries of one incarnation."""
 
     term: int = 0
     spans: list[Span] = field(default_factory=list)
     entries: dict[int, tuple[ArchivedEntry, bytes]] = field(default_factory=dict)
-    """Each with its checksum."""
+    """Maps each log index to (entry, checksum)."""
 
 
 @dataclass(slots=True)
 class KeptCluster:
-    """All that is stored of one cluster."""
+    """All the data that is stored for one cluster."""
 
     incarnations: dict[int, Reservation] = field(default_factory=dict)
     snapshots: dict[str, KeptSnapshot] = field(default_factory=dict)
     archives: defaultdict[int, KeptArchive] = field(default_factory=lambda: defaultdict(KeptArchive))
     extent: Extent | None = None
     rows: list[tuple[Cursor, HistoryRow]] = field(default_factory=list)
-    """The history, ascending by time and number."""
+    """The history's rows as (cursor, row), sorted by time and then by insertion order."""
     rows_written: int = 0
     writes: int = 0
     written_at_ms: int | None = None
 
     def require(self, incarnation: Incarnation) -> None:
-        """Raises Fenced."""
+        """Raise Fenced unless `incarnation` is the highest reserved one."""
         rules.require_incarnation(incarnation, *rules.fence(incarnation, self.incarnations.values()))
 
     def whole(self) -> list[StoredSnapshot]:
-        """The complete snapshots, the latest first."""
+        """List the complete snapshots, newest first."""
         found = [kept.whole[0] for kept in self.snapshots.values() if kept.whole is not None]
         return sorted(found, key=lambda snapshot: snapshot.age_key, reverse=True)
 
 
 class Vault:
-    """The stored data. It outlives a `MemoryStorage`, and several of them may share it."""
+    """The data behind `MemoryStorage`. Several instances can share one vault, and it outlives them."""
 
     def __init__(self) -> None:
         self.clusters: defaultdict[str, KeptCluster] = defaultdict(KeptCluster)
@@ -102,12 +103,12 @@ class MemorySink(SnapshotSink):
 
     @override
     async def write(self, chunk: bytes) -> None:
-        self._require().chunks.append((chunk, self._digest.add(chunk)))
+        self._require_writable().chunks.append((chunk, self._digest.add(chunk)))
         self._cluster.writes += 1
 
     @override
     async def finish(self) -> StoredSnapshot:
-        kept = self._require()
+        kept = self._require_writable()
         stored = StoredSnapshot(kept.header, self._digest.chunks, self._digest.size_bytes)
         kept.whole = stored, self._digest.digest()
         self._cluster.writes += 1
@@ -119,7 +120,11 @@ class MemorySink(SnapshotSink):
         if self._kept.whole is None and self._cluster.snapshots.get(snapshot_id) is self._kept:
             del self._cluster.snapshots[snapshot_id]
 
-    def _require(self) -> KeptSnapshot:
+    def _require_writable(self) -> KeptSnapshot:
+        """Return the snapshot that is being written.
+
+        Raise Fenced if superseded, or SnapshotUnknown if it was deleted.
+        """
         assert self._kept.whole is None
         self._cluster.require(self._kept.header.incarnation)
         if self._cluster.snapshots.get(self._kept.header.snapshot_id) is not self._kept:
@@ -155,7 +160,8 @@ class MemorySnapshots(SnapshotStorage):
         kept = self._cluster.snapshots.get(snapshot_id)
         if kept is None or kept.whole is None:
             raise SnapshotUnknown(snapshot_id)
-        seen, (stored, digest) = ContentDigest(snapshot_id), kept.whole
+        seen = ContentDigest(snapshot_id)
+        stored, digest = kept.whole
         for chunk, checksum in kept.chunks:
             yield seen.verified(chunk, checksum)
         seen.verify_end((stored.chunks, stored.size_bytes, digest))
@@ -167,15 +173,15 @@ class MemorySnapshots(SnapshotStorage):
     @override
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
         self._cluster.require(incarnation)
-        whole = self._cluster.whole()
-        doomed = rules.superfluous(whole, retention, now_ms)
-        below = rules.overtaken_below(whole, retention)
+        complete = self._cluster.whole()
+        to_delete = rules.superfluous(complete, retention, now_ms)
+        below = rules.overtaken_below(complete, retention)
         for snapshot_id, kept in self._cluster.snapshots.items():
             if kept.whole is None and rules.is_overtaken(kept.header, below):
-                doomed.append(snapshot_id)
-        for snapshot_id in doomed:
+                to_delete.append(snapshot_id)
+        for snapshot_id in to_delete:
             del self._cluster.snapshots[snapshot_id]
-        return doomed
+        return to_delete
 
 
 class MemoryArchive(ArchiveStorage):
@@ -198,8 +204,10 @@ class MemoryArchive(ArchiveStorage):
     @override
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
         archive = self._require_writer(writer)
-        own = [each.header.index for each in self._cluster.whole() if each.header.incarnation == writer.incarnation]
-        rules.require_covered(first_index, archive.spans[-1] if archive.spans else None, max(own, default=None))
+        complete = self._cluster.whole()
+        snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
+        last_span = archive.spans[-1] if archive.spans else None
+        rules.require_covered(first_index, last_span, max(snapshot_indexes, default=None))
         archive.term = writer.term
         archive.spans.append(Span(first_index, first_index - 1, 0))
         self._cluster.writes += 1
@@ -209,7 +217,8 @@ class MemoryArchive(ArchiveStorage):
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
         rules.check_run(writer, entries)
         archive = self._require_writer(writer)
-        rules.require_next(writer, archive.spans[-1] if archive.spans else None, entries)
+        last_span = archive.spans[-1] if archive.spans else None
+        rules.require_next(writer, last_span, entries)
         number = writer.incarnation.number
         last = entries[-1]
         for entry in entries:
@@ -229,9 +238,10 @@ class MemoryArchive(ArchiveStorage):
         self, incarnation: int, from_index: int, to_index: int | None = None
     ) -> AsyncIterator[ArchivedEntry]:
         archive = self._cluster.archives[incarnation]
-        for index in range(from_index, rules.last_to_read(archive.spans, incarnation, from_index, to_index) + 1):
+        last_index = rules.last_to_read(archive.spans, incarnation, from_index, to_index)
+        for index in range(from_index, last_index + 1):
             if index not in archive.entries:
-                rules.last_to_read(archive.spans, incarnation, index)  # raises if it was trimmed meanwhile
+                rules.last_to_read(archive.spans, incarnation, index)  # raises if the entry was trimmed meanwhile
                 raise ArchiveDamaged(incarnation, index, "it is not there")
             yield rules.verified_entry(incarnation, *archive.entries[index])
 
@@ -281,7 +291,8 @@ class MemoryHistory(HistoryStorage):
         end = len(rows) if after is None else bisect_left(rows, (after,))
         start = max(0, end - min(rows_max, PAGE_ROWS_MAX))
         found = [(cursor, row) for cursor, row in reversed(rows[start:end]) if search.matches(row)]
-        return Page(found, rows[start][0] if start else None)
+        next_after = rows[start][0] if start else None
+        return Page(found, next_after)
 
     @override
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
@@ -289,9 +300,10 @@ class MemoryHistory(HistoryStorage):
         cluster.require(incarnation)
         if cluster.extent is not None:
             cluster.extent = history.expired(cluster.extent, before_ms)
-            old = bisect_left(cluster.rows, ((min(before_ms, cluster.extent.begins_at_ms), 0),))
-            del cluster.rows[: min(old, EXPIRE_ROWS_MAX)]
-            return old > EXPIRE_ROWS_MAX
+            cutoff_ms = min(before_ms, cluster.extent.begins_at_ms)
+            expired_count = bisect_left(cluster.rows, ((cutoff_ms, 0),))
+            del cluster.rows[: min(expired_count, EXPIRE_ROWS_MAX)]
+            return expired_count > EXPIRE_ROWS_MAX
         return False
 
 
@@ -315,7 +327,7 @@ class MemoryIncarnations(IncarnationStorage):
 
 
 class MemoryStorage(Storage):
-    """The storage of `cluster_id` in `vault`."""
+    """A storage backend that keeps the data of one cluster in an in-memory `Vault`."""
 
     def __init__(self, vault: Vault, cluster_id: str) -> None:
         assert is_name(cluster_id)

@@ -1,18 +1,21 @@
-"""The interface of every storage backend, and the checks that are built on it alone.
+"""The interface of every storage backend, and helper functions that need only this interface.
 
-`tests/contract/storage` holds every backend to these promises:
+An *incarnation* is the life of a cluster from its founding or a restore until the next restore. The *archive* is a copy
+of the committed log entries, and a *span* is a contiguous range of entries in it.
 
-- **One cluster.** A storage is opened for one cluster id, and neither sees nor changes another cluster's data.
+`tests/contract/storage` checks these guarantees for every backend:
+
+- **One cluster.** A storage is opened for one cluster id, and neither reads nor changes another cluster's data.
 - **Durable on return.** A write is as durable as its backend when the call returns. If the call raises StorageFailed or
-  is cancelled, the outcome is unknown (`errors`).
-- **Fenced.** A writer names its incarnation, and for the archive its term. Once a higher incarnation is reserved, or a
-  higher term has resumed the archive, the earlier writer gets only `Fenced`.
-- **Never an authority.** The storage decides nothing about the cluster (I10). It uses no clock of its own: the writer
-  supplies all times.
-- **Bounded memory.** A snapshot is moved in chunks, and the archive in pages.
+  is cancelled, the outcome is unknown (see `errors`).
+- **Fenced.** Each write carries the writer's incarnation, and a write to the archive also its term. Once a higher
+  incarnation is reserved, or a higher term has resumed the archive, the earlier writer's calls raise `Fenced`.
+- **Never an authority.** The storage decides nothing about the cluster (I10). It reads no clock: the writer supplies
+  all times.
+- **Bounded memory.** A snapshot is transferred in chunks, and the archive in pages.
 
-Bytes that are passed in are neither copied nor changed. A storage belongs to one event loop. Calls may overlap, but a
-sink or an iterator is for one task.
+Bytes that are passed in are neither copied nor changed. A storage belongs to one event loop. Calls may be concurrent,
+but only one task may use a given sink or iterator.
 
 Every method may raise StorageFailed and StorageDamaged. Its docstring lists any other errors.
 """
@@ -39,111 +42,118 @@ class SnapshotSink(Protocol):
     """A snapshot being written. `write` its chunks in order, then `finish` or `abandon` it."""
 
     async def write(self, chunk: bytes) -> None:
-        """Add the next chunk, of 1 to CHUNK_BYTES_MAX bytes. The backend may buffer a group of chunks.
+        """Add the next chunk, which has 1 to CHUNK_BYTES_MAX bytes. The backend may buffer several chunks.
 
-        Raises Fenced, and SnapshotUnknown if the snapshot was deleted meanwhile.
+        Raises Fenced if the incarnation was superseded, and SnapshotUnknown if the snapshot was deleted meanwhile.
         """
 
     async def finish(self) -> StoredSnapshot:
-        """Complete the snapshot, which is listed from now on.
+        """Mark the snapshot as complete, so that it can be listed and read.
 
-        Raises the errors of `write`. The snapshot is then incomplete, except that StorageFailed leaves this unknown.
+        Raises the same errors as `write`. After an error the snapshot is incomplete, except after StorageFailed, when
+        it may or may not be complete.
         """
 
     async def abandon(self) -> None:
-        """Delete the unfinished snapshot. If the storage does not answer, a later `begin` or `prune` does.
+        """Delete the unfinished snapshot. If the storage is unreachable, a later `begin` or `prune` deletes it.
 
-        Idempotent, and raises no StorageError. A complete snapshot stays, even if its `finish` seemed to fail.
+        This is idempotent, and raises no StorageError. A complete snapshot is kept, even if its `finish` seemed to
+        fail.
         """
 
 
 class SnapshotStorage(Protocol):
-    """The snapshots of all nodes and incarnations of one cluster. An unfinished one is never listed or read."""
+    """Stores the snapshots of all nodes and incarnations of one cluster. Only complete ones are listed or read."""
 
     async def begin(self, header: SnapshotHeader) -> SnapshotSink:
-        """Begin a snapshot, and delete this node's unfinished ones of the same incarnation.
+        """Start writing a snapshot, and delete this node's unfinished snapshots of the same incarnation.
 
-        Raises SnapshotTaken, and Fenced if `header.incarnation` is not the highest reserved one.
+        Raises SnapshotTaken if the id is in use, and Fenced if `header.incarnation` is not the highest reserved one.
         """
 
     async def whole(self) -> Sequence[StoredSnapshot]:
-        """List the complete snapshots, the latest first: by incarnation, then by index."""
+        """List the complete snapshots, newest first, ordered by incarnation and then by log index."""
 
     def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
-        """Yield the chunks in order. Each is verified first, and the whole snapshot before the iterator ends.
+        """Yield a snapshot's chunks in order, verifying each chunk first and the whole snapshot at the end.
 
-        So the data is valid only once the iterator has ended. Raises SnapshotDamaged, and SnapshotUnknown, also if the
-        snapshot is deleted meanwhile.
+        The data is known to be valid only once the iterator is exhausted. Raises SnapshotDamaged if verification fails,
+        and SnapshotUnknown if the snapshot does not exist or is deleted during the read.
         """
 
     async def delete(self, snapshot_id: str) -> bool:
-        """Delete a snapshot, complete or not; False if there was none. For operators: ignores fence and retention."""
+        """Delete a complete or unfinished snapshot, and return False if it did not exist.
+
+        This method is for operators, so it checks neither the fence nor the retention policy.
+        """
 
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
         """Delete the snapshots that `retention` does not keep, and return their ids. Raises Fenced.
 
-        An unfinished snapshot is deleted once `count_min` complete ones are later. `now_ms` is the caller's wall clock.
+        An unfinished snapshot is deleted once there are `count_min` newer complete ones. `now_ms` is the caller's
+        wall-clock time.
         """
 
 
 class ArchiveStorage(Protocol):
-    """Committed entries after the snapshots, in spans without a gap, for each incarnation.
+    """Stores each incarnation's committed log entries, in contiguous ranges called spans.
 
-    An entry is there exactly once, in order; none ever changes. Only the last span of the highest incarnation grows.
+    Each entry is stored exactly once, in order, and never changes. Only the last span of the highest incarnation grows.
     """
 
     async def resume(self, writer: Writer) -> Span | None:
-        """Take the archive over for `writer`, and return its last span; None if this incarnation has none yet.
+        """Make `writer` the archive's only writer, and return the last span, or None if the incarnation has none.
 
-        From now on no write of a lower term succeeds, not even one in flight. A new leader must call this, and so must
-        any leader after StorageFailed. Raises Fenced.
+        Afterwards no write of a lower term succeeds, not even one that is in flight. A new leader must call this, and
+        so must any leader after StorageFailed. Raises Fenced.
         """
 
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
-        """Begin a new, empty span at `first_index`, which leaves a gap behind what is there, or is the first.
+        """Start an empty span at `first_index`. It must be the first span, or leave a gap after the previous one.
 
-        Index 1 needs nothing before it; any other needs a whole snapshot of this incarnation that reaches up to
-        `first_index - 1` or further. Raises SpanUncovered and Fenced.
+        Unless `first_index` is 1, this incarnation must have a complete snapshot at index `first_index - 1` or later.
+        Raises SpanUncovered if these conditions are not met, and Fenced.
         """
 
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
-        """Append one contiguous run atomically, and return the grown span.
+        """Atomically append consecutive entries to the last span, and return the extended span.
 
-        A run has at most RUN_ENTRIES_MAX entries and RUN_BYTES_MAX bytes. Its terms never fall, and do not exceed the
-        writer's. Raises Fenced. Raises ArchiveMoved unless the run directly follows the last span, even for a repeat.
+        One call takes at most RUN_ENTRIES_MAX entries and RUN_BYTES_MAX bytes. The entries' terms must not decrease, or
+        exceed the writer's term. Raises Fenced. Raises ArchiveMoved unless the entries directly follow the last span,
+        even if the call is a retry of one that succeeded.
         """
 
     async def spans(self, incarnation: int) -> Sequence[Span]:
-        """The spans of an incarnation, ascending. A restore can get as far as the last one ends."""
+        """Return an incarnation's spans in ascending order. A restore can reach the end of the last span."""
 
     def read(self, incarnation: int, from_index: int, to_index: int | None = None) -> AsyncIterator[ArchivedEntry]:
-        """Yield every entry from `from_index` to `to_index` inclusive, or to the end of their span.
+        """Yield every entry from `from_index` to `to_index` inclusive, stopping at the end of their span.
 
-        The index right after a span yields nothing. Any other index outside the spans raises EntriesMissing. Raises
-        ArchiveDamaged at the first entry that is damaged or lost.
+        Yields nothing if `from_index` directly follows a span. Any other index outside the spans raises EntriesMissing.
+        Raises ArchiveDamaged at the first entry that is damaged or lost.
         """
 
     async def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
         """Delete the entries below `below_index` that no complete snapshot needs. Raises Fenced.
 
-        Once this incarnation has a complete snapshot, entries of earlier incarnations go, too, unless their snapshots
-        need them. A backend may keep more. Returns this incarnation's remaining spans; the last stays even if it is
-        empty.
+        Once this incarnation has a complete snapshot, entries of earlier incarnations are also deleted, unless their
+        snapshots need them. A backend may keep more than it must. Returns this incarnation's remaining spans. The last
+        span is kept even if it is empty.
         """
 
 
 class HistoryStorage(Protocol):
-    """How each cleanup ended, through all incarnations. Any node may write, and each row is there once.
+    """Stores how each cleanup ended, across all incarnations. Any node may write, and each row is stored once.
 
-    It never holds up snapshots or the archive: it has its own locks, and leaves them threads and connections. Its
-    writes do not count as `activity`. A reservation does not wait for a running append, which may therefore still
-    succeed, but never after an append of the new incarnation.
+    The history never delays snapshots or the archive: it uses separate locks, and leaves threads and connections free
+    for them. Its writes do not count as `activity`. Reserving an incarnation does not wait for a running append. That
+    append may therefore still succeed, but never after an append of the new incarnation.
     """
 
     async def extent(self) -> Extent | None:
-        """Where the history begins, how far it reaches, and its gaps; None before the first append.
+        """Return the history's start, current position and gaps, or None before the first append.
 
-        Ask before a search: the search then finds every row up to this position.
+        If this is called before a search, the search finds every row up to the returned position.
         """
 
     async def append(
@@ -154,42 +164,48 @@ class HistoryStorage(Protocol):
         rows: Sequence[HistoryRow],
         gap: Gap | None = None,
     ) -> Extent:
-        """Add the rows and the gap, and move the position from `seen` to `reached`, all atomically.
+        """Atomically add the rows and the gap, and advance the history's position from `seen` to `reached`.
 
-        Raises Fenced, and HistoryMoved unless the position is still `seen`. So it is safe to repeat a call that failed.
-        The first append has `seen=None`, and the history begins at the earliest time in it. The writer bounds the
-        rows: about a thousand keep a call short.
+        Raises Fenced. Raises HistoryMoved unless the position is still `seen`, which makes a failed call safe to retry.
+        The first append passes `seen=None`, and its earliest time becomes the start of the history. The caller must
+        limit the number of rows; about a thousand keep a call short.
         """
 
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
-        """Find up to `rows_max` rows, the latest first. The work is bounded, so go on until `next_after` is None."""
+        """Return a page of up to `rows_max` matching rows, newest first.
+
+        Each call does a bounded amount of work, so keep requesting pages until `next_after` is None.
+        """
 
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
-        """Delete some of the rows before `before_ms`, and return whether more are left. Raises Fenced.
+        """Delete a batch of rows older than `before_ms`, and return True if more are left. Raises Fenced.
 
-        The history then begins later. A folder deletes only whole UTC days.
+        The start of the history moves forward accordingly. The directory backend deletes only whole UTC days.
         """
 
 
 class IncarnationStorage(Protocol):
-    """The incarnations of one cluster."""
+    """Stores which incarnations of one cluster are reserved. Only the highest reserved incarnation may write."""
 
     async def reserve(self, incarnation: Incarnation, *, by: str) -> None:
-        """Reserve an incarnation above all reserved ones, for ever. Repeating it with the same id succeeds.
+        """Permanently reserve an incarnation that is higher than all reserved ones. Idempotent for the same id.
 
-        If callers race for one number, one wins. After the call no write of a lower incarnation succeeds. Every
+        If callers race for one number, exactly one wins. After the call no write of a lower incarnation succeeds. Every
         incarnation, including the first, is reserved before it writes. Raises IncarnationTaken.
         """
 
     async def reserved(self) -> Sequence[Reservation]:
-        """All reserved, ascending. A cluster that finds a higher one than its own pauses its cleanups (I10)."""
+        """List all reservations in ascending order.
+
+        A cluster that finds a higher incarnation than its own pauses its cleanups (I10).
+        """
 
     async def activity(self) -> Activity:
-        """Return a mark that changes with every write, except those of the history. See `watch`."""
+        """Return a marker that changes with every write, except writes to the history. See `watch`."""
 
 
 class Storage(Protocol):
-    """The storage of one cluster. It is entered once; entering does not need the storage to answer."""
+    """The storage of one cluster, as an async context manager. Enter it once; entering works even if it is down."""
 
     cluster_id: str
     snapshots: SnapshotStorage
@@ -198,7 +214,10 @@ class Storage(Protocol):
     incarnations: IncarnationStorage
 
     async def cluster_ids(self) -> Sequence[str]:
-        """The sorted ids of all clusters in this storage, for an operator to choose from. No other call sees them."""
+        """List the sorted ids of all clusters in this storage, for an operator to choose from.
+
+        This is the only method that reads anything about other clusters.
+        """
 
     async def __aenter__(self) -> Self:
         return self
@@ -208,27 +227,27 @@ class Storage(Protocol):
 
 
 # -- Detecting a live cluster ------------------------------------------------------------------------------------------
-# A restore must refuse while the old cluster is alive. A live cluster archives at least its clock, about once a second.
-# A leader that is cut off for longer than the watch is missed, so a restore pauses cleanups anyway (I9).
+# A restore must not run while the old cluster is alive. A live cluster archives an entry about once a second, even when
+# idle. This check misses a leader that cannot reach the storage meanwhile, so a restore also pauses cleanups (I9).
 
-LOOKS = 5
-"""How often a watch checks, so that it ends early when it finds a write."""
+POLLS_PER_WATCH = 5
+"""How many times `watch` polls the storage. Polling several times lets it fail early when there is a write."""
 
 
 async def watch(storage: Storage, watch_ms: int, sleep: Callable[[float], Awaitable[None]]) -> Activity:
-    """Check that nothing is written for `watch_ms`, by the local clock. Returns the mark for `look_again`.
+    """Raise StillWriting if the cluster writes to the storage during the next `watch_ms`, by the local clock.
 
-    `sleep` takes seconds. Raises StillWriting and StorageFailed.
+    Returns the activity marker to pass to `look_again`. `sleep` takes seconds. Also raises StorageFailed.
     """
     first = await storage.incarnations.activity()
-    for _ in range(LOOKS):
-        await sleep(watch_ms / LOOKS / 1_000)
+    for _ in range(POLLS_PER_WATCH):
+        await sleep(watch_ms / POLLS_PER_WATCH / 1_000)
         await look_again(storage, first)
     return first
 
 
 async def look_again(storage: Storage, seen: Activity) -> None:
-    """Raises StillWriting when anything was written since `seen`, and StorageFailed."""
+    """Raise StillWriting if the cluster has written to the storage since the marker `seen` was read."""
     if (await storage.incarnations.activity()).mark != seen.mark:
         raise StillWriting(
             f"cluster {storage.cluster_id} wrote while it was watched: it is alive. Stop all of its nodes, or say that"
@@ -240,7 +259,10 @@ async def look_again(storage: Storage, seen: Activity) -> None:
 
 
 async def verify_snapshot(storage: Storage, snapshot_id: str) -> int:
-    """Verify the checksums of a snapshot, but not its state. Returns its size in bytes. Raises as `read` does."""
+    """Verify a snapshot's checksums without decoding its state, and return its size in bytes.
+
+    Raises the same errors as `SnapshotStorage.read`.
+    """
     size_bytes = 0
     async for chunk in storage.snapshots.read(snapshot_id):
         size_bytes += len(chunk)

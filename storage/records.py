@@ -1,20 +1,20 @@
-"""The records that every backend stores, and their bounds.
+"""The records that every storage backend stores, and their size limits.
 
-Records are immutable. An index and a term have meaning only within one incarnation of one cluster. Nothing here knows a
-backend or reads a clock.
+Records are immutable. An index and a term have meaning only within one incarnation of one cluster. This module does not
+depend on any backend, and reads no clock.
 """
 
 import re
 from dataclasses import dataclass
 
 CHUNK_BYTES_MAX = 4 * 1024 * 1024
-"""The largest chunk of a snapshot."""
+"""The maximum size of one chunk of a snapshot."""
 ENTRY_BYTES_MAX = 8 * 1024 * 1024
-"""The largest payload of one entry: well above the largest proposal."""
+"""The maximum payload size of one archived entry. It is well above the size of the largest Raft proposal."""
 RUN_ENTRIES_MAX = 10_000
-"""Entries in one append."""
+"""The maximum number of entries in one append to the archive."""
 RUN_BYTES_MAX = 16 * 1024 * 1024
-"""Payload in one append."""
+"""The maximum total payload size of one append to the archive."""
 NAME_LENGTH_MAX = 64
 INTEGER_MAX = 2**63 - 1
 
@@ -22,34 +22,38 @@ _NAME = re.compile(r"[A-Za-z0-9._-]+", re.ASCII)
 
 
 def is_name(text: str) -> bool:
-    """1 to 64 letters, digits, `.`, `_`, `-`: what cluster, node, incarnation and snapshot ids are made of."""
+    """Return True if `text` is a valid id of a cluster, node, incarnation or snapshot.
+
+    A valid id has 1 to 64 letters, digits, `.`, `_` or `-`.
+    """
     return len(text) <= NAME_LENGTH_MAX and _NAME.fullmatch(text) is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Incarnation:
-    """An incarnation of a cluster. The number orders incarnations; the id distinguishes two with the same number.
+    """The life of a cluster from its founding or a restore until the next restore.
 
-    All nodes of an incarnation use the same id. A restore draws a new one at random.
+    The number orders incarnations, and the id distinguishes two that have the same number. All nodes of an incarnation
+    use the same id. A restore generates a new random id.
     """
 
     number: int
-    """From 1; each restore makes a higher one."""
+    """The sequence number, which starts at 1 and increases with each restore."""
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """A reserved incarnation."""
+    """The record that an incarnation has claimed its number in the storage, which fences all lower incarnations."""
 
     incarnation: Incarnation
     reserved_by: str
-    """The node or restore that reserved it, for display."""
+    """The node or restore that made the reservation, for display."""
 
 
 @dataclass(frozen=True, slots=True)
 class Writer:
-    """A writer of the archive: the leader of one term of one incarnation. A term has at most one leader."""
+    """Identifies the leader that writes to the archive, by its incarnation and Raft term."""
 
     incarnation: Incarnation
     term: int
@@ -57,30 +61,30 @@ class Writer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotHeader:
-    """Describes a snapshot. The writer supplies every field; the storage only compares and returns them."""
+    """A snapshot's metadata. The writer supplies every field, and the storage only compares and returns them."""
 
     snapshot_id: str
-    """A name drawn at random: never used twice."""
+    """A random id that is never reused."""
     incarnation: Incarnation
     node_id: str
-    """The node that took it. A node writes one snapshot at a time."""
+    """The node that took the snapshot. A node writes one snapshot at a time."""
     index: int
-    """The last entry that was applied."""
+    """The index of the last log entry that the snapshot includes."""
     term: int
-    """Its term."""
+    """The Raft term of the entry at `index`."""
     clock_ms: int
-    """Cluster time then."""
+    """The cluster time of the state in the snapshot."""
     format: int
-    """The format of the chunks' content."""
+    """The version of the format in which the chunks encode the state."""
     digest: str
-    """The state's digest, as at most 64 letters and digits. The code that decodes the chunks checks it."""
+    """A hash of the state, as at most 64 letters and digits. The code that decodes the chunks verifies it."""
     taken_at_ms: int
-    """By the wall clock of the node that took it: for people, and for retention by age."""
+    """When the snapshot was taken, by that node's wall clock. Used for display and for retention by age."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredSnapshot:
-    """A whole snapshot."""
+    """The header, chunk count and size of a complete snapshot in the storage."""
 
     header: SnapshotHeader
     chunks: int
@@ -88,29 +92,29 @@ class StoredSnapshot:
 
     @property
     def age_key(self) -> tuple[int, int, str]:
-        """A sort key: a later snapshot has a greater one."""
+        """A key that sorts snapshots from oldest to newest."""
         return self.header.incarnation.number, self.header.index, self.header.snapshot_id
 
 
 @dataclass(frozen=True, slots=True)
 class ArchivedEntry:
-    """A committed log entry. Raft's own entries are included without a payload, so that indexes have no gap."""
+    """A committed log entry. Raft's internal entries are stored with an empty payload, so that no index is missing."""
 
     index: int
     term: int
     payload: bytes
     archived_at_ms: int
-    """By the wall clock of the leader that archived it. A restore to a point in time uses it."""
+    """When the entry was archived, by the leader's wall clock. A point-in-time restore uses this."""
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A part of the archive without a gap. An empty one has `last_index == first_index - 1`."""
+    """A contiguous range of entries in the archive. An empty span has `last_index == first_index - 1`."""
 
     first_index: int
     last_index: int
     last_term: int
-    """The term of the last entry; 0 before there was one."""
+    """The term of the last entry, or 0 if nothing was appended to the span yet."""
 
     @property
     def next_index(self) -> int:
@@ -119,23 +123,29 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """Whether a cluster writes: equal marks mean that nothing was written in between. No clock is in it."""
+    """A marker for detecting writes: if two marks are equal, the cluster wrote nothing between the two reads.
+
+    The mark does not depend on any clock.
+    """
 
     mark: str
     written_at_ms: int | None
-    """The writer's wall clock at the last append, for display; None before the first."""
+    """The writer's wall-clock time of the last append, for display. None before the first append."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retention:
-    """Snapshots of all nodes count together. Raises ValueError when the bounds contradict each other."""
+    """The policy for how many snapshots to keep, and for how long. The counts cover all nodes together.
+
+    Raises ValueError if the limits are inconsistent.
+    """
 
     count_min: int
-    """This many latest snapshots are kept regardless of age, and as many of the previous incarnation."""
+    """How many of the newest snapshots are kept regardless of age. As many are kept of the previous incarnation."""
     count_max: int
-    """At most this many are kept, apart from those of the previous incarnation. More are thinned out by age."""
+    """The most snapshots to keep, besides those of the previous incarnation. Any excess is thinned out by age."""
     age_ms_max: int
-    """Between the two counts, snapshots older than this are deleted."""
+    """The age beyond which a snapshot is deleted, unless `count_min` protects it."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.count_min <= self.count_max:

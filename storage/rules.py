@@ -1,4 +1,4 @@
-"""The rules that all backends share: fencing, bounds, checksums and retention. Everything is pure."""
+"""Pure functions that all storage backends share, for fencing, size limits, checksums and retention."""
 
 import math
 import struct
@@ -33,18 +33,21 @@ from garbagetruck.storage.records import (
 )
 
 # -- Fencing -----------------------------------------------------------------------------------------------------------
-# A backend calls these under whatever keeps the answer true until its write is done: a row lock, a file lock, or one
-# turn of the event loop.
+# A backend must keep the result of these checks valid until its write is done. It does so with a row lock or a file
+# lock, or by checking and writing within one turn of the event loop.
 
 
 def fence(incarnation: Incarnation, reservations: Iterable[Reservation]) -> tuple[str | None, int]:
-    """The id that is reserved under the incarnation's number, and the highest reserved number."""
+    """Return the id reserved under the incarnation's number, or None, and the highest reserved number."""
     ids = {each.incarnation.number: each.incarnation.id for each in reservations}
     return ids.get(incarnation.number), max(ids, default=0)
 
 
 def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int) -> bool:
-    """True if the incarnation is new, False if it is already reserved with this id. Raises IncarnationTaken."""
+    """Return True if the incarnation can be reserved, and False if it is already reserved with this id.
+
+    Raises IncarnationTaken if another id holds this number or a higher one.
+    """
     assert is_name(incarnation.id) and incarnation.number >= 1
     if reserved_id == incarnation.id:
         return False
@@ -54,7 +57,10 @@ def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int)
 
 
 def require_incarnation(incarnation: Incarnation, reserved_id: str | None, highest: int) -> None:
-    """Raise Fenced unless this is the highest reserved incarnation. `reserved_id` is stored under its number."""
+    """Raise Fenced unless `incarnation` is the highest reserved one.
+
+    `reserved_id` is the id that the storage holds for the incarnation's number.
+    """
     if reserved_id != incarnation.id:
         holder = "was never reserved" if reserved_id is None else "is reserved with another id"
         raise Fenced(f"incarnation {incarnation.number} {holder}", incarnation=highest)
@@ -65,7 +71,7 @@ def require_incarnation(incarnation: Incarnation, reserved_id: str | None, highe
 
 
 def require_term(writer: Writer, latest_term: int) -> None:
-    """Raises Fenced when a later term has written."""
+    """Raise Fenced if a leader of a later term has written to the archive."""
     if writer.term < latest_term:
         raise Fenced(
             f"term {writer.term} writes to the archive no more: a leader of term {latest_term} has resumed it",
@@ -75,7 +81,7 @@ def require_term(writer: Writer, latest_term: int) -> None:
 
 
 def require_next(writer: Writer, span: Span | None, entries: Sequence[ArchivedEntry]) -> None:
-    """Raises ArchiveMoved unless `entries` follow `span`, and Fenced when they are of an older history than it."""
+    """Raise ArchiveMoved unless `entries` directly follow `span`, and Fenced if their term is lower than the span's."""
     first = entries[0]
     if span is None or first.index != span.next_index:
         raise ArchiveMoved(first.index, None if span is None else span.next_index)
@@ -88,7 +94,10 @@ def require_next(writer: Writer, span: Span | None, entries: Sequence[ArchivedEn
 
 
 def require_covered(first_index: int, span: Span | None, furthest_snapshot: int | None) -> None:
-    """Raise SpanUncovered unless a span may begin at `first_index`. The snapshot is of the same incarnation."""
+    """Raise SpanUncovered unless a new span may start at `first_index`.
+
+    `span` is the incarnation's last span, and `furthest_snapshot` is the index of its newest complete snapshot.
+    """
     assert first_index >= 1
     if span is not None and first_index <= span.next_index:
         raise SpanUncovered(f"a span at {first_index} would not leave a gap: the archive goes on at {span.next_index}")
@@ -101,7 +110,10 @@ def require_covered(first_index: int, span: Span | None, furthest_snapshot: int 
 
 
 def last_to_read(spans: Sequence[Span], incarnation: int, from_index: int, to_index: int | None = None) -> int:
-    """The index at which a read of the archive ends. Raises EntriesMissing."""
+    """Return the last index that a read from `from_index` should yield: `to_index`, or the end of the span.
+
+    Raises EntriesMissing if `from_index` is neither inside a span nor directly after one.
+    """
     for span in spans:
         if span.first_index <= from_index <= span.next_index:
             return span.last_index if to_index is None else min(to_index, span.last_index)
@@ -109,7 +121,7 @@ def last_to_read(spans: Sequence[Span], incarnation: int, from_index: int, to_in
 
 
 def check_header(header: SnapshotHeader) -> None:
-    """Assert that the header is within bounds."""
+    """Assert that the header's ids are valid and its numbers are in range."""
     names = header.snapshot_id, header.incarnation.id, header.node_id, header.digest
     assert all(is_name(name) for name in names), f"{names} are to be names"
     numbers = header.index, header.term, header.clock_ms, header.format, header.taken_at_ms
@@ -117,7 +129,7 @@ def check_header(header: SnapshotHeader) -> None:
 
 
 def check_run(writer: Writer, entries: Sequence[ArchivedEntry]) -> None:
-    """Assert that the entries form one contiguous run within bounds."""
+    """Assert that the entries of one append have consecutive indexes and valid terms, and fit the size limits."""
     assert 0 < len(entries) <= RUN_ENTRIES_MAX, f"a run of {len(entries)} entries"
     assert sum(len(entry.payload) for entry in entries) <= RUN_BYTES_MAX, "a run has too many bytes"
     term = 0
@@ -129,8 +141,8 @@ def check_run(writer: Writer, entries: Sequence[ArchivedEntry]) -> None:
 
 
 # -- Checksums ---------------------------------------------------------------------------------------------------------
-# They cover the position as well as the bytes, so they detect data that was damaged, truncated, swapped or moved. They
-# do not protect against deliberate changes.
+# A checksum covers the data's position as well as its bytes, so it detects data that was corrupted, truncated, swapped
+# or moved. It does not protect against deliberate tampering.
 
 CHECKSUM_BYTES = 8
 CONTENT_DIGEST_BYTES = 16
@@ -145,13 +157,14 @@ def entry_checksum(incarnation: int, entry: ArchivedEntry) -> bytes:
 
 
 def verified_entry(incarnation: int, entry: ArchivedEntry, checksum: bytes) -> ArchivedEntry:
+    """Return `entry` if it matches `checksum`. Otherwise raise ArchiveDamaged."""
     if entry_checksum(incarnation, entry) != checksum:
         raise ArchiveDamaged(incarnation, entry.index)
     return entry
 
 
 class ContentDigest:
-    """The running digest of a snapshot's chunks, while they are written or read."""
+    """An incremental hash of a snapshot's chunks, computed while they are written or read."""
 
     def __init__(self, snapshot_id: str) -> None:
         self._snapshot_id = snapshot_id
@@ -173,14 +186,17 @@ class ContentDigest:
         return self._hasher.digest()
 
     def verified(self, chunk: bytes, checksum: bytes) -> bytes:
-        """Add the next chunk that was read, and return it. Raises SnapshotDamaged."""
+        """Add a chunk that was read to the digest, and return the chunk.
+
+        Raise SnapshotDamaged if its checksum fails.
+        """
         number = self.chunks
         if not 0 < len(chunk) <= CHUNK_BYTES_MAX or self.add(chunk) != checksum:
             raise SnapshotDamaged(self._snapshot_id, "it is not what was written", number)
         return chunk
 
     def verify_end(self, stored: tuple[int, int, bytes] | None) -> None:
-        """Compare with the stored number of chunks, size and digest. Raises SnapshotDamaged."""
+        """Raise SnapshotDamaged unless the chunks that were read match the stored chunk count, size and digest."""
         if stored != (self.chunks, self.size_bytes, self.digest()):
             raise SnapshotDamaged(self._snapshot_id, "its chunks are not those that were written")
 
@@ -189,63 +205,72 @@ class ContentDigest:
 # The latest snapshots are always kept, and so is every entry that a kept snapshot needs.
 
 THINNED_MAX = 100
-"""Snapshots that are thinned out at once. If more are too many, the next passes take the rest."""
+"""The most snapshots that one pruning pass removes to get down to `count_max`. Later passes remove the rest."""
 
 
-def superfluous(furthest_first: Sequence[StoredSnapshot], retention: Retention, now_ms: int) -> list[str]:
-    """Ids of the whole snapshots that need not be kept. A clock that was set back deletes nothing early."""
-    former = _of_previous_incarnation(furthest_first)[: retention.count_min]
-    others = [each.header for each in furthest_first[retention.count_min :] if each not in former]
-    young = [each for each in others if now_ms - each.taken_at_ms <= retention.age_ms_max]
-    kept = _thinned(young, retention.count_max - retention.count_min, now_ms)
-    return [each.snapshot_id for each in others if each.snapshot_id not in kept]
+def superfluous(newest_first: Sequence[StoredSnapshot], retention: Retention, now_ms: int) -> list[str]:
+    """Return the ids of the complete snapshots that the retention policy does not keep.
 
-
-def _thinned(furthest_first: Sequence[SnapshotHeader], count: int, now_ms: int) -> set[str]:
-    """Ids of `count` snapshots that reach as far back as all of them, and lie ever further apart with age.
-
-    The one that leaves the smallest gap goes first, measured in the square root of age. The oldest of each incarnation
-    goes last, because the archive reaches back to it.
+    A clock that was set back never causes an early deletion.
     """
-    oldest = {each.incarnation.number: each.snapshot_id for each in furthest_first}.values()
-    kept = sorted(furthest_first, key=lambda each: -each.taken_at_ms)
+    protected = _find_previous_incarnation_snapshots(newest_first)[: retention.count_min]
+    candidates = [each.header for each in newest_first[retention.count_min :] if each not in protected]
+    unexpired = [each for each in candidates if now_ms - each.taken_at_ms <= retention.age_ms_max]
+    kept = _thin_out(unexpired, retention.count_max - retention.count_min, now_ms)
+    return [each.snapshot_id for each in candidates if each.snapshot_id not in kept]
+
+
+def _thin_out(newest_first: Sequence[SnapshotHeader], count: int, now_ms: int) -> set[str]:
+    """Choose `count` snapshots to keep, spaced more widely the older they are, and return their ids.
+
+    Each round drops the snapshot whose removal leaves the smallest gap, measured in the square root of age. The oldest
+    snapshot of each incarnation is dropped last, because it determines how far back the archive reaches.
+    """
+    oldest = {each.incarnation.number: each.snapshot_id for each in newest_first}.values()
+    kept = sorted(newest_first, key=lambda each: -each.taken_at_ms)
     for _ in range(min(len(kept) - count, THINNED_MAX)):
         ages = [0, *(math.sqrt(max(0, now_ms - each.taken_at_ms)) for each in kept), math.inf]
-        _, _, place = min((each.snapshot_id in oldest, ages[at + 2] - ages[at], at) for at, each in enumerate(kept))
-        del kept[place]
+        # The sentinels shift `ages` by one, so the neighbours of `kept[at]` are `ages[at]` and `ages[at + 2]`.
+        costs = ((each.snapshot_id in oldest, ages[at + 2] - ages[at], at) for at, each in enumerate(kept))
+        _, _, cheapest = min(costs)
+        del kept[cheapest]
     return {each.snapshot_id for each in kept}
 
 
-def _of_previous_incarnation(furthest_first: Sequence[StoredSnapshot]) -> list[StoredSnapshot]:
-    """The snapshots of the second-latest incarnation that has any.
+def _find_previous_incarnation_snapshots(newest_first: Sequence[StoredSnapshot]) -> list[StoredSnapshot]:
+    """Return the snapshots of the second-newest incarnation that has any.
 
-    A cluster that was restored from the wrong disk, or to the wrong time, would within hours push out the only copies
-    of what it lacks. So these are kept regardless of age: it may take any time to notice the mistake.
+    The newest of them are kept regardless of age. If a cluster was restored from the wrong disk or to the wrong time,
+    its new snapshots would otherwise displace the only copies of the lost data within hours, perhaps before anybody
+    notices.
     """
-    numbers = sorted({each.header.incarnation.number for each in furthest_first}, reverse=True)
-    return [each for each in furthest_first if each.header.incarnation.number in numbers[1:2]]
+    numbers = sorted({each.header.incarnation.number for each in newest_first}, reverse=True)
+    return [each for each in newest_first if each.header.incarnation.number in numbers[1:2]]
 
 
 def needed_from(
     spans: Mapping[int, Sequence[Span]], snapshots: Sequence[StoredSnapshot], *, own: int, below_index: int
 ) -> dict[int, int]:
-    """For each incarnation with spans, up to `own`, the first index that must be kept of it.
+    """Return the first log index to keep for each incarnation that has spans, up to the writer's incarnation `own`.
 
-    If the previous incarnation ended before its first snapshot, its archive from entry 1 is kept instead.
+    If the previous incarnation has no snapshot but its archive starts at entry 1, that whole archive is kept.
     """
     oldest: dict[int, int] = {}
     for snapshot in snapshots:
         number = snapshot.header.incarnation.number
         index = snapshot.header.index
         oldest[number] = min(index, oldest.get(number, index))
-    before = max((each for each in {*spans, *oldest} if each < own), default=0)
+    previous = max((each for each in {*spans, *oldest} if each < own), default=0)
     needed = {}
     for number, its_spans in spans.items():
         if not its_spans or number > own:
             continue
+        is_superseded = number < own and own in oldest
+        is_only_copy_of_previous = number == previous and its_spans[0].first_index == 1
         if number in oldest:
-            needed[number] = oldest[number] + 1 if number < own else min(below_index, oldest[number] + 1)
-        elif number < own and own in oldest and not (number == before and its_spans[0].first_index == 1):
+            after_oldest_snapshot = oldest[number] + 1
+            needed[number] = after_oldest_snapshot if number < own else min(below_index, after_oldest_snapshot)
+        elif is_superseded and not is_only_copy_of_previous:
             needed[number] = its_spans[-1].next_index
         else:
             needed[number] = its_spans[0].first_index
@@ -253,7 +278,10 @@ def needed_from(
 
 
 def trimmed(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool) -> list[Span]:
-    """What is left of `spans`, ascending, without what is below an index."""
+    """Return `spans` without the entries below `needed_from_index`.
+
+    Spans that become empty are dropped, except the last span if `keep_last` is set.
+    """
     left = []
     for span in spans:
         first = max(span.first_index, min(needed_from_index, span.next_index))
@@ -262,17 +290,17 @@ def trimmed(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool) -
     return left
 
 
-def overtaken_below(furthest_first: Sequence[StoredSnapshot], retention: Retention) -> tuple[int, int]:
-    """The (incarnation, index) below which an unfinished snapshot is no longer useful.
+def overtaken_below(newest_first: Sequence[StoredSnapshot], retention: Retention) -> tuple[int, int]:
+    """Return the (incarnation, index) below which an unfinished snapshot is obsolete and may be deleted.
 
-    That requires `count_min` later complete ones, because its writer may still be at work. Nodes copy large states
-    concurrently for seconds, and the first to finish must not make the others start over.
+    A snapshot is obsolete only once there are `count_min` newer complete ones, because its writer may still be active.
+    Nodes copy large states concurrently for seconds, and the first to finish must not make the others start over.
     """
-    if len(furthest_first) < retention.count_min:
+    if len(newest_first) < retention.count_min:
         return 0, 0
-    return furthest_first[retention.count_min - 1].age_key[:2]
+    return newest_first[retention.count_min - 1].age_key[:2]
 
 
 def is_overtaken(header: SnapshotHeader, below: tuple[int, int]) -> bool:
-    """Whether it is below what `overtaken_below` gave."""
+    """Return True if the snapshot is older than the cutoff `below`, which comes from `overtaken_below`."""
     return (header.incarnation.number, header.index) < below

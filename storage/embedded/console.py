@@ -1,6 +1,6 @@
-"""Runs SQL as the superuser of an embedded server, to inject faults. Not for data that has to be kept.
+"""Runs SQL as the superuser of an embedded server, to inject faults. Do not use it on data that matters.
 
-Each statement runs on its own, so statements that are not allowed in a transaction work, too.
+Each statement runs outside any transaction block, so statements that PostgreSQL forbids in one also work.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,10 @@
-"""The address of a PostgreSQL database, for the storage and the `sql` handler alike.
+"""Parses the address of a PostgreSQL database, for both the storage and the `sql` handler.
 
-Duty: read a URI as libpq and managed services write it, and decide what becomes of each of its parameters.
-Invariants: pure. No error and no `repr` holds a password. No parameter that asks for protection is dropped silently.
-Must not know: the driver, which is an extra; what the database is used for.
+It accepts URIs as libpq and managed services write them, and decides how each parameter is applied. No error and no
+`repr` contains a password. A parameter that requests a security feature is never dropped silently.
+
+This module is pure. It must not import the driver, which is an optional dependency, or depend on what the database is
+used for.
 """
 
 import re
@@ -23,12 +25,12 @@ TLS_VARIABLES = {
     "ssl_min_protocol_version": "PGSSLMINPROTOCOLVERSION",
     "ssl_max_protocol_version": "PGSSLMAXPROTOCOLVERSION",
 }
-"""The parameters of TLS, each with the variable that libpq reads where the address has none."""
+"""Maps each TLS parameter to the environment variable that libpq reads if the address omits the parameter."""
 
 _FOR_DRIVER = {*TLS_VARIABLES, "sslpassword", "sslnegotiation", "passfile", "service", "krbsrvname", "gsslib", "port"}
 _READ_HERE = {"host", "user", "password", "dbname", "database", "options", "connect_timeout", "schema"}
 _IGNORED = {
-    # The node has its own timeouts, name and encoding.
+    # The node sets the timeouts, application name and encoding itself.
     "keepalives",
     "keepalives_idle",
     "keepalives_interval",
@@ -40,7 +42,7 @@ _IGNORED = {
     "load_balance_hosts",
     "sslcompression",
     "max_protocol_version",
-    # Services add these for other drivers and their pools.
+    # Managed services add these parameters for other drivers and their connection pools.
     "pgbouncer",
     "supa",
     "connection_limit",
@@ -81,135 +83,164 @@ _KNOWN = {*_FOR_DRIVER, *_READ_HERE, *_IGNORED, *_CHOICES, *_UNSUPPORTED}
 
 _SETTING_IN_OPTIONS = re.compile(r"(?<!\S)(?:-c\s*|--)([\w.-]+)=((?:\\.|\S)*)")
 _PLUS_FOR_SPACE = re.compile(r"\+(?=-[-c])|(?<=^-c)\+|(?<=[+ ]-c)\+")
-"""Around a switch in `options`, where URL builders write a plus for the space."""
+"""Matches a `+` next to a `-c` or `--` switch in `options`, where URL builders use it to encode a space."""
 _HOST_AND_PORT = re.compile(r"(?:\[([^\]]+)\]|([^:]*))(?::([^:]*))?")
 _NUMBER = re.compile(r"[0-9]{1,9}")
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A name, an IP address or the folder of a Unix socket. None leaves a part to libpq's variables and defaults."""
+    """One server in an address. `name` is a host name, an IP address or the folder of a Unix socket.
+
+    A field that is None falls back to libpq's environment variables and defaults.
+    """
 
     name: str | None = None
     port: int | None = None
 
 
 class Address:
-    """A parsed URI. Raises ValueError if the text is not a PostgreSQL URI.
+    """A parsed PostgreSQL URI. The constructor raises ValueError if the text is not such a URI.
 
-    An address that parses but cannot be used has a `problem` instead: it must fail connections, not a node's start.
+    If the URI parses but is unusable, `problem` is set instead. That makes connections fail, but lets the node start.
     """
 
     def __init__(self, dsn: str) -> None:
-        parts = _split(dsn)
-        account, at, hosts = parts.netloc.rpartition("@")  # the last: a password may hold one, a host cannot
+        parts = _split_uri(dsn)
+        account, at, hosts = parts.netloc.rpartition("@")  # a password may contain "@", but a host cannot
         user, colon, password = account.partition(":")
-        pairs = parse_qsl(parts.query.replace("+", "%2B"))  # a URI is no form: a plus is a plus
-        given = dict(pairs)
-        self.user = unquote(user) or given.get("user")
-        self.password = unquote(password) or given.get("password", "" if colon else None)
-        self.database = unquote(parts.path[1:]) or given.get("dbname") or given.get("database")
+        pairs = parse_qsl(parts.query.replace("+", "%2B"))  # unlike in form data, "+" is not a space here
+        params = dict(pairs)
+        self.user = unquote(user) or params.get("user")
+        default_password = "" if colon else None
+        self.password = unquote(password) or params.get("password", default_password)
+        self.database = unquote(parts.path[1:]) or params.get("dbname") or params.get("database")
         shown = urlencode([pair for pair in pairs if pair[0] not in SECRET_PARAMETERS], safe="/", quote_via=quote)
         self.described = urlunsplit((parts.scheme, f"{user}{at}{hosts}", parts.path, shown, ""))
         """The address for display, without secrets."""
-        self.target_session_attrs = given.get("target_session_attrs")
-        self.for_driver = {name: value for name, value in given.items() if name in _FOR_DRIVER} | _implied_tls(given)
-        """The parameters that the driver knows by libpq's names."""
-        self.at_start, self.settings = _server_settings(given)
-        """What the server is sent when a connection begins, and what is set in each transaction."""
+        self.target_session_attrs = params.get("target_session_attrs")
+        self.for_driver = {
+            name: value for name, value in params.items() if name in _FOR_DRIVER
+        } | _derive_tls_parameters(params)
+        """The parameters that are passed on to the driver, which accepts them under libpq's names."""
+        self.at_start, self.settings = _extract_server_settings(params)
+        """The server settings to send when connecting (`at_start`), and to set in each transaction (`settings`)."""
         self.hosts: tuple[Host, ...] = ()
         self.host_timeout_s = 0
-        """The most that one host may take to connect; 0 for no such limit."""
+        """The timeout for connecting to one host, or 0 if there is no timeout per host."""
         self.is_malformed = any("=" not in each for each in parts.query.split("&") if each)
         self.problem = ""
-        """Why no connection can be made as the address asks, with the remedy; empty when one can."""
+        """A message that explains why the address is unusable and how to fix it. Empty if the address is usable."""
         try:
-            self.hosts = _hosts(hosts, given)
-            self.host_timeout_s = _number("connect_timeout", given.get("connect_timeout", "0"))
-            _check(given, is_malformed=self.is_malformed)
+            self.hosts = _parse_hosts(hosts, params)
+            self.host_timeout_s = _parse_number("connect_timeout", params.get("connect_timeout", "0"))
+            _validate_parameters(params, is_malformed=self.is_malformed)
         except ValueError as error:
             self.problem = f"the address {error}"
 
 
-def _split(dsn: str) -> SplitResult:
+def _split_uri(dsn: str) -> SplitResult:
     try:
         parts = urlsplit(dsn, allow_fragments=False)
     except ValueError:
-        # Its own message repeats what was given, with the password.
+        # The original exception's message quotes the URI, including the password.
         raise ValueError("this is no address of a PostgreSQL server") from None
-    if _is_cut_within_a_password(parts):
+    if _has_unescaped_password(parts):
         raise ValueError("an @ stands behind the server's part; of a password, write / ? # @ as %2F %3F %23 %40")
     if parts.scheme not in SCHEMES:
         raise ValueError("the address of a PostgreSQL server begins with postgresql://")
     return parts
 
 
-def _is_cut_within_a_password(parts: SplitResult) -> bool:
-    """A `/`, `?` or `#` in a password ends the server's part, so a piece of it would pass for a host or a database."""
-    may_hold_one = _KNOWN if "@" in parts.netloc else {"user", "password"}
-    asked = () if "@" in parts.netloc and parts.path else parts.query.split("&")
-    return "@" in parts.path or any("@" in each and each.partition("=")[0] not in may_hold_one for each in asked)
+def _has_unescaped_password(parts: SplitResult) -> bool:
+    """Return True if the URI's password seems to contain an unescaped `/`, `?` or `#`.
+
+    Such a character ends the URI's host part early, so part of the password would be mistaken for a host or a database.
+    """
+    if "@" in parts.path:
+        return True
+    has_account = "@" in parts.netloc
+    if has_account and parts.path:
+        return False
+    may_contain_at = _KNOWN if has_account else {"user", "password"}
+    return any("@" in each and each.partition("=")[0] not in may_contain_at for each in parts.query.split("&"))
 
 
-def _hosts(written: str, given: Mapping[str, str]) -> tuple[Host, ...]:
-    names = (written or given.get("host", "")).split(",")
-    ports = given.get("port", "").split(",")
+def _parse_hosts(written: str, params: Mapping[str, str]) -> tuple[Host, ...]:
+    """Parse the comma-separated hosts from the URI's host part `written`, or else from its `host` parameter."""
+    names = (written or params.get("host", "")).split(",")
+    ports = params.get("port", "").split(",")
     if names == [""]:
         return (Host(),)
     if len(ports) not in (1, len(names)):
         raise ValueError(f"has {len(ports)} ports for {len(names)} hosts; write one port, or one for each host")
     hosts = []
-    for each, common in zip(names, ports * len(names), strict=False):
+    for each, default_port in zip(names, ports * len(names), strict=False):
         found = None if each.startswith("/") else _HOST_AND_PORT.fullmatch(each)
-        name, port = (found[1] or found[2], found[3] or common) if found else (each, common)
-        if port and not 0 < _number("port", port) <= PORT_MAX:
+        if found:
+            name = found[1] or found[2]
+            port = found[3] or default_port
+        else:
+            name = each
+            port = default_port
+        if port and not 0 < _parse_number("port", port) <= PORT_MAX:
             raise ValueError(f"has a port that is out of bounds; write 1 to {PORT_MAX}")
-        hosts.append(Host((unquote(name) if written else name) or None, int(port) if port else None))
+        if written:  # a name from the `host` parameter has already been unquoted
+            name = unquote(name)
+        port_number = int(port) if port else None
+        hosts.append(Host(name or None, port_number))
     return tuple(hosts)
 
 
-def _number(name: str, written: str) -> int:
+def _parse_number(name: str, written: str) -> int:
     if not _NUMBER.fullmatch(written):
         raise ValueError(f"has a {name} that is no number; write digits")
     return int(written)
 
 
-def _check(given: Mapping[str, str], *, is_malformed: bool) -> None:
+def _validate_parameters(params: Mapping[str, str], *, is_malformed: bool) -> None:
+    """Raise ValueError if a query parameter is malformed, unsupported or in conflict with another."""
     if is_malformed:
         raise ValueError("has a parameter without a value; write NAME=VALUE, and & within a value as %26")
-    for name, value in given.items():
+    for name, value in params.items():
         if name in _UNSUPPORTED:
             raise ValueError(f"has {name}, which is not supported; leave it out")
         if name in _CHOICES and value.replace("verify_", "verify-") not in _CHOICES[name]:
             raise ValueError(f"has a value of {name} that is not supported; write {' or '.join(_CHOICES[name])}")
-    if given.get("channel_binding") == "require" and given.get("sslmode") == "disable":
+    if params.get("channel_binding") == "require" and params.get("sslmode") == "disable":
         raise ValueError("has channel_binding=require, which needs TLS, and sslmode=disable; leave one of them out")
 
 
-def _implied_tls(given: Mapping[str, str]) -> dict[str, str]:
-    """What other parameters say about TLS.
+def _derive_tls_parameters(params: Mapping[str, str]) -> dict[str, str]:
+    """Return the TLS parameters that are implied by `channel_binding`, `sslrootcert=system` or `ssl`.
 
-    The driver has no channel binding. Verifying the server's certificate and name keeps out a man in the middle, too.
-    The system's authorities sign for anybody, so they prove nothing unless the name is verified.
+    The driver does not support channel binding, but verifying the server's certificate and host name also prevents a
+    man-in-the-middle attack. The system's CAs issue certificates to anybody, so they prove nothing unless the host name
+    is verified.
     """
-    verified = given.get("channel_binding") == "require" or given.get("sslrootcert") == "system"
-    if verified and given.get("sslmode") != "disable":
-        return {"sslmode": "verify-full", "sslrootcert": given.get("sslrootcert", "system")}
-    return {"sslmode": "require"} if "ssl" in given and "sslmode" not in given else {}
+    must_verify = params.get("channel_binding") == "require" or params.get("sslrootcert") == "system"
+    if must_verify and params.get("sslmode") != "disable":
+        return {"sslmode": "verify-full", "sslrootcert": params.get("sslrootcert", "system")}
+    if "ssl" in params and "sslmode" not in params:
+        return {"sslmode": "require"}
+    return {}
 
 
-def _server_settings(given: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """Those for a connection's start, and those for each transaction. Any unknown parameter is a server's setting."""
-    options = _PLUS_FOR_SPACE.sub(" ", given.get("options", ""))
+def _extract_server_settings(params: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the server settings to send when connecting, and those to set in each transaction.
+
+    Any unknown parameter of the address is treated as a server setting.
+    """
+    options = _PLUS_FOR_SPACE.sub(" ", params.get("options", ""))
     settings = {
         name.replace("-", "_").lower(): re.sub(r"\\(.)", r"\1", value)
         for name, value in _SETTING_IN_OPTIONS.findall(options)
     }
-    if "schema" in given:
-        settings["search_path"] = '"{}"'.format(given["schema"].replace('"', '""'))
-    settings |= {name.lower(): value for name, value in given.items() if name not in _KNOWN}
-    # Defaults of transactions would come too late within one.
+    if "schema" in params:
+        settings["search_path"] = '"{}"'.format(params["schema"].replace('"', '""'))
+    settings |= {name.lower(): value for name, value in params.items() if name not in _KNOWN}
+    # A `default_transaction_*` setting would come too late if it were set inside the transaction.
     at_start = {name: settings.pop(name) for name in list(settings) if name.startswith("default_transaction_")}
     if routing := _SETTING_IN_OPTIONS.sub("", options).strip():
-        at_start["options"] = routing  # for a service's proxy, as in endpoint=NAME
+        at_start["options"] = routing  # a managed service's proxy routes by options such as endpoint=NAME
     return at_start, {name: value for name, value in settings.items() if name not in _IGNORED}

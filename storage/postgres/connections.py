@@ -1,11 +1,12 @@
-"""Gives the storage its PostgreSQL transactions: named queries, a current schema, and translated errors.
+"""Provides the storage's PostgreSQL transactions, with named queries, schema migration and error translation.
 
 Invariants:
 
-- Every wait is bounded. An unreachable server is retried by the next call, never in the background.
+- Every wait has a timeout. An unreachable server is retried by the next call, never in the background.
 - No error message contains a secret.
-- The schema's version is checked before any other query. An older one is migrated if allowed; a newer one is refused.
-- All missing migrations run once, in one transaction, under a lock. A released migration is never edited.
+- The schema's version is checked before any other query. An older schema is migrated if that is allowed, and a newer
+  one is refused.
+- All pending migrations run once, in one transaction, under a lock. A released migration is never edited.
 
 Threads: one event loop.
 """
@@ -42,38 +43,42 @@ from garbagetruck.storage.postgres.settings import PostgresSettings
 
 MESSAGE_LENGTH_MAX = 500
 
-# By SQLSTATE, whole or its class: https://www.postgresql.org/docs/current/errcodes-appendix.html
+# Maps a SQLSTATE code, or its two-character class, to the storage error to raise.
+# See https://www.postgresql.org/docs/current/errcodes-appendix.html
 _BY_SQLSTATE: dict[str, type[StorageFailed]] = {
     "08": StorageUnreachable,  # connection exceptions
-    "25006": StorageUnreachable,  # read-only: not the primary (any more); the next connection looks for it
-    "25P03": StorageTimedOut,  # idle in a transaction
-    "28": StorageMisconfigured,  # log-in refused
+    "25006": StorageUnreachable,  # the server is read-only, so the next connection must find the primary
+    "25P03": StorageTimedOut,  # idle-in-transaction timeout
+    "28": StorageMisconfigured,  # login refused
     "3D": StorageMisconfigured,  # no such database
     "3F": StorageMisconfigured,  # no such schema
     "40": StorageTimedOut,  # rolled back because of a conflict
-    "42501": StorageMisconfigured,  # privileges
-    "42P01": StorageMisconfigured,  # tables that are not there
+    "42501": StorageMisconfigured,  # insufficient privilege
+    "42P01": StorageMisconfigured,  # no such table
     "53100": StorageFull,
-    "53": StorageUnreachable,  # memory, connections
-    "55P03": StorageTimedOut,  # a lock
-    "57014": StorageTimedOut,  # a statement
-    "57": StorageUnreachable,  # shutting down, starting up
-    "58030": StorageUnreachable,  # its disk
+    "53": StorageUnreachable,  # out of memory or connections
+    "55P03": StorageTimedOut,  # lock timeout
+    "57014": StorageTimedOut,  # statement timeout
+    "57": StorageUnreachable,  # the server is shutting down or starting up
+    "58030": StorageUnreachable,  # I/O error on the server's disk
 }
 
 
-def translated(error: BaseException, doing: str, secrets: tuple[str, ...]) -> StorageFailed | None:
-    """The storage error for `error`; None for a bug or a cancellation, which must propagate unchanged."""
-    kind = _kind_of(error)
+def translated(error: BaseException, action: str, secrets: tuple[str, ...]) -> StorageFailed | None:
+    """Convert a driver or network error to a storage error, with `secrets` removed from its message.
+
+    Returns None for a bug or a cancellation, which must propagate unchanged.
+    """
+    kind = _classify_error(error)
     if kind is None:
         return None
     message = str(error) or type(error).__name__
-    return kind(f"{doing} in PostgreSQL: {without_secrets(message, secrets)[:MESSAGE_LENGTH_MAX]}")
+    return kind(f"{action} in PostgreSQL: {without_secrets(message, secrets)[:MESSAGE_LENGTH_MAX]}")
 
 
-def _kind_of(error: BaseException) -> type[StorageFailed] | None:
+def _classify_error(error: BaseException) -> type[StorageFailed] | None:
     if isinstance(error, asyncpg.DataError):
-        return None  # an argument of ours that does not fit its column
+        return None  # this is our bug: a query argument does not fit its column
     if isinstance(error, asyncpg.PostgresError):
         state = str(error.sqlstate or "")
         return _BY_SQLSTATE.get(state) or _BY_SQLSTATE.get(state[:2]) or StorageFailed
@@ -94,7 +99,7 @@ _SQL = files("garbagetruck.storage") / "sql"
 
 @cache
 def queries() -> dict[str, str]:
-    """The statements in `storage/sql/queries` by name. Each follows a line `-- name: NAME`."""
+    """Load the SQL statements in `storage/sql/queries`, keyed by the `-- name: NAME` line that precedes each."""
     found: dict[str, str] = {}
     for file in sorted((_SQL / "queries").iterdir(), key=lambda each: each.name):
         _, *parts = _NAME.split(file.read_text(encoding="utf-8"))
@@ -106,7 +111,7 @@ def queries() -> dict[str, str]:
 
 @cache
 def migrations(folder: str = "migrations") -> tuple[tuple[int, str, str], ...]:
-    """Version, name and text of each, ascending from 1 without a gap."""
+    """Load the migrations in `folder` as (version, name, SQL). Their versions are consecutive, starting at 1."""
     found = sorted((file.name, file.read_text(encoding="utf-8")) for file in (_SQL / folder).iterdir())
     numbered = tuple((int(name.partition("_")[0]), name.removesuffix(".sql"), text) for name, text in found)
     assert [version for version, _, _ in numbered] == list(range(1, len(numbered) + 1))
@@ -116,16 +121,19 @@ def migrations(folder: str = "migrations") -> tuple[tuple[int, str, str], ...]:
 # -- Connections -------------------------------------------------------------------------------------------------------
 
 TRANSACTION_STATEMENTS_MAX = 10
-"""A transaction is given up after as long as this many statements may take."""
+"""The timeout of a whole transaction, as a multiple of the response timeout for one statement."""
 ISOLATION = "read_committed"
-"""Overrides the database's default: after waiting for a lock, a writer must see what was committed meanwhile."""
+"""The isolation level of all storage transactions, regardless of the database's default.
+
+After waiting for a lock, a writer must see what was committed during the wait.
+"""
 
 Record = tuple[object, ...]
 
 
 @dataclass
 class Session:
-    """One transaction on one connection, for one task, while it is lent."""
+    """Runs named queries in one open transaction. Only one task may use it, and only until the transaction ends."""
 
     connection: Any
 
@@ -134,32 +142,32 @@ class Session:
         return found
 
     async def row(self, name: str, *arguments: object) -> Any:
-        """The first row; None without one."""
+        """Run the named query, and return its first row, or None if there are no rows."""
         return await self.connection.fetchrow(queries()[name], *arguments)
 
     async def value(self, name: str, *arguments: object) -> Any:
-        """The first column of the first row; None without one."""
+        """Run the named query, and return the first column of its first row, or None if there are no rows."""
         return await self.connection.fetchval(queries()[name], *arguments)
 
     async def change(self, name: str, *arguments: object) -> int:
-        """How many rows were inserted, changed or deleted."""
+        """Run the named statement, and return the number of rows that it inserted, updated or deleted."""
         status: str = await self.connection.execute(queries()[name], *arguments)
         return int(status.rpartition(" ")[2])
 
     async def copy(self, table: str, columns: tuple[str, ...], records: list[Record] | AsyncIterable[Record]) -> None:
-        """Insert many rows, with COPY in its binary format."""
+        """Bulk-insert rows with a binary COPY."""
         await self.connection.copy_records_to_table(table, records=records, columns=columns)
 
     async def script(self, text: str) -> None:
-        """Statements that are not among the queries: those of a migration."""
+        """Run raw SQL instead of a named query. Migrations use this."""
         await self.connection.execute(text)
 
 
 class Connections:
-    """Lends transactions from a pool. A connection that closed while idle is replaced silently.
+    """Runs transactions on pooled connections. A connection that closed while idle is replaced silently.
 
-    `prepare` runs before the first transaction, after a failure, and on every new connection, because the server or its
-    schema may have changed by then.
+    The `prepare` callback runs before the first transaction, after a failure, and on every new connection, because the
+    server or its schema may have changed by then.
     """
 
     def __init__(self, settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]]) -> None:
@@ -181,40 +189,44 @@ class Connections:
                 "lock_timeout": str(settings.lock_timeout_ms),
                 "idle_in_transaction_session_timeout": str(settings.idle_in_transaction_timeout_ms),
             },
-            writable=False,  # copies may be listed and verified on a standby
+            writable=False,  # snapshots may be listed and verified on a standby
             harmless=(StorageRefused,),
         )
-        self._pool = Pool(pooled, self._prepare_new)
+        self._pool = Pool(pooled, self._prepare_new_connection)
 
     async def open(self) -> None:
-        """Connects to nothing yet."""
+        """Create the connection pool. No connection is made until the first transaction."""
         await self._pool.open()
 
-    async def _prepare_new(self, connection: Any) -> None:
-        if self._prepared:  # otherwise `transaction` is about to prepare
+    async def _prepare_new_connection(self, connection: Any) -> None:
+        if self._prepared:  # otherwise `transaction` is about to call `prepare` itself
             await self._prepare(Session(connection))
 
     async def close(self) -> None:
         await self._pool.close()
 
     @asynccontextmanager
-    async def transaction(self, doing: str) -> AsyncIterator[Session]:
-        """One transaction, committed when the block ends, rolled back by a refusal in it. Raises StorageFailed."""
+    async def transaction(self, action: str) -> AsyncIterator[Session]:
+        """Yield a transaction that commits when the block ends, and rolls back if the block raises.
+
+        Raises StorageFailed, whose message starts with `action`.
+        """
         if not self._prepared:
             async with self._preparing:
                 if not self._prepared:
-                    async with self._lent(doing) as session:
+                    async with self._borrow_transaction(action) as session:
                         await self._prepare(session)
                     self._prepared = True
         try:
-            async with self._lent(doing) as session:
+            async with self._borrow_transaction(action) as session:
                 yield session
         except StorageFailed:
             self._prepared = False
             raise
 
     @asynccontextmanager
-    async def _lent(self, doing: str) -> AsyncIterator[Session]:
+    async def _borrow_transaction(self, action: str) -> AsyncIterator[Session]:
+        """Yield a transaction with a timeout, and translate driver errors. Unlike `transaction`, skip `prepare`."""
         answer_s = self._settings.answer_timeout_ms / 1_000
         wait_s = self._settings.connect_timeout_ms / 1_000 + answer_s
         try:
@@ -224,14 +236,15 @@ class Connections:
             ):
                 yield Session(connection)
         except Exception as error:
-            failed = translated(error, doing, self._secrets)
+            failed = translated(error, action, self._secrets)
             if failed is None:
                 raise
             has_secret = without_secrets(str(error), self._secrets) != str(error)
-            raise failed from (None if has_secret else error)
+            cause = None if has_secret else error
+            raise failed from cause
 
     def _read_password(self) -> str:
-        """Read the password file. It is small and local, so this runs on the loop."""
+        """Read the password file. The file is small and local, so it is read on the event loop."""
         try:
             password = self._settings.read_password()
         except (OSError, ValueError) as error:
@@ -247,43 +260,44 @@ class Connections:
 KNOWN_VERSION = len(migrations())
 TABLES = ("clusters", "incarnations", "snapshots", "snapshot_chunks", "archive_spans", "archive_entries")
 LOCK_KEY_HIGH = 0x6774_7363
-"""The upper half of the advisory lock's key, so that other programs in the database have other ones."""
+"""The upper 32 bits of the advisory lock's key. They avoid collisions with other programs in the same database."""
 
 
 class Schema:
-    """The schema that the settings name."""
+    """Checks and migrates the database schema that holds the snapshots and the archive."""
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._settings = settings
 
     async def prepare(self, session: Session) -> None:
-        """Raises SchemaTooNew and SchemaTooOld."""
-        found = await self._version(session)
+        """Migrate the schema if it is outdated and the settings allow it. Raises SchemaTooNew and SchemaTooOld."""
+        found = await self._read_version(session)
         if found < KNOWN_VERSION and self._settings.migrate:
-            await session.value("schema_lock", LOCK_KEY_HIGH << 32 | zlib.crc32(self._settings.schema.encode()))
-            found = await self._version(session)  # another may have migrated while we waited
+            lock_key = LOCK_KEY_HIGH << 32 | zlib.crc32(self._settings.schema.encode())
+            await session.value("schema_lock", lock_key)
+            found = await self._read_version(session)  # another node may have migrated while we waited for the lock
             if found < KNOWN_VERSION:
                 await self._migrate(session, found)
                 return
-        _require_known(found)
+        _require_current_version(found)
 
     async def check(self, session: Session) -> None:
-        """Raises StorageMisconfigured unless a node could write its copies here. Changes nothing."""
+        """Raise StorageMisconfigured unless a node could write its backups to this schema. Changes nothing."""
         name = self._settings.schema
         if await session.value("server_is_read_only"):
             raise StorageMisconfigured("the server is a standby, or read-only for this role; name the primary")
         if lacking := await session.value("schema_privileges_lacking", name, TABLES):
             problem = f"the role lacks {lacking} in schema {name}"
             raise StorageMisconfigured(f"{problem}; grant it (docs/operations/storage.md)")
-        found = await self._version(session)
+        found = await self._read_version(session)
         if found >= KNOWN_VERSION or not self._settings.migrate:
-            _require_known(found)
+            _require_current_version(found)
         elif not await session.value("schema_may_create", name):
             remedy = "grant it CREATE, or let the owner run `garbagetruck snapshot migrate`"
             raise StorageMisconfigured(f"the role may not create the tables of schema {name}; {remedy}")
 
-    async def _version(self, session: Session) -> int:
-        """0 without a schema."""
+    async def _read_version(self, session: Session) -> int:
+        """Return the schema's current version, or 0 if its tables do not exist yet."""
         if not await session.value("table_exists", self._settings.schema, "schema_migrations"):
             return 0
         version: int = await session.value("schema_version")
@@ -292,7 +306,7 @@ class Schema:
     async def _migrate(self, session: Session, found: int) -> None:
         if found == 0:
             name = self._settings.schema
-            # A role that may not create schemas can be given an existing one.
+            # Create the schema only if it is missing, because the role may lack the privilege to create schemas.
             await session.script(
                 f"""
                 DO $$ BEGIN
@@ -312,7 +326,7 @@ class Schema:
             await session.change("schema_migrated", version, name)
 
 
-def _require_known(found: int) -> None:
+def _require_current_version(found: int) -> None:
     if found > KNOWN_VERSION:
         raise SchemaTooNew(found, KNOWN_VERSION)
     if found < KNOWN_VERSION:

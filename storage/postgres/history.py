@@ -1,12 +1,13 @@
-"""The history in PostgreSQL: a table of rows that people can query, and its extent and gaps beside it.
+"""Stores the cleanup history in PostgreSQL: one table that users can query, and two for its extent and gaps.
 
 Invariants:
 
-- Writers exclude each other by the lock of the cluster's extent, and check the fence after they have it. Rows, gaps and
+- Writers are serialized by a lock on the cluster's extent row, and check the fence after taking it. Rows, gaps and
   extent change in one transaction.
-- Snapshots and the archive share no lock with the history, and need none of its tables. The history never takes more
+- Snapshots and the archive share no lock with the history, and need none of its tables. The history never uses more
   than half of the connections.
-- One page of a search reads a bounded number of rows, and searches take turns, so that the writer gets its own.
+- One page of a search reads a limited number of rows. Searches run one at a time, so that they cannot starve the
+  writer.
 """
 
 import asyncio
@@ -39,13 +40,13 @@ from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
 SLICE_ROWS_MAX = 200_000
-"""One page of a search looks at this many rows, in the order of time."""
+"""The most rows that one page of a search scans in time order."""
 NAMED_ROWS_MAX = 10_000
-"""If fewer rows than this have the name or the prefix, a search reads only those."""
+"""A search uses the index on resource names if fewer rows than this match its name or prefix."""
 EXPIRE_ROWS_MAX = 5_000
-"""Rows that one transaction deletes: for that long, nothing can be appended."""
+"""The most rows that one transaction deletes. Appends are blocked while that transaction runs."""
 ROWS_PER_TURN = 100
-"""After encoding this many rows, an append lets the event loop serve others."""
+"""How many rows an append encodes before it yields to the event loop."""
 
 TABLES = ("history", "history_extents", "history_gaps")
 
@@ -71,13 +72,13 @@ _COLUMNS = (
 )
 _GAP_COLUMNS = ("cluster_id", "number", "from_at", "to_at", "reason")
 _AFTER_ALL_NAMES = "\U0010ffff" * 256
-"""No name sorts after this text, since a name has at most 1,024 bytes."""
+"""A suffix that gives the upper bound of a prefix search. No name sorts after it, as names have at most 1,024 bytes."""
 
 
 class PostgresHistory(HistoryStorage):
     def __init__(self, connections: Connections, settings: PostgresSettings, cluster_id: str) -> None:
         self._connections = connections
-        self._share = asyncio.Semaphore(max(1, settings.connections_max // 2))
+        self._connection_limit = asyncio.Semaphore(max(1, settings.connections_max // 2))
         self._schema = HistorySchema(settings)
         self._cluster_id = cluster_id
         self._searching = asyncio.Lock()
@@ -85,7 +86,7 @@ class PostgresHistory(HistoryStorage):
     @override
     async def extent(self) -> Extent | None:
         async with self._transaction("looking at the history") as session:
-            return await self._extent(session)
+            return await self._fetch_extent(session)
 
     @override
     async def append(
@@ -97,11 +98,11 @@ class PostgresHistory(HistoryStorage):
         gap: Gap | None = None,
     ) -> Extent:
         async with self._transaction("adding to the history") as session:
-            before, rows_written = await self._lock(session, incarnation)
+            before, rows_written = await self._lock_for_writing(session, incarnation)
             extent = history.appended(before, incarnation, seen, reached, rows, gap)
-            await self._store(session, before, extent, rows_written + len(rows))
+            await self._store_extent(session, before, extent, rows_written + len(rows))
             if rows:
-                await session.copy("history", _COLUMNS, self._records(rows, rows_written))
+                await session.copy("history", _COLUMNS, self._encode_rows(rows, rows_written))
         return extent
 
     @override
@@ -110,59 +111,74 @@ class PostgresHistory(HistoryStorage):
         rows_max = min(rows_max, PAGE_ROWS_MAX)
         if search.name and not search.name.startswith(search.name_prefix):
             return Page([], None)
-        names = (search.name,) * 2 if search.name else (search.name_prefix, search.name_prefix + _AFTER_ALL_NAMES)
+        if search.name:
+            name_range = search.name, search.name
+        else:
+            name_range = search.name_prefix, search.name_prefix + _AFTER_ALL_NAMES
         at_ms, number = min(after or (TIME_MS_MAX, INTEGER_MAX), (search.until_ms, INTEGER_MAX))
         below = moment(history.storable_ms(at_ms)), min(max(number, 0), INTEGER_MAX)
         next_slice = self._cluster_id, *below, moment(search.since_ms), SLICE_ROWS_MAX
-        filters = *names, search.namespace, list(search.outcomes), search.plain_target
+        filters = *name_range, search.namespace, list(search.outcomes), search.plain_target
         granted = list(search.granted_namespaces), list(search.granted_names)
         causes = list(search.causes), list(search.except_causes)
         async with self._searching, self._transaction("searching the history") as session:
             await session.rows("history_by_indexes")
-            named = await session.value("history_count_named", *names, NAMED_ROWS_MAX) if names[0] else NAMED_ROWS_MAX
-            by_name = named < NAMED_ROWS_MAX
+            by_name = False
+            if search.name or search.name_prefix:
+                named_count = await session.value("history_count_named", *name_range, NAMED_ROWS_MAX)
+                by_name = named_count < NAMED_ROWS_MAX
             rows = await session.rows("history_search", *next_slice, by_name, *filters, rows_max, *granted, *causes)
             if len(rows) == rows_max:
                 last = rows[-1]
+            elif by_name:
+                last = None
             else:
-                last = None if by_name else await session.row("history_slice_end", *next_slice)
-        next_after = None if last is None else _cursor(last)
-        # Rows that arrived between the two statements make the slice end sooner. The next page has the rest.
-        return Page([(_cursor(row), _row(row)) for row in rows if _cursor(row) >= (next_after or (0, 0))], next_after)
+                last = await session.row("history_slice_end", *next_slice)
+        next_after = None if last is None else _cursor_from_record(last)
+        # Rows inserted between the two queries make the slice end sooner. Leave the rows beyond it to the next page.
+        page_end = next_after or (0, 0)
+        return Page(
+            [(_cursor_from_record(row), _row_from_record(row)) for row in rows if _cursor_from_record(row) >= page_end],
+            next_after,
+        )
 
     @override
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
         async with self._transaction("expiring the history") as session:
-            before, rows_written = await self._lock(session, incarnation)
+            before, rows_written = await self._lock_for_writing(session, incarnation)
             if before is None:
                 return False
             extent = history.expired(before, before_ms)
-            await self._store(session, before, extent, rows_written)
+            await self._store_extent(session, before, extent, rows_written)
             await session.rows("history_by_indexes")
             below = moment(history.storable_ms(min(before_ms, extent.begins_at_ms)))
-            return await session.change("history_expire", self._cluster_id, below, EXPIRE_ROWS_MAX) == EXPIRE_ROWS_MAX
+            deleted_count = await session.change("history_expire", self._cluster_id, below, EXPIRE_ROWS_MAX)
+            return deleted_count == EXPIRE_ROWS_MAX
 
     @asynccontextmanager
-    async def _transaction(self, doing: str) -> AsyncIterator[Session]:
-        """A transaction in which the history's tables are up to date. Raises StorageFailed."""
-        async with self._share, self._connections.transaction(doing) as session:
+    async def _transaction(self, action: str) -> AsyncIterator[Session]:
+        """Yield a transaction in which the history's tables are up to date. Raises StorageFailed."""
+        async with self._connection_limit, self._connections.transaction(action) as session:
             try:
                 await self._schema.prepare(session)
             except StorageMisconfigured as error:
-                unfit = error  # raised in the transaction, it would close a connection that the archive uses, too
+                # Raising inside the transaction would close a connection that the archive also uses.
+                schema_error = error
             else:
                 yield session
                 return
-        raise unfit
+        raise schema_error
 
-    async def _lock(self, session: Session, incarnation: Incarnation) -> tuple[Extent | None, int]:
-        """Exclude other writers, and return the extent and the number of the last row. Raises Fenced."""
+    async def _lock_for_writing(self, session: Session, incarnation: Incarnation) -> tuple[Extent | None, int]:
+        """Lock out other writers, and return the extent and the number of rows written so far. Raises Fenced."""
         rows_written = await session.value("history_lock", self._cluster_id)
         fence = await session.row("incarnation_fence", self._cluster_id, incarnation.number)
         rules.require_incarnation(incarnation, fence["reserved_id"], fence["highest"])
-        return (None, 0) if rows_written is None else (await self._extent(session), rows_written)
+        if rows_written is None:
+            return None, 0
+        return await self._fetch_extent(session), rows_written
 
-    async def _extent(self, session: Session) -> Extent | None:
+    async def _fetch_extent(self, session: Session) -> Extent | None:
         rows = await session.rows("history_extent", self._cluster_id)
         if not rows:
             return None
@@ -177,8 +193,11 @@ class PostgresHistory(HistoryStorage):
             ),
         )
 
-    async def _store(self, session: Session, before: Extent | None, extent: Extent, rows_written: int) -> None:
-        """Raises HistoryMoved if another first append came first: before it, there is no row to lock."""
+    async def _store_extent(self, session: Session, before: Extent | None, extent: Extent, rows_written: int) -> None:
+        """Store the new extent and its gaps.
+
+        Raises HistoryMoved if another writer wins the race for the very first append, when there is no row to lock yet.
+        """
         cluster_id = self._cluster_id
         position = extent.position
         values = moment(extent.begins_at_ms), moment(position.at_ms), position.incarnation, position.index, rows_written
@@ -193,11 +212,11 @@ class PostgresHistory(HistoryStorage):
             ]
             await session.copy("history_gaps", _GAP_COLUMNS, gaps)
 
-    async def _records(self, rows: Sequence[HistoryRow], rows_written: int) -> AsyncIterator[Record]:
+    async def _encode_rows(self, rows: Sequence[HistoryRow], rows_written: int) -> AsyncIterator[Record]:
         for number, row in enumerate(map(history.storable_row, rows), start=rows_written + 1):
             if number % ROWS_PER_TURN == 0:
                 await asyncio.sleep(0)
-            plain = history.plain(row.target)
+            normalized_target = history.plain(row.target)
             yield (
                 self._cluster_id,
                 number,
@@ -213,18 +232,18 @@ class PostgresHistory(HistoryStorage):
                 msgspec.json.encode(dict(row.labels)).decode(),
                 row.actor,
                 moment(row.trash_until_ms) if row.trash_until_ms else None,
-                None if plain == row.target else plain,
+                None if normalized_target == row.target else normalized_target,
                 row.cause,
                 row.reason,
                 row.removed_bytes,
             )
 
 
-def _cursor(row: Any) -> Cursor:
+def _cursor_from_record(row: Any) -> Cursor:
     return milliseconds(row["ended_at"]), row["number"]
 
 
-def _row(row: Any) -> HistoryRow:
+def _row_from_record(row: Any) -> HistoryRow:
     return HistoryRow(
         at_ms=milliseconds(row["ended_at"]),
         namespace=row["namespace"],
@@ -248,37 +267,42 @@ def _row(row: Any) -> HistoryRow:
 
 MIGRATIONS = migrations("history_migrations")
 IGNORABLE = (2,)
-"""The migrations after which older nodes can still read and write the tables."""
+"""The versions of the backward-compatible migrations, after which older nodes can still use the tables."""
 ENCODINGS = ("UTF8", "SQL_ASCII")
-"""A database with another encoding cannot hold every name."""
+"""The supported database encodings. Other encodings cannot store every resource name."""
 
 
 class HistorySchema:
-    """The history's tables. They lie in the storage's schema, but have their own count of versions."""
+    """Checks and migrates the history's tables, which are in the storage's schema but are versioned separately."""
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._settings = settings
 
     async def prepare(self, session: Session) -> None:
-        """Migrate the tables, if the settings allow it. The schema exists. Raises StorageMisconfigured."""
-        if await self._lacking(session):
-            await session.value(
-                "schema_lock", LOCK_KEY_HIGH << 32 | zlib.crc32(f"{self._settings.schema}.history".encode())
-            )
-            for version, name, text in await self._lacking(session):  # another may have migrated while we waited
+        """Run any pending migrations. Raise StorageMisconfigured if they are not allowed. The schema must exist."""
+        if await self._find_pending_migrations(session):
+            lock_key = LOCK_KEY_HIGH << 32 | zlib.crc32(f"{self._settings.schema}.history".encode())
+            await session.value("schema_lock", lock_key)
+            # Check again, because another node may have migrated while we waited for the lock.
+            for version, name, text in await self._find_pending_migrations(session):
                 await session.script(text)
-                await session.change("history_migrated", -version if version in IGNORABLE else version, name)
+                # A negative version keeps older nodes from refusing the tables.
+                recorded_version = -version if version in IGNORABLE else version
+                await session.change("history_migrated", recorded_version, name)
 
     async def check(self, session: Session) -> None:
-        """Raises StorageMisconfigured unless a node could write the history here. Changes nothing."""
+        """Raise StorageMisconfigured unless a node could write the history to this schema. Changes nothing."""
         name = self._settings.schema
         if lacking := await session.value("schema_privileges_lacking", name, TABLES):
             problem = f"the role lacks {lacking} on the history's tables in schema {name}"
             raise StorageMisconfigured(f"{problem}; grant it (docs/operations/storage.md)")
-        await self._lacking(session)
+        await self._find_pending_migrations(session)
 
-    async def _lacking(self, session: Session) -> Sequence[tuple[int, str, str]]:
-        """The migrations that have to run. Raises StorageMisconfigured if they may not, or the tables are unfit."""
+    async def _find_pending_migrations(self, session: Session) -> Sequence[tuple[int, str, str]]:
+        """Return the migrations that have not run yet.
+
+        Raises StorageMisconfigured if they may not be run, the tables are too new, or the encoding is unsupported.
+        """
         name = self._settings.schema
         found = 0
         required = 0
@@ -288,9 +312,11 @@ class HistorySchema:
             found, required = await session.row("history_version")
         if required > len(MIGRATIONS):
             raise SchemaTooNew(required, len(MIGRATIONS))
-        right, verb = ("history_may_alter", "alter") if found else ("schema_may_create", "create")
-        if found < len(MIGRATIONS) and not (self._settings.migrate and await session.value(right, name)):
+        privilege_query = "history_may_alter" if found else "schema_may_create"
+        if found < len(MIGRATIONS) and not (self._settings.migrate and await session.value(privilege_query, name)):
+            verb = "alter" if found else "create"
             why = f"the role may not {verb} them" if self._settings.migrate else "storage.migrate is off"
-            problem = f"the history's tables in schema {name} are {'outdated' if found else 'missing'}, and {why}"
+            state = "outdated" if found else "missing"
+            problem = f"the history's tables in schema {name} are {state}, and {why}"
             raise StorageMisconfigured(f"{problem}; let the schema's owner run `garbagetruck snapshot migrate`")
         return MIGRATIONS[found:]

@@ -1,18 +1,20 @@
-"""Connections to a PostgreSQL database, for the storage and the `sql` handler alike.
+"""A pool of PostgreSQL connections, used by both the storage and the `sql` handler.
 
-Duty: choose a host, secure and check a connection to it, and lend that for one transaction at a time.
+The pool chooses a host, sets up TLS, validates the server, and hands out a connection for one transaction at a time. A
+*pooler* is an external proxy such as PgBouncer.
 
 Invariants:
 
-- Behind a pooler nothing rests on a session: each transaction sets its own settings, and no prepared statement has a
-  name. So a pooler may drop start parameters, and may give each transaction another server connection.
-- Where a primary is wanted, each transaction checks that it runs on one. A pooler may lead elsewhere at any time.
-- No wait for the server is without a bound.
-- A commit that returns is durable, whatever `synchronous_commit` says. `remote_apply`, which promises more, stays.
-- A connection whose state is unknown is closed, not used again. The server rolls back what was not committed.
+- Behind a pooler, nothing depends on session state: each transaction applies its settings again, and prepared
+  statements are unnamed. So a pooler may drop startup parameters, and may give each transaction another connection.
+- If a primary is required, each transaction checks that it runs on one, because a pooler may switch servers at any
+  time.
+- Every wait for the server has a timeout.
+- A commit that returns is durable, regardless of `synchronous_commit`. The stronger `remote_apply` is left in place.
+- A connection whose state is unknown is closed instead of reused. The server rolls back what was not committed.
 
-Must not know: what the database is used for. Errors are the driver's and the system's; each user translates them.
-Threads: one event loop.
+This module must not depend on what the database is used for. It raises driver and OS errors, which callers translate.
+All calls must come from one event loop.
 """
 
 import asyncio
@@ -33,17 +35,19 @@ from garbagetruck.base.reading import pem_path
 from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 
 CLOSE_TIMEOUT_S = 2.0
-STATEMENTS_KEPT_MAX = 100
-"""Of a connection without a pooler. A statement that is not kept takes one more round trip."""
+STATEMENT_CACHE_SIZE = 100
+"""The size of the prepared-statement cache of a direct connection. A cache miss costs one more round trip."""
 PROBES: Mapping[str, str] = MappingProxyType(
     {"tcp_keepalives_idle": "5", "tcp_keepalives_interval": "5", "tcp_keepalives_count": "3"}
 )
-"""After 20 seconds without an answer the server knows that we are gone. Its other timeouts do not hold while it waits
-for more of a COPY: a machine that lost its power then would keep its locks for the kernel's two hours.
+"""TCP keepalive settings that let the server detect a dead client after 20 seconds.
+
+The server's other timeouts do not apply while it waits for more COPY data. Without these settings, a client machine
+that lost power during a COPY would keep its locks for the kernel's default of two hours.
 """
 DATABASE_ID = """SELECT pg_catalog.concat(system_identifier, '/', oid)
     FROM pg_catalog.pg_control_system(), pg_catalog.pg_database WHERE datname = pg_catalog.current_database()"""
-"""Selects what tells a database from others. A standby, and any other copy of the server's files, has the same."""
+"""A query for an id that identifies the database. Standbys and other physical copies return the same id."""
 
 _PRIMARIES = ("read-write", "primary")
 _FAILURES = (OSError, EOFError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
@@ -57,37 +61,45 @@ _INSPECT = """SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting(
     pg_catalog.pg_backend_pid(), pg_catalog.current_setting('default_transaction_isolation') = 'serializable'"""
 _DURABLE = """SELECT pg_catalog.set_config('synchronous_commit', 'on', true)
     WHERE pg_catalog.current_setting('synchronous_commit') <> 'remote_apply'"""
-_IN_HOME = {"sslrootcert": "root.crt", "sslcrl": "root.crl", "sslcert": "postgresql.crt", "sslkey": "postgresql.key"}
+_DEFAULT_TLS_FILES = {
+    "sslrootcert": "root.crt",
+    "sslcrl": "root.crl",
+    "sslcert": "postgresql.crt",
+    "sslkey": "postgresql.key",
+}
 
 
 class WrongServerError(ConnectionError):
-    """The server is not the one that is wanted. No statement of the caller has run."""
+    """The server has the wrong role, such as standby, or the wrong database.
+
+    None of the caller's statements has run.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolSettings:
-    """What the user of a pool decides."""
+    """The configuration of a `Pool`."""
 
     address: Address
     read_password: Callable[[], str | None] | None
-    """Called for each new connection; None for the password in the address."""
+    """A callback that returns the password for each new connection. If None, the address's password is used."""
     application_name: str
     connections_max: int
     connect_timeout_s: float
-    """For all hosts together."""
+    """The total timeout for connecting, which is shared among all hosts."""
     answer_timeout_s: float
     in_transaction: Mapping[str, str]
-    """Settings of the server that hold in every transaction, whatever the address says."""
+    """Server settings to apply in every transaction. They override the settings in the address."""
     writable: bool
-    """Whether only a server that takes writes will do, whatever the address says."""
+    """Whether the server must accept writes, regardless of the address's `target_session_attrs`."""
     harmless: tuple[type[BaseException], ...]
-    """Errors after which the transaction is rolled back and the connection is used again."""
+    """The exception types after which the transaction is rolled back and the connection is reused instead of closed."""
     resets_sessions: bool = False
-    """Whether statements may leave something in their session, which must then be undone."""
+    """Whether to reset the session after each transaction, because the statements may change session state."""
 
 
 class Pool:
-    """A bounded pool. `on_connect` is called with each new connection, within a transaction."""
+    """A connection pool of limited size. `on_connect` is called with each new connection, inside a transaction."""
 
     def __init__(self, settings: PoolSettings, on_connect: Callable[[Any], Awaitable[None]] | None = None) -> None:
         self._settings = settings
@@ -95,24 +107,25 @@ class Pool:
         self._address = settings.address
         self._pool: Any = None
         self._hosts = list(settings.address.hosts)
-        """In the order in which they are tried: one that failed goes to the end, so a silent one costs time once."""
-        wanted = settings.address.target_session_attrs or ("read-write" if len(self._hosts) > 1 else "any")
-        self._wanted = "read-write" if settings.writable else wanted
-        """What a server has to be, in the words of `target_session_attrs`."""
+        """The hosts in the order to try. A host that fails moves to the end, so that its timeout is paid only once."""
+        default_role = "read-write" if len(self._hosts) > 1 else "any"
+        wanted = settings.address.target_session_attrs or default_role
+        self._required_role = "read-write" if settings.writable else wanted
+        """The role that the server must have, as a value of `target_session_attrs`."""
         self._has_pooler = False
-        """Whether any connection was found to go through a pooler. From then on all are taken to."""
+        """Whether any connection has gone through a pooler such as PgBouncer. If so, all later ones are assumed to."""
         self._is_serializable = False
-        """Whether the newest connection found that to be the default isolation."""
+        """Whether the server's default isolation level was serializable when the newest connection was made."""
 
     async def open(self) -> None:
-        """Connects to nothing yet: a database that is away keeps no node from starting."""
+        """Create the pool without connecting, so that an unreachable database does not keep a node from starting."""
         assert self._pool is None
         self._pool = await asyncpg.create_pool(
             min_size=0,
             max_size=self._settings.connections_max,
             connect=self._connect,
-            init=self._introduce,
-            reset=self._reset,
+            init=self._run_on_connect,
+            reset=self._reset_session,
         )
 
     async def close(self) -> None:
@@ -130,18 +143,21 @@ class Pool:
     async def transaction(
         self, isolation: str, *, readonly: bool = False, wait_s: float | None = None, database_id: str = ""
     ) -> AsyncIterator[Any]:
-        """The driver's connection in a transaction, which is committed when the block ends.
+        """Yield a driver connection inside a transaction, which is committed when the block ends.
 
-        `isolation` is `read_committed` or `repeatable_read`. The latter is raised to serializable where that is the
-        default, since it protects applications only if every writer uses it. `wait_s` bounds the wait for a connection.
-        Raises `WrongServerError`, also if `database_id` is given and `DATABASE_ID` selects another.
+        `isolation` is `read_committed` or `repeatable_read`. The latter is upgraded to serializable if that is the
+        server's default, since serializable isolation protects applications only if every writer uses it. `wait_s` is
+        the timeout for getting a connection.
+
+        Raises `WrongServerError` if the server does not have the required role, or if `database_id` is given and
+        differs from the result of `DATABASE_ID`.
         """
         pool = self._pool
         assert pool is not None, "it is open"
         connection = await pool.acquire(timeout=wait_s)
         ended = False
         try:
-            await self._begin_checked(connection, isolation, database_id, readonly=readonly)
+            await self._begin_and_check_server(connection, isolation, database_id, readonly=readonly)
             yield connection
             await connection.execute("COMMIT")
             ended = True
@@ -158,50 +174,63 @@ class Pool:
             except _FAILURES:
                 _terminate(connection)
 
-    async def _begin_checked(self, connection: Any, isolation: str, database_id: str, *, readonly: bool) -> None:
-        """The driver returns no rows of a script, so a condition that does not hold divides by zero."""
-        conditions = {"a primary": "NOT pg_catalog.pg_is_in_recovery()"} if self._wanted in _PRIMARIES else {}
+    async def _begin_and_check_server(
+        self, connection: Any, isolation: str, database_id: str, *, readonly: bool
+    ) -> None:
+        """Begin a transaction, and raise `WrongServerError` if the server has the wrong role or database.
+
+        The driver returns no rows from a multi-statement script, so the check signals failure by dividing by zero.
+        """
+        conditions = {}
+        if self._required_role in _PRIMARIES:
+            conditions["a primary"] = "NOT pg_catalog.pg_is_in_recovery()"
         if database_id:
-            conditions[f"that of the database {database_id}"] = f"({DATABASE_ID}) = {_literal(database_id)}"
-        check = f"SELECT 1 / ({' AND '.join(conditions.values())})::integer" if conditions else ""
+            conditions[f"that of the database {database_id}"] = f"({DATABASE_ID}) = {_quote_literal(database_id)}"
+        check = ""
+        if conditions:
+            check = f"SELECT 1 / ({' AND '.join(conditions.values())})::integer"
         try:
-            await self._begin(connection, isolation, readonly=readonly, then=check)
+            await self._begin_transaction(connection, isolation, readonly=readonly, then=check)
         except (asyncpg.DivisionByZeroError, asyncpg.FeatureNotSupportedError):  # a standby refuses `serializable`
             if not conditions:
                 raise
             problem = f"the server is no longer {', or no longer '.join(conditions)}"
             raise WrongServerError(f"{problem}; see where the address or its pooler leads") from None
 
-    async def _begin(
+    async def _begin_transaction(
         self, connection: Any, isolation: str = "read_committed", *, readonly: bool = False, then: str = ""
     ) -> None:
-        """In one round trip."""
+        """Begin a transaction, apply its settings and run the SQL in `then`, all in one round trip."""
         if isolation == "repeatable_read" and self._is_serializable:
             isolation = "serializable"
-        mode = isolation.replace("_", " ") + (" READ ONLY" if readonly else "")
+        mode = isolation.replace("_", " ")
+        if readonly:
+            mode += " READ ONLY"
         settings = {**self._address.settings, **self._settings.in_transaction}
-        await connection.execute(f"BEGIN ISOLATION LEVEL {mode}; {_setting(settings, local=True)}; {_DURABLE}; {then}")
+        await connection.execute(
+            f"BEGIN ISOLATION LEVEL {mode}; {_build_set_config_sql(settings, local=True)}; {_DURABLE}; {then}"
+        )
 
-    async def _introduce(self, connection: Any) -> None:
+    async def _run_on_connect(self, connection: Any) -> None:
         if self._on_connect is not None:
-            await self._begin(connection)
+            await self._begin_transaction(connection)
             await self._on_connect(connection)
             await connection.execute("COMMIT")
 
-    async def _reset(self, connection: Any) -> None:
-        # Behind a pooler the session may be another client's by now.
+    async def _reset_session(self, connection: Any) -> None:
+        # Behind a pooler, the server session may already belong to another client, so it must not be reset.
         if self._settings.resets_sessions and not self._has_pooler:
-            await connection.execute(f"{connection.get_reset_query()} {_setting(PROBES, local=False)}")
+            await connection.execute(f"{connection.get_reset_query()} {_build_set_config_sql(PROBES, local=False)}")
 
     # --- connecting ---------------------------------------------------------------------------------------------------
 
     async def _connect(self, *_: object, **__: object) -> Any:
-        """A connection to the first host that fits. Each has an equal share of the time that is left."""
+        """Connect to the first suitable host. Each host gets an equal share of the remaining connect timeout."""
         if self._address.problem:
             raise asyncpg.ClientConfigurationError(self._address.problem)
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + self._settings.connect_timeout_s
-        candidates = self._candidates()
+        candidates = self._list_candidate_hosts()
         failures: dict[Host, Exception] = {}
         for at, (host, wanted) in enumerate(candidates):
             share_s = max(0.0, deadline_s - now_s()) / (len(candidates) - at)
@@ -209,7 +238,7 @@ class Pool:
             connection = None
             try:
                 async with asyncio.timeout(share_s):
-                    connection = await self._connect_to(host, wanted)
+                    connection = await self._connect_to_host(host, wanted)
             except TimeoutError:
                 failures[host] = TimeoutError(f"no connection within {share_s:.1f} s")
             except _FAILURES as error:
@@ -217,39 +246,42 @@ class Pool:
             else:
                 return connection
             finally:
-                if connection is None:  # also when cancelled: the caller may have less time than one host's share
+                # Cancellation also counts as a failure, since the caller's timeout may be shorter than `share_s`.
+                if connection is None:
                     self._hosts.remove(host)
                     self._hosts.append(host)
-        raise _one_error(failures)
+        raise _combine_errors(failures)
 
-    def _candidates(self) -> list[tuple[Host, str]]:
-        """Each host with what it has to be."""
-        rounds = ("standby", "any") if self._wanted == "prefer-standby" else (self._wanted,)
+    def _list_candidate_hosts(self) -> list[tuple[Host, str]]:
+        """Return the (host, required role) pairs to try, in order."""
+        rounds = ("standby", "any") if self._required_role == "prefer-standby" else (self._required_role,)
         return [(host, each) for each in rounds for host in self._hosts]
 
-    async def _connect_to(self, host: Host, wanted: str) -> Any:
+    async def _connect_to_host(self, host: Host, wanted: str) -> Any:
+        """Connect to one host. If a pooler is detected, reconnect with the statement cache disabled."""
         if not self._has_pooler:
-            connection, is_direct = await self._checked(await self._log_in(host, STATEMENTS_KEPT_MAX), wanted)
+            connection, is_direct = await self._validate_server(await self._log_in(host, STATEMENT_CACHE_SIZE), wanted)
             if is_direct:
                 return connection
-            connection.terminate()  # it would name its statements
+            connection.terminate()  # this connection would use named prepared statements, which a pooler breaks
             self._has_pooler = True
-        connection, _ = await self._checked(await self._log_in(host, 0), wanted)
+        connection, _ = await self._validate_server(await self._log_in(host, 0), wanted)
         return connection
 
-    async def _log_in(self, host: Host, statements_kept: int) -> Any:
-        first, *fallback = _transports(self._address, host)
+    async def _log_in(self, host: Host, cache_size: int) -> Any:
+        """Log in to one host. If `sslmode` permits both TLS and plain connections, fall back from one to the other."""
+        first, *fallback = _list_tls_options(self._address, host)
         try:
-            return await self._log_in_by(host, first, statements_kept)
+            return await self._log_in_with_tls_option(host, first, cache_size)
         except _FAILURES as error:
             if not fallback or isinstance(error, asyncpg.InvalidPasswordError | asyncpg.InvalidCatalogNameError):
                 raise
-        return await self._log_in_by(host, fallback[0], statements_kept)
+        return await self._log_in_with_tls_option(host, fallback[0], cache_size)
 
-    async def _log_in_by(self, host: Host, tls: ssl.SSLContext | bool | None, statements_kept: int) -> Any:
+    async def _log_in_with_tls_option(self, host: Host, tls: ssl.SSLContext | bool | None, cache_size: int) -> Any:
         address = self._address
         settings = self._settings
-        named = "read-write" if settings.writable else address.target_session_attrs
+        required_role = "read-write" if settings.writable else address.target_session_attrs
         try:
             return await asyncpg.connect(
                 f"postgresql://?{urlencode(address.for_driver)}",
@@ -259,39 +291,51 @@ class Pool:
                 password=settings.read_password or address.password or None,
                 database=address.database,
                 ssl=tls,
-                # Hosts that the address does not name are the driver's to find and to choose from.
-                target_session_attrs="any" if host.name else named,
+                # If the address names no host, the driver finds the hosts itself and must pick one by role.
+                target_session_attrs="any" if host.name else required_role,
                 timeout=settings.connect_timeout_s,
                 command_timeout=settings.answer_timeout_s,
-                statement_cache_size=statements_kept,
+                statement_cache_size=cache_size,
                 server_settings={**address.at_start, "application_name": settings.application_name},
             )
         except UnicodeError:
             raise asyncpg.ClientConfigurationError("the address has a host that is no valid name; correct it") from None
 
-    async def _checked(self, connection: Any, wanted: str) -> tuple[Any, bool]:
-        """The connection, and whether no pooler is in between. It is closed unless its server is what is wanted."""
+    async def _validate_server(self, connection: Any, wanted: str) -> tuple[Any, bool]:
+        """Check the server's role, and return (connection, True if it is direct rather than through a pooler).
+
+        If the server does not have the role `wanted`, close the connection and raise `WrongServerError`.
+        """
         try:
-            # The server is asked: what a pooler reports at the log-in may date from before a failover.
-            standby, readonly, pid, is_serializable = await self._inspect(connection)
+            # Query the server, because the status that a pooler reports at login may predate a failover.
+            standby, readonly, pid, is_serializable = await self._query_server_status(connection)
             fits = {"read-write": not readonly, "read-only": readonly, "primary": not standby, "standby": standby}
             if fits.get(wanted, True):
                 self._is_serializable = is_serializable
-                # A pooler reports a made-up process id at the log-in, so that it receives the requests to cancel.
+                # A pooler reports a fake process id at login, so that cancel requests are sent to the pooler.
                 is_direct = pid == connection.get_server_pid()
-                await connection.execute(f"ROLLBACK; {_setting(PROBES, local=False) if is_direct else ''}")
+                set_keepalives = _build_set_config_sql(PROBES, local=False) if is_direct else ""
+                await connection.execute(f"ROLLBACK; {set_keepalives}")
                 return connection, is_direct
         except BaseException:
             connection.terminate()
             raise
         connection.terminate()
-        found = "a standby" if standby else "read-only" if readonly else "a primary"
+        if standby:
+            found = "a standby"
+        elif readonly:
+            found = "read-only"
+        else:
+            found = "a primary"
         raise WrongServerError(f"the server is {found}; name a {wanted} one in the address")
 
-    async def _inspect(self, connection: Any) -> Any:
-        """Begins a transaction as all later ones are begun, and leaves it open."""
+    async def _query_server_status(self, connection: Any) -> Any:
+        """Return the server's (is standby, is read-only, process id, is serializable by default).
+
+        The query runs in a normal transaction, which also tests the address's settings. The transaction is left open.
+        """
         try:
-            await self._begin(connection)
+            await self._begin_transaction(connection)
             unnamed = await connection.prepare(_INSPECT, name="")
             return await unnamed.fetchrow()
         except (asyncpg.UndefinedObjectError, asyncpg.DataError) as error:
@@ -301,53 +345,67 @@ class Pool:
             raise ConnectionError(f"no transaction can be begun: {error}; {remedy}") from None
 
 
-def _one_error(failures: Mapping[Host, Exception]) -> Exception:
+def _combine_errors(failures: Mapping[Host, Exception]) -> Exception:
+    """Combine the connection errors of all hosts into one exception."""
     if len(failures) == 1:
         return next(iter(failures.values()))
-    each = (f"{host.name}{f':{host.port}' if host.port else ''} ({error})" for host, error in failures.items())
+    descriptions = []
+    for host, error in failures.items():
+        port = f":{host.port}" if host.port else ""
+        descriptions.append(f"{host.name}{port} ({error})")
     misconfigured = any(isinstance(error, _MISCONFIGURED) for error in failures.values())
     kind: type[Exception] = asyncpg.ClientConfigurationError if misconfigured else ConnectionError
-    return kind(f"no host can be used: {', '.join(each)}")
+    return kind(f"no host can be used: {', '.join(descriptions)}")
 
 
-def _setting(settings: Mapping[str, str], *, local: bool) -> str:
-    """A statement that sets them, for the transaction or for the session."""
-    calls = (f"pg_catalog.set_config({_literal(name)}, {_literal(value)}, {local})" for name, value in settings.items())
+def _build_set_config_sql(settings: Mapping[str, str], *, local: bool) -> str:
+    """Return a statement that applies `settings` to the current transaction if `local`, and otherwise to the
+    session.
+    """
+    calls = (
+        f"pg_catalog.set_config({_quote_literal(name)}, {_quote_literal(value)}, {local})"
+        for name, value in settings.items()
+    )
     return f"SELECT {', '.join(calls)}"
 
 
-def _literal(text: str) -> str:
-    """In the form that does not depend on `standard_conforming_strings`."""
+def _quote_literal(text: str) -> str:
+    """Quote `text` as a SQL string literal that works regardless of `standard_conforming_strings`."""
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
 def _terminate(connection: Any) -> None:
-    with suppress(asyncpg.InterfaceError):  # the pool noticed before us that it is closed
+    with suppress(asyncpg.InterfaceError):  # the pool may have already released the closed connection
         connection.terminate()
 
 
 # --- TLS --------------------------------------------------------------------------------------------------------------
-# The driver's own knows no sslrootcert=system, and fails where the home folder cannot be read.
+# TLS is set up here because the driver does not support sslrootcert=system, and fails if the home folder is unreadable.
 
 
-def _transports(address: Address, host: Host) -> list[ssl.SSLContext | bool | None]:
-    """The ways to try, in order: by this TLS, without TLS (False), or as the driver finds in a service file (None)."""
+def _list_tls_options(address: Address, host: Host) -> list[ssl.SSLContext | bool | None]:
+    """Return the values to try for the driver's `ssl` argument, in order.
+
+    A context means TLS, False means no TLS, and None lets the driver read the TLS settings from a service file.
+    """
     if "service" in address.for_driver:
         return [None]
-    given = {name: os.environ[each] for name, each in TLS_VARIABLES.items() if os.environ.get(each)}
-    given |= address.for_driver
-    mode = given.get("sslmode", "prefer").replace("_", "-")
+    params = {name: os.environ[each] for name, each in TLS_VARIABLES.items() if os.environ.get(each)}
+    params |= address.for_driver
+    mode = params.get("sslmode", "prefer").replace("_", "-")
     if mode == "disable" or (host.name or "").startswith("/"):
         return [False]
-    given = _files_in_home() | given
+    params = _find_default_tls_files() | params
     if mode in ("allow", "prefer"):
-        given.pop("sslrootcert", None)
-    elif mode != "require" and "sslrootcert" not in given:
+        params.pop("sslrootcert", None)
+    elif mode != "require" and "sslrootcert" not in params:
         raise asyncpg.ClientConfigurationError(f"sslmode={mode} needs sslrootcert=FILE or sslrootcert=system")
-    files = [f"{name}={given[name]}" for name in _IN_HOME if given.get(name, "system") != "system"]
+    files = [f"{name}={params[name]}" for name in _DEFAULT_TLS_FILES if params.get(name, "system") != "system"]
     try:
         paths = ssl.get_default_verify_paths()
-        context = _context(mode, given) if files else _lasting_context(mode, tuple(given.items()), paths)
+        context = (
+            _create_tls_context(mode, params) if files else _get_cached_tls_context(mode, tuple(params.items()), paths)
+        )
     except (OSError, KeyError) as error:
         problem = f"TLS cannot be set up with {', '.join(files) or 'these parameters'}: {error}"
         raise asyncpg.ClientConfigurationError(f"{problem}; name PEM files that this user can read") from None
@@ -356,25 +414,30 @@ def _transports(address: Address, host: Host) -> list[ssl.SSLContext | bool | No
     return [context, False] if mode == "prefer" else [context]
 
 
-def _files_in_home() -> dict[str, str]:
-    """Those of libpq's default files that can be seen."""
+def _find_default_tls_files() -> dict[str, str]:
+    """Return those of libpq's default TLS files that exist in `~/.postgresql`, keyed by parameter name."""
     try:
         folder = Path.home() / ".postgresql"
-        return {name: str(folder / file) for name, file in _IN_HOME.items() if (folder / file).exists()}
+        return {name: str(folder / file) for name, file in _DEFAULT_TLS_FILES.items() if (folder / file).exists()}
     except (OSError, RuntimeError):
         return {}
 
 
 @cache
-def _lasting_context(mode: str, given: tuple[tuple[str, str], ...], _system: ssl.DefaultVerifyPaths) -> ssl.SSLContext:
-    """One that names no files is made once: loading the system's authorities would hold up the loop each time."""
-    return _context(mode, dict(given))
+def _get_cached_tls_context(
+    mode: str, params: tuple[tuple[str, str], ...], _system: ssl.DefaultVerifyPaths
+) -> ssl.SSLContext:
+    """Return a cached TLS context, for parameters that name no files.
+
+    Loading the system's CA certificates for every connection would block the event loop.
+    """
+    return _create_tls_context(mode, dict(params))
 
 
-def _context(mode: str, given: Mapping[str, str]) -> ssl.SSLContext:
+def _create_tls_context(mode: str, params: Mapping[str, str]) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["postgresql"])
-    authority = given.get("sslrootcert")
+    authority = params.get("sslrootcert")
     context.check_hostname = mode not in ("allow", "prefer", "require", "verify-ca") or authority == "system"
     if authority is None:
         context.verify_mode = ssl.CERT_NONE
@@ -383,14 +446,14 @@ def _context(mode: str, given: Mapping[str, str]) -> ssl.SSLContext:
     else:
         with pem_path(authority) as path:
             context.load_verify_locations(path)
-    if authority is not None and "sslcrl" in given:
-        with pem_path(given["sslcrl"]) as path:
+    if authority is not None and "sslcrl" in params:
+        with pem_path(params["sslcrl"]) as path:
             context.load_verify_locations(path)
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
-    if "sslcert" in given:
-        with pem_path(given["sslcert"]) as certificate, pem_path(given.get("sslkey", given["sslcert"])) as key:
-            context.load_cert_chain(certificate, key, lambda: given.get("sslpassword", ""))
-    context.minimum_version = ssl.TLSVersion[given.get("ssl_min_protocol_version", "TLSv1.2").replace(".", "_")]
-    if "ssl_max_protocol_version" in given:
-        context.maximum_version = ssl.TLSVersion[given["ssl_max_protocol_version"].replace(".", "_")]
+    if "sslcert" in params:
+        with pem_path(params["sslcert"]) as certificate, pem_path(params.get("sslkey", params["sslcert"])) as key:
+            context.load_cert_chain(certificate, key, lambda: params.get("sslpassword", ""))
+    context.minimum_version = ssl.TLSVersion[params.get("ssl_min_protocol_version", "TLSv1.2").replace(".", "_")]
+    if "ssl_max_protocol_version" in params:
+        context.maximum_version = ssl.TLSVersion[params["ssl_max_protocol_version"].replace(".", "_")]
     return context

@@ -1,6 +1,7 @@
 """The settings of the PostgreSQL backend: address, credentials and timeouts.
 
-They are checked once, and no `repr` contains a password. This module does not import the driver, which is an extra.
+The settings are validated on construction, and no `repr` contains a password. This module does not import the driver,
+which is an optional dependency.
 """
 
 import re
@@ -17,30 +18,30 @@ _IDENTIFIER = re.compile(r"[a-z_][a-z0-9_]{0,62}", re.ASCII)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostgresSettings:
-    """Durations are milliseconds. Raises ValueError, which contains no secret, when the settings conflict."""
+    """How to connect to the PostgreSQL storage. Invalid settings raise a ValueError that contains no secret."""
 
     dsn: str = field(repr=False)
-    """As libpq's: `postgresql://USER@HOST:PORT,HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`."""
+    """A libpq URI: `postgresql://USER@HOST:PORT,HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`."""
     password_file: Path | None = None
-    """Holds the password and nothing else; read for every new connection, so that it may change meanwhile."""
+    """A file that contains only the password. It is read for each new connection, so the password can be rotated."""
     schema: str = "garbagetruck"
     application_name: str = "garbagetruck"
     migrate: bool = True
-    """Whether to bring an older schema up to date, which needs the role that owns it."""
+    """Whether to migrate an outdated schema automatically. This requires the role that owns the schema."""
     connections_max: int = 4
     connect_timeout_ms: int = 5_000
-    """For TCP, TLS and log-in together, over all hosts."""
+    """The total timeout for connecting, which covers TCP, TLS and login across all hosts."""
     lock_timeout_ms: int = 5_000
-    """How long a statement waits for another writer."""
+    """How long a statement waits for a lock that another writer holds."""
     statement_timeout_ms: int = 20_000
     """The server cancels a statement after this long. The slowest statement writes `GROUP_BYTES` of chunks."""
     idle_in_transaction_timeout_ms: int = 20_000
     """The server ends a stalled client's transaction after this long, which frees its locks."""
     answer_timeout_ms: int = 25_000
-    """The client gives up on an unanswered statement after this long."""
+    """The client-side timeout for the server's response to one statement."""
 
     def __post_init__(self) -> None:
-        if self.password is not None and self.password_file is not None:  # which reads the address
+        if self.password is not None and self.password_file is not None:  # `self.password` also validates the URI
             raise ValueError("give the password in a file or in the address, not in both")
         if _IDENTIFIER.fullmatch(self.schema) is None:
             raise ValueError(f"{self.schema!r} is no name for a schema: use up to 63 of a-z, 0-9 and _")
@@ -53,14 +54,17 @@ class PostgresSettings:
 
     @property
     def password(self) -> str | None:
-        """The one in the address, if there is one."""
+        """The password in `dsn`, or None if it has none."""
         return Address(self.dsn).password
 
     @property
     def described(self) -> str:
-        """The address for people, without secrets."""
+        """The address for display, without secrets."""
         return Address(self.dsn).described
 
     def read_password(self) -> str | None:
-        """From the file, without its line's end; None without a file. Raises `FileError`."""
+        """Read the password from `password_file`, without the line ending. Raises `FileError`.
+
+        Returns None if no file is configured.
+        """
         return None if self.password_file is None else read_secret(self.password_file)

@@ -1,15 +1,15 @@
-"""Storage in PostgreSQL, with a row for each incarnation, snapshot, chunk, span and entry.
+"""The PostgreSQL storage backend, which has a row for each incarnation, snapshot, chunk, span and entry.
 
 Invariants:
 
 - A writer locks its incarnation's row, and the reservation of a higher incarnation waits for that lock. The writer then
-  looks for a higher incarnation in a separate statement. So a write commits before a reservation or is refused after
-  it.
-- Writers of the archive exclude each other by that lock, so each sees all that the previous one committed.
+  checks for a higher incarnation in a separate statement. So a write either commits before a reservation, or is refused
+  after it.
+- The same lock serializes the writers of the archive, so each sees everything that the previous writer committed.
 - Entries and their span are written in one transaction.
-- Chunks are written in groups, which bounds memory and transactions. Each group is one COPY, in a transaction that also
-  counts it in the snapshot's row.
-- A snapshot is complete once it has its content digest, which is set in the transaction of its last chunks.
+- Chunks are written in groups, which limits memory use and transaction size. Each group is one COPY, in a transaction
+  that also updates the counts in the snapshot's row.
+- A snapshot is complete once it has its content digest, which is set in the same transaction as its last chunks.
 """
 
 from collections import defaultdict
@@ -61,7 +61,7 @@ class PostgresIncarnations(IncarnationStorage):
             await session.change("cluster_add", cluster_id)
             await session.rows("cluster_lock", cluster_id)
             await session.rows("incarnation_lock_highest", cluster_id)
-            reserved_id, highest = await _fence(session, cluster_id, incarnation)
+            reserved_id, highest = await _read_fence(session, cluster_id, incarnation)
             if rules.may_reserve(incarnation, reserved_id, highest):
                 await session.change("incarnation_insert", cluster_id, number, incarnation.id, by)
 
@@ -78,20 +78,21 @@ class PostgresIncarnations(IncarnationStorage):
         return Activity(row["mark"], row["written_at_ms"])
 
 
-async def require_for_snapshot(session: Session, cluster_id: str, incarnation: Incarnation) -> None:
-    """Check the fence, and block reservations until the transaction ends. Raises Fenced."""
+async def _lock_for_snapshot_write(session: Session, cluster_id: str, incarnation: Incarnation) -> None:
+    """Raise Fenced if `incarnation` was superseded. Otherwise block new reservations until the transaction ends."""
     await session.rows("incarnation_lock_for_snapshot", cluster_id, incarnation.number)
-    rules.require_incarnation(incarnation, *await _fence(session, cluster_id, incarnation))
+    rules.require_incarnation(incarnation, *await _read_fence(session, cluster_id, incarnation))
 
 
-async def require_for_archive(session: Session, cluster_id: str, writer: Writer) -> None:
-    """Check the fence, and block reservations and other archive writers until the transaction ends. Raises Fenced."""
+async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Writer) -> None:
+    """Raise Fenced if `writer` was superseded. Otherwise block reservations and archive writers until the commit."""
     term = await session.value("incarnation_lock_for_archive", cluster_id, writer.incarnation.number)
-    rules.require_incarnation(writer.incarnation, *await _fence(session, cluster_id, writer.incarnation))
+    rules.require_incarnation(writer.incarnation, *await _read_fence(session, cluster_id, writer.incarnation))
     rules.require_term(writer, term)
 
 
-async def _fence(session: Session, cluster_id: str, incarnation: Incarnation) -> tuple[str | None, int]:
+async def _read_fence(session: Session, cluster_id: str, incarnation: Incarnation) -> tuple[str | None, int]:
+    """Return the id reserved under the incarnation's number, or None, and the highest reserved number."""
     row = await session.row("incarnation_fence", cluster_id, incarnation.number)
     return row["reserved_id"], row["highest"]
 
@@ -99,9 +100,9 @@ async def _fence(session: Session, cluster_id: str, incarnation: Incarnation) ->
 # -- Snapshots ---------------------------------------------------------------------------------------------------------
 
 GROUP_BYTES = 4 * 1024 * 1024
-"""Chunks are buffered up to this size, and then sent in one COPY."""
+"""How many bytes of chunks are buffered before they are sent in one COPY."""
 PAGE_BYTES = 4 * 1024 * 1024
-"""A page of chunks or entries ends once it reaches this size."""
+"""The size at which a query for chunks or entries stops returning more rows."""
 PAGE_CHUNKS_MAX = 1_000
 
 _CHUNK_COLUMNS = ("cluster_id", "snapshot_id", "number", "checksum", "chunk")
@@ -115,53 +116,53 @@ class PostgresSink(SnapshotSink):
         self._digest = ContentDigest(header.snapshot_id)
         self._group: list[tuple[object, ...]] = []
         self._group_bytes = 0
-        self._over = False
+        self._is_closed = False
 
     @override
     async def write(self, chunk: bytes) -> None:
-        assert not self._over
+        assert not self._is_closed
         snapshot_id = self._header.snapshot_id
         number = self._digest.chunks
         self._group.append((self._cluster_id, snapshot_id, number, self._digest.add(chunk), chunk))
         self._group_bytes += len(chunk)
         if self._group_bytes >= GROUP_BYTES:
             async with self._connections.transaction("writing a snapshot") as session:
-                await self._send(session)
+                await self._flush_chunks(session)
             self._group = []
             self._group_bytes = 0
 
     @override
     async def finish(self) -> StoredSnapshot:
-        assert not self._over
+        assert not self._is_closed
         digest = self._digest
         header = self._header
         async with self._connections.transaction("finishing a snapshot") as session:
-            await self._send(session)
+            await self._flush_chunks(session)
             finished = await session.change(
                 "snapshot_finish", self._cluster_id, header.snapshot_id, digest.chunks, digest.digest()
             )
             if not finished:
                 raise SnapshotUnknown(header.snapshot_id)
-        self._over = True
+        self._is_closed = True
         return StoredSnapshot(header, digest.chunks, digest.size_bytes)
 
     @override
     async def abandon(self) -> None:
-        if self._over:
+        if self._is_closed:
             return
-        self._over = True
+        self._is_closed = True
         self._group = []
         try:
             async with self._connections.transaction("abandoning a snapshot") as session:
-                # Delete it only if it is unfinished: `finish` may have committed unanswered, and others may rely on
-                # that.
+                # Delete the snapshot only if it is unfinished. `finish` may have committed although its response was
+                # lost, and other nodes may already rely on the snapshot.
                 await session.change("snapshot_delete_unfinished", self._cluster_id, self._header.snapshot_id)
         except StorageError:
-            return  # a later `begin` or `prune` clears it
+            return  # a later `begin` or `prune` deletes the snapshot
 
-    async def _send(self, session: Session) -> None:
-        """Copy the buffered chunks, after taking the lock and checking that the snapshot still exists."""
-        await require_for_snapshot(session, self._cluster_id, self._header.incarnation)
+    async def _flush_chunks(self, session: Session) -> None:
+        """Write the buffered chunks, after checking the fence and that the snapshot still exists."""
+        await _lock_for_snapshot_write(session, self._cluster_id, self._header.incarnation)
         if not self._group:
             return
         before = self._digest.chunks - len(self._group)
@@ -183,7 +184,7 @@ class PostgresSnapshots(SnapshotStorage):
         rules.check_header(header)
         number = header.incarnation.number
         async with self._connections.transaction("beginning a snapshot") as session:
-            await require_for_snapshot(session, self._cluster_id, header.incarnation)
+            await _lock_for_snapshot_write(session, self._cluster_id, header.incarnation)
             begun = await session.change(
                 "snapshot_insert",
                 self._cluster_id,
@@ -207,11 +208,11 @@ class PostgresSnapshots(SnapshotStorage):
     @override
     async def whole(self) -> Sequence[StoredSnapshot]:
         async with self._connections.transaction("listing snapshots") as session:
-            return await list_in(session, self._cluster_id)
+            return await _list_complete_snapshots(session, self._cluster_id)
 
     @override
     async def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
-        known = await self._whole(snapshot_id)
+        known = await self._fetch_complete_snapshot(snapshot_id)
         seen = ContentDigest(snapshot_id)
         while seen.chunks < known["chunks"]:
             async with self._connections.transaction("reading a snapshot") as session:
@@ -220,7 +221,7 @@ class PostgresSnapshots(SnapshotStorage):
                 )
             for row in rows or [None]:
                 if row is None or row["number"] != seen.chunks:
-                    await self._whole(snapshot_id)  # raises if it was deleted meanwhile
+                    await self._fetch_complete_snapshot(snapshot_id)  # raises if the snapshot was deleted meanwhile
                     raise SnapshotDamaged(snapshot_id, "it is not there", seen.chunks)
                 yield seen.verified(row["chunk"], row["checksum"])
         seen.verify_end((known["chunks"], known["size_bytes"], known["content_digest"]))
@@ -234,22 +235,22 @@ class PostgresSnapshots(SnapshotStorage):
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
         deleted: list[str] = []
         async with self._connections.transaction("pruning snapshots") as session:
-            whole = await list_in(session, self._cluster_id)
+            complete = await _list_complete_snapshots(session, self._cluster_id)
         # Use one transaction for each snapshot: deleting many chunks is slow, and holds locks meanwhile.
-        for snapshot_id in rules.superfluous(whole, retention, now_ms):
+        for snapshot_id in rules.superfluous(complete, retention, now_ms):
             async with self._connections.transaction("pruning snapshots") as session:
-                await require_for_snapshot(session, self._cluster_id, incarnation)
+                await _lock_for_snapshot_write(session, self._cluster_id, incarnation)
                 if await session.change("snapshot_delete", self._cluster_id, snapshot_id):
                     deleted.append(snapshot_id)
         async with self._connections.transaction("pruning snapshots") as session:
-            await require_for_snapshot(session, self._cluster_id, incarnation)
-            below = rules.overtaken_below(whole, retention)
+            await _lock_for_snapshot_write(session, self._cluster_id, incarnation)
+            below = rules.overtaken_below(complete, retention)
             rows = await session.rows("snapshot_delete_overtaken", self._cluster_id, *below)
             deleted += [row["snapshot_id"] for row in rows]
         return deleted
 
-    async def _whole(self, snapshot_id: str) -> Any:
-        """Raises SnapshotUnknown."""
+    async def _fetch_complete_snapshot(self, snapshot_id: str) -> Any:
+        """Return the row of a complete snapshot. Raise SnapshotUnknown if there is none with this id."""
         async with self._connections.transaction("reading a snapshot") as session:
             row = await session.row("snapshot_get", self._cluster_id, snapshot_id)
         if row is None:
@@ -257,8 +258,8 @@ class PostgresSnapshots(SnapshotStorage):
         return row
 
 
-async def list_in(session: Session, cluster_id: str) -> list[StoredSnapshot]:
-    """List the complete snapshots, the latest first."""
+async def _list_complete_snapshots(session: Session, cluster_id: str) -> list[StoredSnapshot]:
+    """List the complete snapshots, newest first, within the caller's transaction."""
     return [
         StoredSnapshot(
             SnapshotHeader(
@@ -283,7 +284,7 @@ async def list_in(session: Session, cluster_id: str) -> list[StoredSnapshot]:
 
 PAGE_ENTRIES_MAX = 2_000
 TRIM_ENTRIES_MAX = 5_000
-"""Entries that one transaction deletes: for that long, nothing can be appended."""
+"""The most entries that one transaction deletes. Appends are blocked while that transaction runs."""
 
 _COLUMNS = ("cluster_id", "incarnation", "index", "term", "archived_at_ms", "checksum", "payload")
 
@@ -296,21 +297,21 @@ class PostgresArchive(ArchiveStorage):
     @override
     async def resume(self, writer: Writer) -> Span | None:
         async with self._connections.transaction("resuming the archive") as session:
-            await require_for_archive(session, self._cluster_id, writer)
-            await self._written(session, writer, None)
-            _, span = await self._last(session, writer)
+            await _lock_for_archive_write(session, self._cluster_id, writer)
+            await self._record_write(session, writer, None)
+            _, span = await self._fetch_last_span(session, writer)
         return span
 
     @override
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
         number = writer.incarnation.number
         async with self._connections.transaction("beginning a span of the archive") as session:
-            await require_for_archive(session, self._cluster_id, writer)
-            place, span = await self._last(session, writer)
+            await _lock_for_archive_write(session, self._cluster_id, writer)
+            span_number, span = await self._fetch_last_span(session, writer)
             furthest = await session.value("snapshot_furthest", self._cluster_id, number)
             rules.require_covered(first_index, span, furthest)
-            await session.change("span_insert", self._cluster_id, number, place + 1, first_index)
-            await self._written(session, writer, None)
+            await session.change("span_insert", self._cluster_id, number, span_number + 1, first_index)
+            await self._record_write(session, writer, None)
         return Span(first_index, first_index - 1, 0)
 
     @override
@@ -324,19 +325,19 @@ class PostgresArchive(ArchiveStorage):
             for each in entries
         ]
         async with self._connections.transaction("archiving entries") as session:
-            await require_for_archive(session, cluster_id, writer)
-            place, span = await self._last(session, writer)
+            await _lock_for_archive_write(session, cluster_id, writer)
+            span_number, span = await self._fetch_last_span(session, writer)
             rules.require_next(writer, span, entries)
             assert span is not None
             await session.copy("archive_entries", _COLUMNS, records)
-            await session.change("span_grow", cluster_id, number, place, last.index, last.term)
-            await self._written(session, writer, last.archived_at_ms)
+            await session.change("span_grow", cluster_id, number, span_number, last.index, last.term)
+            await self._record_write(session, writer, last.archived_at_ms)
         return Span(span.first_index, last.index, last.term)
 
     @override
     async def spans(self, incarnation: int) -> Sequence[Span]:
         async with self._connections.transaction("looking at the archive") as session:
-            return [_span(row) for row in await session.rows("span_list", self._cluster_id, incarnation)]
+            return [_span_from_row(row) for row in await session.rows("span_list", self._cluster_id, incarnation)]
 
     @override
     async def read(
@@ -351,7 +352,8 @@ class PostgresArchive(ArchiveStorage):
                 )
             for row in rows or [None]:
                 if row is None or row["index"] != index:
-                    rules.last_to_read(await self.spans(incarnation), incarnation, index)  # raises if it was trimmed
+                    # This raises EntriesMissing if the entry was trimmed meanwhile, which is not damage.
+                    rules.last_to_read(await self.spans(incarnation), incarnation, index)
                     raise ArchiveDamaged(incarnation, index, "it is not there")
                 entry = ArchivedEntry(index, row["term"], row["payload"], row["archived_at_ms"])
                 yield rules.verified_entry(incarnation, entry, row["checksum"])
@@ -361,42 +363,43 @@ class PostgresArchive(ArchiveStorage):
     async def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
         own = writer.incarnation.number
         async with self._connections.transaction("trimming the archive") as session:
-            await require_for_archive(session, self._cluster_id, writer)
+            await _lock_for_archive_write(session, self._cluster_id, writer)
             spans = defaultdict(list)
             for row in await session.rows("span_list_all", self._cluster_id):
-                spans[row["incarnation"]].append(_span(row))
-            snapshots = await list_in(session, self._cluster_id)
+                spans[row["incarnation"]].append(_span_from_row(row))
+            snapshots = await _list_complete_snapshots(session, self._cluster_id)
         for number, index in rules.needed_from(spans, snapshots, own=own, below_index=below_index).items():
-            while await self._trim_some(writer, number, index):
+            while await self._trim_batch(writer, number, index):
                 pass
         return await self.spans(own)
 
-    async def _trim_some(self, writer: Writer, number: int, needed_index: int) -> bool:
-        """Delete one batch of entries, and return whether there may be more.
+    async def _trim_batch(self, writer: Writer, number: int, needed_index: int) -> bool:
+        """Delete one batch of entries below `needed_index`, and return True if there may be more to delete.
 
-        A snapshot that finishes meanwhile may need these entries, but then it is not the latest one.
+        A snapshot that finishes concurrently may need these entries. That is harmless, because a newer snapshot exists.
         """
         cluster_id = self._cluster_id
         async with self._connections.transaction("trimming the archive") as session:
-            await require_for_archive(session, cluster_id, writer)
+            await _lock_for_archive_write(session, cluster_id, writer)
             first = await session.value("entry_first", cluster_id, number)
             index = needed_index if first is None else min(needed_index, first + TRIM_ENTRIES_MAX)
             await session.change("span_trim", cluster_id, number, index)
             await session.change("span_delete_empty", cluster_id, number, number == writer.incarnation.number)
             await session.change("entry_delete_below", cluster_id, number, index)
-            await self._written(session, writer, None)
+            await self._record_write(session, writer, None)
         return index < needed_index
 
-    async def _last(self, session: Session, writer: Writer) -> tuple[int, Span | None]:
-        """The last span's number and the span; 0 and None before there is one."""
+    async def _fetch_last_span(self, session: Session, writer: Writer) -> tuple[int, Span | None]:
+        """Return (span number, span) for the last span of the writer's incarnation, or (0, None) if it has none."""
         row = await session.row("span_last", self._cluster_id, writer.incarnation.number)
-        return (0, None) if row is None else (row["span"], _span(row))
+        return (0, None) if row is None else (row["span"], _span_from_row(row))
 
-    async def _written(self, session: Session, writer: Writer, at_ms: int | None) -> None:
+    async def _record_write(self, session: Session, writer: Writer, at_ms: int | None) -> None:
+        """Store the writer's term, and count the write for `activity`. `at_ms` is the time of an append."""
         await session.change("incarnation_written", self._cluster_id, writer.incarnation.number, writer.term, at_ms)
 
 
-def _span(row: Any) -> Span:
+def _span_from_row(row: Any) -> Span:
     return Span(row["first_index"], row["last_index"], row["last_term"])
 
 
@@ -404,7 +407,10 @@ def _span(row: Any) -> Span:
 
 
 class PostgresStorage(Storage):
-    """Entering it connects to nothing; the first call does, and brings the schema up to date if it may."""
+    """A storage backend that keeps one cluster's data in PostgreSQL.
+
+    Entering the context does not connect. The first call connects, and migrates the schema if the settings allow it.
+    """
 
     def __init__(self, settings: PostgresSettings, cluster_id: str) -> None:
         assert is_name(cluster_id)
@@ -431,20 +437,25 @@ class PostgresStorage(Storage):
 
 
 async def check(settings: PostgresSettings) -> None:
-    """Connect as a node does, and change nothing. Raises StorageFailed where a node could not write its copies."""
-    await _check(settings, Schema(settings).check, "checking the storage")
+    """Raise StorageFailed if a node with these settings could not write its backups. Connects, but changes nothing."""
+    await _connect_and_check(settings, Schema(settings).check, "checking the storage")
 
 
 async def check_history(settings: PostgresSettings) -> None:
-    """Like `check`, for the history alone. A node that fails this check still writes its copies."""
-    await _check(settings, HistorySchema(settings).check, "checking the history")
+    """Raise StorageFailed if a node with these settings could not write the history. Connects, but changes nothing.
+
+    A node that fails this check can still write snapshots and the archive.
+    """
+    await _connect_and_check(settings, HistorySchema(settings).check, "checking the history")
 
 
-async def _check(settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]], doing: str) -> None:
+async def _connect_and_check(
+    settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]], action: str
+) -> None:
     connections = Connections(settings, prepare)
     await connections.open()
     try:
-        async with connections.transaction(doing):
+        async with connections.transaction(action):
             pass  # `prepare` runs before the first transaction
     finally:
         await connections.close()
