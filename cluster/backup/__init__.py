@@ -1,1 +1,1 @@
-"""Copies of the state outside the nodes: `archiving` writes them, and `recovery` restores a cluster from them."""
+"""Backs up the cluster's state outside the nodes (`archiving`), and restores a cluster from a backup (`recovery`)."""

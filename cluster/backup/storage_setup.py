@@ -1,6 +1,7 @@
-"""Builds the storage that a node's settings name, and checks it for `config check`.
+"""Creates the storage backend that a node's settings select, and checks access to it for `config check`.
 
-Building connects to nothing. The PostgreSQL driver is an extra, so it is imported only when it is needed.
+Creating a backend does not connect to it. The PostgreSQL driver is an optional dependency, so it is imported only when
+it is needed.
 """
 
 import asyncio
@@ -25,7 +26,10 @@ class StorageNotInstalled(Exception):
 
 
 class _BrokenDriver:
-    """A storage that cannot be entered. The node serves without it, as while its server is down (I10)."""
+    """A placeholder for a storage whose driver failed to import. Entering it raises StorageFailed.
+
+    The node keeps serving without the storage, as it does while the storage's server is down (I10).
+    """
 
     def __init__(self, problem: str) -> None:
         self._problem = problem
@@ -38,9 +42,10 @@ class _BrokenDriver:
 
 
 def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *, who: str) -> Storage | None:
-    """Build the cluster's storage without entering it; None if none is configured. Raises StorageNotInstalled.
+    """Create the cluster's storage without entering it, or return None if none is configured.
 
-    `executor` runs a folder's blocking calls. `who` becomes part of PostgreSQL's `application_name`.
+    `executor` runs the directory backend's blocking calls. `who` becomes part of PostgreSQL's `application_name`.
+    Raises StorageNotInstalled.
     """
     if not section.is_used:
         return None
@@ -58,12 +63,13 @@ def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *
 
 
 def check_access(section: StorageSection) -> Iterator[Problem]:
-    """What would keep a node from writing its copies. Connects, blocks, and changes nothing."""
+    """Yield the problems that would keep a node from writing its backups. Connects and blocks, but changes nothing."""
     if section.kind == "postgres":
         try:
             from garbagetruck.storage.postgres.storage import check
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - a library's import
-            yield Problem("storage", format_import_error(error) if find_spec("asyncpg") else _NO_DRIVER)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - importing a library can raise anything
+            message = format_import_error(error) if find_spec("asyncpg") else _NO_DRIVER
+            yield Problem("storage", message)
             return
         try:
             asyncio.run(check(postgres_settings(section, application_name="garbagetruck config check")))
@@ -77,7 +83,10 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
 
 
 def history_warnings(section: StorageSection) -> Iterator[str]:
-    """What would keep a node from writing the history, where `check_access` finds nothing. Connects, and blocks."""
+    """Yield a warning if a node could not write the history. Connects and blocks.
+
+    Call this only if `check_access` found no problem.
+    """
     if section.kind == "postgres" and section.history_retention_ms:
         from garbagetruck.storage.postgres.storage import check_history
 
@@ -88,7 +97,7 @@ def history_warnings(section: StorageSection) -> Iterator[str]:
 
 
 def described(section: StorageSection) -> str:
-    """Where copies go, for people; without a password."""
+    """Return the storage's address or folder for display, without a password."""
     if section.kind == "postgres":
         return postgres_settings(section).described
     return str(section.folder) if section.is_used else "nowhere outside the nodes"

@@ -1,1 +1,1 @@
-"""A whole cluster on one machine, as `up` runs it: its layout, and the processes of its nodes."""
+"""Runs a whole cluster on one machine for the `up` command: lays out its files, and supervises its nodes."""

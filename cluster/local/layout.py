@@ -1,20 +1,20 @@
-"""A cluster on one machine, as `up` lays it out: addresses, folders, configuration files and `cluster.json`.
+"""Lays out the cluster that `up` runs on one machine: addresses, folders, configuration files and `cluster.json`.
 
-Duty: plan the nodes of a folder, write what they are started with, and read what an earlier `up` left there.
+This module plans the nodes, writes their configuration, and reads what an earlier `up` left in the folder. It does not
+manage processes.
 
 ::
 
     DIR/
-      cluster.toml    id and size of the cluster, written before any node is started
-      cluster.json    what runs: written when every node serves, removed when the next `up` begins
+      cluster.toml    the cluster's id and size, written before any node is started
+      cluster.json    the running nodes, written when all are ready, and removed when the next `up` starts
       postgres/       the server of `--postgres embedded`
       tls/            the certificates of `--tls`
-      storage/        the copies of `--storage folder`
-      files/          what the `file` handler may clean; never touched by `up` itself
+      storage/        the backups of `--storage folder`
+      files/          the root in which the `file` handler may delete; `up` itself never touches its content
       n1.toml  n1.log  n1/    configuration, log and data folder of each node
 
-Invariants: files are replaced whole; nothing that `up` did not write is ever removed.
-Must not know: processes.
+Invariants: files are replaced atomically, and nothing that `up` did not write is ever removed.
 """
 
 import fcntl
@@ -49,11 +49,11 @@ from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 TLS_FOLDER = "tls"
 STORAGES = ("none", "folder", "postgres")
 ALSO_NONE = ("directory", "memory")
-"""These values of `storage.kind` make no copies either, and `--storage` still takes them."""
+"""Further values that `--storage` accepts. Like `none`, they make no backups."""
 ACCESS_MODES = ("off", "observe", "enforce")
 EMBEDDED = "embedded"
 READY_MS_MAX = 600_000
-"""With a million leases on a slow machine, nodes that start again take minutes."""
+"""The default timeout for all nodes to become ready. A restart with a million leases can take minutes."""
 
 _LOCK = ".lock"
 _CLUSTER = "cluster.toml"
@@ -68,47 +68,47 @@ _USES = {
     "worker": "your own function or command",
     "host": "files on a worker's own disk",
 }
-_OF_THIS_PROCESS = ("/dev/stdin", "/dev/fd/", "/proc/self/")
+_PER_PROCESS_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/")
 
 
 class UpError(Exception):
-    """The cluster cannot be started as asked; the message says why, and what to do."""
+    """`up` cannot start the cluster as requested. The message gives the reason and what to do."""
 
 
 class UpUsageError(UpError):
-    """The options are invalid. Nothing was changed."""
+    """The options of `up` are invalid. Nothing was changed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpOptions:
-    """The options of `up`."""
+    """The command-line options of `up`."""
 
     data_dir: Path
     nodes: int = 3
     base_port: int = 7100
     storage: str = "directory"
     postgres: str = ""
-    """For `storage` postgres: `EMBEDDED`, which is the default, or a server's address."""
+    """The server to use if `storage` is "postgres": an address, or `EMBEDDED`, which is the default."""
     fresh: bool = False
-    """Begin with an empty cluster: the nodes' folders of an earlier one are removed, files are not."""
+    """Whether to start an empty cluster. This removes the earlier nodes' data folders, but not the users' files."""
     restart: bool = False
-    """Start a node again that ended by itself."""
+    """Whether to restart a node that exits unexpectedly."""
     ready_ms_max: int = READY_MS_MAX
-    """How long the nodes may take until all of them serve."""
+    """The timeout for all nodes to become ready."""
     file_roots: tuple[Path, ...] = ()
-    """Roots of the `file` handler beside `DIR/files`."""
+    """Further folders in which the `file` handler may delete, in addition to `DIR/files`."""
     handlers: Path | None = None
     """A TOML file with further `[handlers.NAME]` tables, and with limits for the `file` handler."""
     grants: Path | None = None
     access: str = ""
-    """One of `ACCESS_MODES`. Default: enforce with `grants`, else off."""
+    """The access control mode, one of `ACCESS_MODES`. Defaults to "enforce" if `grants` is set, and otherwise "off"."""
     tls: bool = False
-    """Also serve the API with TLS. The caller makes the certificates in `TLS_FOLDER`."""
+    """Whether to also serve the API with TLS. The caller must create the certificates in `TLS_FOLDER`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalNode:
-    """One planned node."""
+    """The addresses and paths of one node of a local cluster."""
 
     id: str
     api: str
@@ -119,9 +119,9 @@ class LocalNode:
     config: Path
     log: Path
     bootstrap: bool
-    """Whether its folder is new, and was never part of a cluster that served."""
+    """Whether to start the node with `--bootstrap`: its data folder is new, and the cluster has never been ready."""
     tls: Mapping[str, str] = field(default_factory=dict)
-    """The addresses of the API with TLS, by the names of `TLS_PORT_OFFSETS`."""
+    """The node's TLS API addresses, with the same keys as `TLS_PORT_OFFSETS`. Empty without `--tls`."""
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -130,7 +130,7 @@ class LocalNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalCluster:
-    """A planned cluster."""
+    """The id, folder and nodes of the cluster that `up` will start."""
 
     cluster_id: str
     folder: Path
@@ -158,38 +158,39 @@ def check(options: UpOptions) -> None:
 
 
 def plan(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
-    """Decide what to start, keeping what an earlier `up` decided for this folder. Raises `UpError`."""
-    folder = _absolute(options.data_dir)
-    earlier = None if options.fresh else _earlier(folder)
+    """Plan the cluster's nodes, reusing the cluster id of an earlier `up` in the same folder. Raises `UpError`."""
+    folder = _make_absolute(options.data_dir)
+    earlier = None if options.fresh else _read_earlier_cluster(folder)
     served = (folder / _RUNNING).exists() or (earlier is not None and earlier["served"])
     if earlier is not None and earlier["nodes"] != options.nodes:
         raise UpError(
             f"{folder} holds a cluster of {earlier['nodes']} nodes, and {options.nodes} were asked for;"
             f" use --nodes {earlier['nodes']}, another --data-dir, or --fresh to begin anew"
         )
-    nodes = tuple(_node(options, folder, number, served=served) for number in range(1, options.nodes + 1))
-    return LocalCluster(cluster_id=earlier["id"] if earlier is not None else new_cluster_id, folder=folder, nodes=nodes)
+    nodes = tuple(_plan_node(options, folder, number, served=served) for number in range(1, options.nodes + 1))
+    cluster_id = new_cluster_id if earlier is None else earlier["id"]
+    return LocalCluster(cluster_id=cluster_id, folder=folder, nodes=nodes)
 
 
 def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, object] | None = None) -> str:
     """Write the nodes' configuration files, with `storage` as their `[storage]` table. Raises `UpError`.
 
-    Returns a sentence that names the handlers.
+    Returns a message for the user that lists the configured handlers.
     """
     folder = cluster.folder
-    handlers, greeting = _handlers_of(folder, options)
+    handlers, greeting = _build_handler_config(folder, options)
     try:
         if options.fresh:
-            _remove_earlier(folder)
+            _remove_earlier_cluster(folder)
         served = not any(node.bootstrap for node in cluster.nodes)
-        _write_cluster(cluster, served=served)
+        _write_cluster_toml(cluster, served=served)
         (folder / _RUNNING).unlink(missing_ok=True)
         (folder / _FILES).mkdir(exist_ok=True)
         if options.storage == "folder":
             (folder / _STORAGE).mkdir(mode=0o700, exist_ok=True)
         copy_handlers(folder, options)
         for node in cluster.nodes:
-            replace_file(node.config, tomlkit.dumps(_config_of(cluster, node, options, storage, handlers)))
+            replace_file(node.config, tomlkit.dumps(_build_node_config(cluster, node, options, storage, handlers)))
     except OSError as error:
         raise UpError(f"{folder} cannot be written: {error.strerror}; name another --data-dir") from error
     return greeting
@@ -197,7 +198,7 @@ def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, obj
 
 @contextmanager
 def exclusive(folder: Path) -> Iterator[None]:
-    """Keep every other `up` out of this folder. Raises `UpError`."""
+    """Lock the folder during the block, so that no other `up` can use it. Raises `UpError`."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         lock = (folder / _LOCK).open("a")
@@ -212,7 +213,7 @@ def exclusive(folder: Path) -> Iterator[None]:
 
 
 def was_removed(node: LocalNode) -> bool:
-    """Whether the node was removed from the cluster."""
+    """Return True if the node's data folder records that the node was removed from the cluster."""
     try:
         with DataFolder(node.data_dir) as folder:
             return folder.look().removed
@@ -221,36 +222,39 @@ def was_removed(node: LocalNode) -> bool:
 
 
 def announce(cluster: LocalCluster, pids: Mapping[str, int]) -> None:
-    """Write `cluster.json`, which lists the nodes in `pids` as serving."""
-    shown = ("data_dir", "config", "log")
-    nodes = [
-        {"id": node.id, "pid": pids[node.id], **node.addresses, **{name: str(getattr(node, name)) for name in shown}}
-        for node in cluster.nodes
-        if node.id in pids
-    ]
+    """Write `cluster.json`, which lists the addresses, paths and process ids of the nodes in `pids`."""
+    nodes = []
+    for node in cluster.nodes:
+        if node.id in pids:
+            paths = {"data_dir": str(node.data_dir), "config": str(node.config), "log": str(node.log)}
+            nodes.append({"id": node.id, "pid": pids[node.id], **node.addresses, **paths})
     content = {"cluster_id": cluster.cluster_id, "supervisor_pid": os.getpid(), "nodes": nodes}
-    _write_cluster(cluster, served=True)
+    _write_cluster_toml(cluster, served=True)
     replace_file(cluster.folder / _RUNNING, json.dumps(content, indent=1) + "\n")
 
 
 def check_ports(cluster: LocalCluster) -> None:
-    """Raise `UpError` that names every address of the plan that is taken."""
+    """Raise `UpError` if any of the cluster's ports is already in use. The message lists all such addresses."""
     taken = [
         f"{address} ({node.id}'s {part})"
         for node in cluster.nodes
         for part, address in node.addresses.items()
-        if not _is_free(address)
+        if not _is_address_free(address)
     ]
     if taken:
+        leftovers = _describe_leftover_processes(cluster.folder)
         raise UpError(
-            f"in use already: {', '.join(taken)}; stop what listens there{_still_running(cluster.folder)},"
+            f"in use already: {', '.join(taken)}; stop what listens there{leftovers},"
             " or choose other ports with --base-port"
         )
 
 
-def _node(options: UpOptions, folder: Path, number: int, *, served: bool) -> LocalNode:
+def _plan_node(options: UpOptions, folder: Path, number: int, *, served: bool) -> LocalNode:
     node_id = f"n{number}"
     data_dir = folder / node_id
+    tls = {}
+    if options.tls:
+        tls = {name: f"{HOST}:{options.base_port + offset + number}" for name, offset in TLS_PORT_OFFSETS.items()}
     return LocalNode(
         id=node_id,
         api=f"{HOST}:{options.base_port + number}",
@@ -261,12 +265,12 @@ def _node(options: UpOptions, folder: Path, number: int, *, served: bool) -> Loc
         config=folder / f"{node_id}.toml",
         log=folder / f"{node_id}.log",
         bootstrap=options.fresh or (not served and not (data_dir / "node.json").exists()),
-        tls={name: f"{HOST}:{options.base_port + at + number}" for name, at in TLS_PORT_OFFSETS.items() if options.tls},
+        tls=tls,
     )
 
 
-def _earlier(folder: Path) -> dict[str, Any] | None:
-    """What `cluster.toml` says, None when there is no cluster in this folder."""
+def _read_earlier_cluster(folder: Path) -> dict[str, Any] | None:
+    """Read the `cluster.toml` of an earlier `up`, or return None if the folder has none. Raises `UpError`."""
     path = folder / _CLUSTER
     try:
         content = read_toml(path)
@@ -280,7 +284,7 @@ def _earlier(folder: Path) -> dict[str, Any] | None:
     return content
 
 
-def _config_of(
+def _build_node_config(
     cluster: LocalCluster,
     node: LocalNode,
     options: UpOptions,
@@ -289,6 +293,7 @@ def _config_of(
 ) -> dict[str, Any]:
     if options.storage == "folder":
         storage = {"kind": "directory", "folder": str(cluster.folder / _STORAGE)}
+    default_kind = "directory" if options.storage == "none" else options.storage
     config: dict[str, Any] = {
         "cluster": {
             "id": cluster.cluster_id,
@@ -298,7 +303,7 @@ def _config_of(
             ],
         },
         "node": {"id": node.id, "data_dir": str(node.data_dir)},
-        "storage": storage or {"kind": "directory" if options.storage == "none" else options.storage},
+        "storage": storage or {"kind": default_kind},
         "log": {"format": "json"},
         **handlers,
     }
@@ -314,31 +319,38 @@ def _config_of(
     return config
 
 
-def _handlers_of(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]:
-    """The parts of a node's configuration that declare handlers, and a sentence about them.
+def _build_handler_config(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]:
+    """Return the handler sections of a node's configuration, and a message for the user that lists the handlers.
 
-    Nodes follow a copy of the user's file, unless that can be read only once.
+    The nodes watch a copy of the `--handlers` file for changes. If the file can be read only once, like a pipe, its
+    handlers are written directly into the configuration instead.
     """
-    own: dict[str, Any] = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots), "default_root": True}}
-    if _removes_directories(folder, options):
-        own[_FILE_HANDLER]["directories"] = True
-    if not is_installed("worker"):  # a plug-in of that name would get these tables
-        own |= _WORKER_HANDLERS
+    defaults: dict[str, Any] = {
+        _FILE_HANDLER: {"roots": _name_file_roots(folder, options.file_roots), "default_root": True}
+    }
+    if _may_delete_directories(folder, options):
+        defaults[_FILE_HANDLER]["directories"] = True
+    if not is_installed("worker"):  # otherwise these tables would configure the plug-in named "worker"
+        defaults |= _WORKER_HANDLERS
     file = options.handlers
     try:
         further = {} if file is None else read_handlers_file(file, has_file_handler=True)
     except SettingsError as error:
         raise UpError(f"--handlers {error}") from error
-    theirs = [name for name in further if name != _FILE_HANDLER]
-    uses = [f"{name} ({_USES[name].format(files=folder / _FILES)})" for name in own if name not in theirs]
-    greeting = f"handlers: {', '.join((*uses, *theirs))}; see `garbagetruck docs handlers`"
-    if file is None or not file.is_file() or str(file).startswith(_OF_THIS_PROCESS):
-        return {"handlers": with_further_handlers(own, further)}, greeting
-    return {"handlers": own, "cleanup": {"handlers_file": str(_copy_of(file, folder))}}, greeting
+    user_defined = [name for name in further if name != _FILE_HANDLER]
+    uses = [f"{name} ({_USES[name].format(files=folder / _FILES)})" for name in defaults if name not in user_defined]
+    greeting = f"handlers: {', '.join((*uses, *user_defined))}; see `garbagetruck docs handlers`"
+    if file is None or not file.is_file() or str(file).startswith(_PER_PROCESS_PATHS):
+        return {"handlers": with_further_handlers(defaults, further)}, greeting
+    return {"handlers": defaults, "cleanup": {"handlers_file": str(_path_of_handlers_copy(file, folder))}}, greeting
 
 
-def _removes_directories(folder: Path, options: UpOptions) -> bool:
-    """Only in the folder that `up` made, and only if this cluster always did: an old dead letter may name a tree."""
+def _may_delete_directories(folder: Path, options: UpOptions) -> bool:
+    """Return True if the `file` handler should be allowed to delete directories.
+
+    That is allowed only if its sole root is the folder that `up` created, and only if this cluster has always allowed
+    it. Otherwise an old dead letter that names a directory could delete the whole tree.
+    """
     if options.file_roots:
         return False
     try:
@@ -349,48 +361,51 @@ def _removes_directories(folder: Path, options: UpOptions) -> bool:
 
 
 def copy_handlers(folder: Path, options: UpOptions) -> None:
-    """Bring the nodes' copy of `--handlers` up to date. With it they can restart after the file is gone.
+    """Update the nodes' copy of the `--handlers` file. Raises `OSError`.
 
-    Raises `OSError`.
+    The copy lets the nodes restart even after the original file is gone.
     """
     file = options.handlers
-    if file is not None and file.is_file() and not str(file).startswith(_OF_THIS_PROCESS):
+    if file is not None and file.is_file() and not str(file).startswith(_PER_PROCESS_PATHS):
         with file.open("rb") as stream:
             content = stream.read(TOML_BYTES_MAX + 1)  # the nodes report a file that is too large
-        copy = _copy_of(file, folder)
+        copy = _path_of_handlers_copy(file, folder)
         if not copy.exists() or copy.read_bytes() != content:
             replace_file(copy, content, mode=PRIVATE)
 
 
-def _copy_of(file: Path, folder: Path) -> Path:
+def _path_of_handlers_copy(file: Path, folder: Path) -> Path:
     return folder / f"copy-of-{file.name}"
 
 
-def _roots(folder: Path, more: Sequence[Path]) -> dict[str, str]:
-    """Name each root by its last path component, with a number appended if that name is taken."""
+def _name_file_roots(folder: Path, more: Sequence[Path]) -> dict[str, str]:
+    """Return the `file` handler's roots by name. A name is the last path component, plus a number if it is taken."""
     roots = {_FILES: str(folder / _FILES)}
     for root in more:
-        name = wanted = _absolute(root).name
+        name = wanted = _make_absolute(root).name
         number = 2
         while name in roots:
             name = f"{wanted}-{number}"
-            number = number + 1
-        roots[name] = str(_absolute(root))
+            number += 1
+        roots[name] = str(_make_absolute(root))
     return roots
 
 
-def _absolute(path: Path) -> Path:
-    """The `file` handler refuses roots with `..`. Other paths keep their links, which may be swapped later."""
+def _make_absolute(path: Path) -> Path:
+    """Make the path absolute. Resolve it only if it contains `..`, which the `file` handler refuses in a root.
+
+    Other paths keep their symlinks, because the user may repoint those later.
+    """
     return path.resolve() if ".." in path.parts else path.absolute()
 
 
-def _write_cluster(cluster: LocalCluster, *, served: bool) -> None:
+def _write_cluster_toml(cluster: LocalCluster, *, served: bool) -> None:
     content = {"id": cluster.cluster_id, "nodes": len(cluster.nodes), "served": served}
     replace_file(cluster.folder / _CLUSTER, tomlkit.dumps(content))
 
 
-def _remove_earlier(folder: Path) -> None:
-    """Remove the nodes of an earlier `up`, and nothing else. Without its `cluster.toml` there is no earlier `up`."""
+def _remove_earlier_cluster(folder: Path) -> None:
+    """Remove the node folders, configurations and logs of an earlier `up`. Do nothing if there is no `cluster.toml`."""
     if not (folder / _CLUSTER).exists():
         return
     (folder / _RUNNING).unlink(missing_ok=True)
@@ -403,7 +418,7 @@ def _remove_earlier(folder: Path) -> None:
     (folder / _CLUSTER).unlink()
 
 
-def _is_free(address: str) -> bool:
+def _is_address_free(address: str) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -413,8 +428,8 @@ def _is_free(address: str) -> bool:
     return True
 
 
-def _still_running(folder: Path) -> str:
-    """Name the processes of an earlier `up` that are alive, since they are the likeliest to hold the ports."""
+def _describe_leftover_processes(folder: Path) -> str:
+    """Return a hint that lists the live processes of an earlier `up`, which probably hold the ports, or "" if none."""
     try:
         content = json.loads((folder / _RUNNING).read_text(encoding="utf-8"))
         pids = [content["supervisor_pid"], *(node["pid"] for node in content["nodes"])]

@@ -1,17 +1,17 @@
-"""`up`: runs a cluster on this machine, with one process for each node.
+"""Implements `up`, which runs a cluster on this machine with one process for each node.
 
-It starts the nodes and, if asked, PostgreSQL. It reports when all nodes serve and when one exits, and stops them
-cleanly. It sees only processes, exit codes and `/readyz`.
+The supervisor starts the nodes and, if requested, PostgreSQL. It reports when all nodes are ready and when one exits,
+and stops them cleanly. It observes the nodes only through their processes, exit codes and `/readyz`.
 
 Invariants:
 
 - The supervisor signals only nodes that it started, and only until it has seen them exit.
-- A node that exited stays down unless `restart` is set. It may have been killed on purpose; `serve --config` starts it
-  again.
-- Nodes and the embedded PostgreSQL stop when the terminal closes, and outlive only a supervisor that gets SIGKILL. The
-  next `up` names the nodes that still run, and takes the server over.
-- `cluster.json` exists only after every node has served, and is removed when the next `up` begins.
-- A database password is written only to a file of its own, which only this user can read.
+- A node that exited stays down unless `restart` is set, because it may have been killed on purpose. `serve --config`
+  starts it again.
+- Nodes and the embedded PostgreSQL stop when the terminal closes. They outlive the supervisor only if it gets SIGKILL.
+  The next `up` then lists the nodes that are still running, and adopts the PostgreSQL server.
+- `cluster.json` exists only after every node has become ready, and is removed when the next `up` starts.
+- A database password is written only to a separate file, which only this user can read.
 """
 
 import asyncio
@@ -44,14 +44,14 @@ from garbagetruck.storage.postgres.settings import PostgresSettings
 # -- PostgreSQL --------------------------------------------------------------------------------------------------------
 
 _SERVER = "postgres"
-_PASSWORD = "postgres.password"  # noqa: S105  # the name of a file
+_PASSWORD = "postgres.password"  # noqa: S105  # this is a file name, not a password
 
 
 @contextmanager
 def database(options: UpOptions, folder: Path) -> Iterator[Mapping[str, object] | None]:
-    """Yield the nodes' `[storage]` table for PostgreSQL, and run the embedded server meanwhile if it is used.
+    """Yield the nodes' `[storage]` table for PostgreSQL. If the server is embedded, run it during the block.
 
-    Yields None for another kind of storage. Raises UpError.
+    Yields None if the storage is not PostgreSQL. Raises UpError.
     """
     if options.storage != "postgres":
         yield None
@@ -59,16 +59,19 @@ def database(options: UpOptions, folder: Path) -> Iterator[Mapping[str, object] 
         with contextlib.ExitStack() as stack:
             try:
                 server = EmbeddedPostgres(folder / _SERVER, find_binaries(version=version_of(folder / _SERVER)))
-                stack.callback(server.stop)  # also when its start is interrupted
+                stack.callback(server.stop)  # registered first, so that an interrupted start also stops the server
                 server.start()
             except (EmbeddedPostgresError, OSError) as error:
                 raise UpError(f"--postgres {EMBEDDED}: {error}") from error
             yield {"kind": "postgres", "dsn": server.dsn, "password_file": str(server.password_file)}
     else:
-        yield _named(options.postgres, folder)
+        yield _configure_external_postgres(options.postgres, folder)
 
 
-def _named(dsn: str, folder: Path) -> Mapping[str, object]:
+def _configure_external_postgres(dsn: str, folder: Path) -> Mapping[str, object]:
+    """Return the `[storage]` table for an external PostgreSQL server, and move any password in `dsn` to a private
+    file.
+    """
     try:
         settings = PostgresSettings(dsn=dsn)
     except ValueError as error:
@@ -94,7 +97,7 @@ REFRESH_S = 0.25
 POLL_S = 0.1
 PROBE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 30.0
-"""How long a node may take to end after SIGTERM; then it is killed."""
+"""How long a node may take to exit after SIGTERM before it is killed."""
 RESTART_DELAY_S_MIN = 0.5
 RESTART_DELAY_S_MAX = 30.0
 LOG_TAIL_LINES = 5
@@ -110,7 +113,7 @@ DECIDED_BY_UP = (
     "cleanup.handlers_file",
     "handlers",
 )
-"""The keys and key prefixes that `up` sets in the files it writes."""
+"""The settings, as keys or key prefixes, that `up` controls. Environment variables must not override them."""
 EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -119,7 +122,8 @@ EXIT_USAGE = 2
 def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, err: TextIO | None = None) -> int:
     """Run a cluster in the foreground until SIGINT, SIGTERM or SIGHUP, and return the exit code.
 
-    One line that starts with `ready` goes to `out` when every node serves. Everything else goes to `err`.
+    When all nodes are ready, one line that starts with `ready` is printed to `out`. Everything else is printed to
+    `err`.
     """
     err = err or sys.stderr
     try:
@@ -128,8 +132,8 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
             cluster = layout.plan(options, new_cluster_id=new_cluster_id)
             layout.check_ports(cluster)
             with database(options, cluster.folder) as storage:
-                if options.fresh:  # the earlier `up` may have been killed
-                    _leave_roots(cluster.nodes[0])
+                if options.fresh:  # the earlier `up` may have been killed before it could release its roots
+                    _release_file_roots(cluster.nodes[0])
                 greeting = layout.prepare(cluster, options, storage)
                 supervisor = Supervisor(
                     cluster,
@@ -141,15 +145,15 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                     refresh=partial(layout.copy_handlers, cluster.folder, options),
                 )
                 code = asyncio.run(supervisor.run())
-                _leave_roots(cluster.nodes[0])
+                _release_file_roots(cluster.nodes[0])
                 return code
     except UpError as error:
-        print(_for_terminal(str(error)), file=err)
+        print(_format_for_terminal(str(error)), file=err)
         return EXIT_USAGE if isinstance(error, UpUsageError) else EXIT_FAILED
 
 
-def _leave_roots(node: LocalNode) -> None:
-    """The next `up` may begin a new cluster there at once."""
+def _release_file_roots(node: LocalNode) -> None:
+    """Mark the `file` handler's roots as released, so that the next `up` can use them for a new cluster immediately."""
     with contextlib.suppress(SettingsError, HandlerSettingsError):
         settings = load_settings(node.config, os.environ).settings
         for root in configured_roots(settings.handlers.values()):
@@ -157,20 +161,20 @@ def _leave_roots(node: LocalNode) -> None:
 
 
 def serve_command(node: LocalNode) -> Sequence[str]:
-    """How a node is started, without `--bootstrap`."""
+    """Return the command line that starts a node, without `--bootstrap`."""
     return (*python(), "-m", "garbagetruck.cluster.node", "--config", str(node.config))
 
 
 def node_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """The environment of a node, without the variables that would override what `up` configures."""
+    """Return the environment for a node process, without the variables that would override `up`'s settings."""
     decided = {leaf.variable for leaf in leaves() if leaf.key.startswith(DECIDED_BY_UP)}
     return {name: value for name, value in environ.items() if name not in decided}
 
 
 async def start_logged(command: Sequence[str], log: Path, env: Mapping[str, str]) -> asyncio.subprocess.Process:
-    """Start a process whose output is added to `log`.
+    """Start a process in a new session, and append its output to the file `log`.
 
-    Ctrl-C in the terminal reaches only this process, which can then stop its children one after the other.
+    Because of the new session, Ctrl-C reaches only the current process, which can then stop its children one by one.
     """
     with log.open("ab") as output:
         return await asyncio.create_subprocess_exec(
@@ -179,13 +183,13 @@ async def start_logged(command: Sequence[str], log: Path, env: Mapping[str, str]
 
 
 class _Child:
-    """One node's process, as far as this supervisor started it."""
+    """A node, and the latest process that this supervisor has started for it."""
 
     def __init__(self, node: LocalNode) -> None:
         self.node = node
         self.process: asyncio.subprocess.Process | None = None
         self.starting = asyncio.Lock()
-        """Held during a start, so that a stop never misses a process that is being spawned."""
+        """A lock that is held while the process is being spawned, so that a concurrent stop cannot miss the process."""
 
     @property
     def running(self) -> bool:
@@ -194,10 +198,10 @@ class _Child:
 
 @dataclass(eq=False)
 class Supervisor:
-    """Runs one planned cluster. Call `run` once.
+    """Starts, monitors and stops the node processes of a local cluster. Call `run` only once.
 
-    `ready_s_max` bounds the wait until all nodes serve. `command` returns the command line of a node. `greeting`
-    goes to `err` before the line `ready`. `refresh` is called regularly from then on, and may raise `OSError`.
+    `ready_s_max` is the timeout for all nodes to become ready. `command` returns a node's command line. `greeting` is
+    printed to `err` before the `ready` line. After that, `refresh` is called periodically, and may raise `OSError`.
     """
 
     cluster: LocalCluster
@@ -217,29 +221,32 @@ class Supervisor:
         self._announced = False
 
     async def run(self) -> int:
-        """Start, announce, watch, stop. Returns the exit code."""
+        """Start the nodes, report when they are ready, monitor them until a signal, and stop them. Return the exit
+        code.
+        """
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._on_signal)
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
-            loop.add_signal_handler(signal.SIGHUP, self._stop.set)  # a closing terminal may send it twice
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores SIGHUP, which must be respected
+            # A closing terminal may send SIGHUP twice, so a second one must not kill the nodes.
+            loop.add_signal_handler(signal.SIGHUP, self._stop.set)
         watchers: list[asyncio.Task[None]] = []
         try:
             for child in self._children.values():
-                await self._start(child, bootstrap=child.node.bootstrap)
-            watchers = [loop.create_task(self._watch(child)) for child in self._children.values()]
+                await self._start_node(child, bootstrap=child.node.bootstrap)
+            watchers = [loop.create_task(self._watch_node(child)) for child in self._children.values()]
             for watcher in watchers:
                 watcher.add_done_callback(self._on_watcher_end)
-            failure = await self._until_ready()
+            failure = await self._wait_until_ready()
             if failure:
-                self._report(failure)
+                self._print_message(failure)
                 return EXIT_FAILED
             if not self._stop.is_set():
-                self._announce()
+                self._announce_ready()
             while not self._stop.is_set():
-                with contextlib.suppress(OSError):  # as while an editor replaces the file
+                with contextlib.suppress(OSError):  # an editor may be replacing the handlers file
                     self.refresh()
-                await self._pause(REFRESH_S)
+                await self._sleep_unless_stopped(REFRESH_S)
             return EXIT_DONE
         finally:
             self._stop.set()
@@ -249,6 +256,7 @@ class Supervisor:
             await asyncio.gather(*watchers)
 
     def _on_signal(self) -> None:
+        """Begin a graceful stop on the first SIGINT or SIGTERM, and kill the nodes on the second."""
         if self._stop.is_set():
             self._kill.set()
         self._stop.set()
@@ -258,16 +266,18 @@ class Supervisor:
         if not watcher.cancelled() and watcher.exception() is not None:
             self._stop.set()
 
-    async def _start(self, child: _Child, *, bootstrap: bool) -> None:
+    async def _start_node(self, child: _Child, *, bootstrap: bool) -> None:
         node = child.node
         async with child.starting:
             if self._stop.is_set():
                 return
-            command = (*self.command(node), *(["--bootstrap"] if bootstrap else []))
+            command = tuple(self.command(node))
+            if bootstrap:
+                command += ("--bootstrap",)
             child.process = await start_logged(command, node.log, node_environment(os.environ))
 
-    async def _until_ready(self) -> str:
-        """Wait until every node serves or a signal arrives. Returns the reason for a failure, or else ""."""
+    async def _wait_until_ready(self) -> str:
+        """Wait until every node is ready or a signal arrives. Return an error message on failure, and otherwise ""."""
         time_s = asyncio.get_running_loop().time
         began_s = reported_s = time_s()
         missing = dict.fromkeys(self._children, "")
@@ -275,23 +285,24 @@ class Supervisor:
             for node_id in list(missing):
                 child = self._children.get(node_id)
                 if child is not None and not (child.running or self.restart or layout.was_removed(child.node)):
-                    return f"{_how_it_ended(child)}\n{_tail(child.node)}"
+                    return f"{_describe_exit(child)}\n{_format_log_tail(child.node)}"
                 missing[node_id] = "" if child is None else await _why_not_ready(child.node)
                 if not missing[node_id]:
                     del missing[node_id]
             reasons = "; ".join(f"{node_id}: {why}" for node_id, why in missing.items())
             if missing and time_s() - began_s > self.ready_s_max:
-                tails = "\n".join(_tail(self._children[node_id].node) for node_id in missing)
+                tails = "\n".join(_format_log_tail(self._children[node_id].node) for node_id in missing)
                 return f"not ready after {self.ready_s_max:.0f} s: {reasons}\n{tails}"
             if missing and time_s() - reported_s > WAITING_REPORT_S:
                 reported_s = time_s()
-                self._report(f"waiting for {reasons}")
+                self._print_message(f"waiting for {reasons}")
             if missing:
-                await self._pause(POLL_S)
+                await self._sleep_unless_stopped(POLL_S)
         return ""
 
-    def _announce(self) -> None:
-        layout.announce(self.cluster, self._pids())
+    def _announce_ready(self) -> None:
+        """Write `cluster.json`, and print the `ready` line with the cluster's endpoints."""
+        layout.announce(self.cluster, self._get_node_pids())
         self._announced = True
         nodes = [child.node for child in self._children.values()]
         line = (
@@ -301,12 +312,14 @@ class Supervisor:
         if nodes[0].tls:
             tokens, certificates = (",".join(node.tls[name] for node in nodes) for name in nodes[0].tls)
             files = self.cluster.folder / layout.TLS_FOLDER
-            self._report(f"TLS with tokens at {tokens}, with client certificates at {certificates}; files in {files}")
+            self._print_message(
+                f"TLS with tokens at {tokens}, with client certificates at {certificates}; files in {files}"
+            )
         if self.greeting:
-            self._report(self.greeting)
+            self._print_message(self.greeting)
         print(line, file=self.out, flush=True)
 
-    async def _watch(self, child: _Child) -> None:
+    async def _watch_node(self, child: _Child) -> None:
         """Report when a node exits. With `restart`, start it again, with a backoff while it keeps failing."""
         backoff = Backoff(RESTART_DELAY_S_MIN, RESTART_DELAY_S_MAX)
         while child.process is not None:
@@ -316,47 +329,49 @@ class Supervisor:
                 return
             if layout.was_removed(child.node):
                 del self._children[child.node.id]
-                self._report(f"{child.node.id} was removed from the cluster; the others go on without it")
+                self._print_message(f"{child.node.id} was removed from the cluster; the others go on without it")
                 return
             if not self.restart:
                 if not self._announced:
-                    return  # `_until_ready` reports it
-                self._report(
-                    f"{_how_it_ended(child)}; start it again with: garbagetruck serve --config {child.node.config}"
+                    return  # `_wait_until_ready` reports an exit during startup
+                self._print_message(
+                    f"{_describe_exit(child)}; start it again with: garbagetruck serve --config {child.node.config}"
                 )
                 return
             if asyncio.get_running_loop().time() - began_s > RESTART_DELAY_S_MAX:
                 backoff.reset()
             delay_s = backoff.next_s()
-            self._report(f"{_how_it_ended(child)}; starting it again in {delay_s:g} s")
-            await self._pause(delay_s)
-            await self._start(child, bootstrap=self._needs_bootstrap(child.node))
+            self._print_message(f"{_describe_exit(child)}; starting it again in {delay_s:g} s")
+            await self._sleep_unless_stopped(delay_s)
+            await self._start_node(child, bootstrap=self._needs_bootstrap(child.node))
             if self._announced:
-                layout.announce(self.cluster, self._pids())
+                layout.announce(self.cluster, self._get_node_pids())
 
     def _needs_bootstrap(self, node: LocalNode) -> bool:
-        """Whether a restart must bootstrap the node: it has no identity yet, and the cluster was never ready.
+        """Return True if a restart must bootstrap the node: it has no identity yet, and the cluster was never ready.
 
-        Later, an empty folder means a lost disk. A majority of those would begin a second history under the old name.
+        Once the cluster has been ready, an empty data folder means a lost disk. If a majority of such nodes
+        bootstrapped, they would found a second, empty cluster under the same id.
         """
         return node.bootstrap and not self._announced and not (node.data_dir / "node.json").exists()
 
     async def _stop_all(self) -> None:
-        """SIGTERM one node after the other, so that each leader hands over to a node that stays; kill after a bound.
+        """Stop the nodes one by one with SIGTERM, so that a leader can hand over to a node that is still running.
 
-        A second signal kills all that are left at once.
+        A node that does not exit in time is killed. A second signal kills all remaining nodes immediately.
         """
         for child in self._children.values():
             async with child.starting:
                 running = child.running
             if running and not self._kill.is_set():
-                await self._end(child)
+                await self._stop_node(child)
         for child in self._children.values():
             if child.running and child.process is not None:
                 child.process.kill()
                 await child.process.wait()
 
-    async def _end(self, child: _Child) -> None:
+    async def _stop_node(self, child: _Child) -> None:
+        """Send SIGTERM to a node and wait for it to exit. Kill it after `STOP_TIMEOUT_S`, or on a second signal."""
         process = child.process
         assert process is not None
         with contextlib.suppress(ProcessLookupError):
@@ -367,33 +382,33 @@ class Supervisor:
         kill.cancel()
         if not ended.done():
             if not self._kill.is_set():
-                self._report(
+                self._print_message(
                     f"{child.node.id} (pid {process.pid}) did not end within {STOP_TIMEOUT_S:.0f} s; killing it"
                 )
             process.kill()
         await ended
 
-    async def _pause(self, seconds: float) -> None:
-        """Sleep, but not past a signal."""
+    async def _sleep_unless_stopped(self, seconds: float) -> None:
+        """Sleep for `seconds`, but wake early if the supervisor is told to stop."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stop.wait()
 
-    def _pids(self) -> Mapping[str, int]:
+    def _get_node_pids(self) -> Mapping[str, int]:
         return {node_id: child.process.pid for node_id, child in self._children.items() if child.process is not None}
 
-    def _report(self, text: str) -> None:
+    def _print_message(self, text: str) -> None:
         with contextlib.suppress(OSError):  # the terminal may be closed, and the nodes must still be stopped
-            print(_for_terminal(text), file=self.err, flush=True)
+            print(_format_for_terminal(text), file=self.err, flush=True)
 
 
-def _for_terminal(text: str) -> str:
-    """The text may have several lines, such as the end of a node's log."""
+def _format_for_terminal(text: str) -> str:
+    """Prefix `text` with "up: ", and escape unprintable characters while keeping its line breaks."""
     return "up: " + "\n".join(map(printable, text.split("\n")))
 
 
 async def _why_not_ready(node: LocalNode) -> str:
-    """Why the node's `/readyz` does not answer 200; empty if it does."""
+    """Query the node's `/readyz`, and return the reasons why it is not ready, or an empty string if it is ready."""
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(*split_address(node.http))
@@ -405,12 +420,15 @@ async def _why_not_ready(node: LocalNode) -> str:
                 with contextlib.suppress(OSError):
                     await writer.wait_closed()
         head, _, body = answer.partition(b"\r\n\r\n")
-        return "" if b" 200 " in head.splitlines()[0] else ", ".join(json.loads(body)["reasons"])
+        status_line = head.splitlines()[0]
+        if b" 200 " in status_line:
+            return ""
+        return ", ".join(json.loads(body)["reasons"])
     except (OSError, TimeoutError, ValueError, LookupError):
-        return "it does not answer yet"  # it may still be reading its disk
+        return "it does not answer yet"  # the node may still be loading its state from disk
 
 
-def _how_it_ended(child: _Child) -> str:
+def _describe_exit(child: _Child) -> str:
     process = child.process
     assert process is not None
     code = process.returncode or 0
@@ -418,8 +436,8 @@ def _how_it_ended(child: _Child) -> str:
     return f"{child.node.id} (pid {process.pid}) {how}"
 
 
-def _tail(node: LocalNode) -> str:
-    """The last lines of a node's log, to show why it does not serve."""
+def _format_log_tail(node: LocalNode) -> str:
+    """Format the last lines of a node's log, to show why the node is not ready."""
     try:
         lines = node.log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_TAIL_LINES:]
     except OSError:

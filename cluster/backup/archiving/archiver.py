@@ -1,15 +1,15 @@
-"""Writes to the storage: `Archiver` appends committed entries, and `SnapshotCopier` copies snapshots.
+"""Writes backups to the storage: `Archiver` appends committed log entries, and `SnapshotCopier` copies snapshots.
 
-A new leader takes the archive over, continues after its last index, and appends entries in bounded runs. If the log has
-already dropped the next entry, the archive gets a gap, and a new span begins once a snapshot covers it. A follower only
-tracks how far the archive is.
+A new leader takes over the archive, continues after its last index, and appends entries in batches of limited size. If
+the log has already been compacted past the next entry, the archive gets a gap. A new span (a contiguous range of
+entries) then begins once a snapshot covers the gap. A follower only tracks the archive's progress.
 
 Invariants:
 
 - Entries are archived in order, each once. The storage refuses anything else.
-- No entry and no snapshot is added to the archive of another history, even one of the same nodes.
+- No entry and no snapshot is added to an archive from which this log has diverged, even if the same nodes wrote it.
 - Nothing in the cluster waits for the storage (I10). Every failure here, even a bug, is logged and retried.
-- Every node keeps unarchived entries up to `backlog_bytes_max`, because any node may lead next.
+- Every node keeps unarchived entries up to `backlog_bytes_max`, because any node may become the next leader.
 """
 
 import asyncio
@@ -55,37 +55,38 @@ from garbagetruck.storage.records import SnapshotHeader as StoredHeader
 # -- Incarnation -------------------------------------------------------------------------------------------------------
 # Reserves the cluster's incarnation in the storage, and stops cleanups when another incarnation has replaced it.
 #
-# Only the leader reserves. Invariants:
+# Only the leader makes the reservation. Invariants:
 #
 # - Nothing is written before the incarnation is reserved.
-# - The storage can cause nothing but a pause of cleanups (the one exception to I10).
-# - There are two such pauses. The cluster's is in the log, and an operator can end it. This process's lasts until the
-#   process ends.
+# - The storage's only possible effect on the cluster is to pause cleanups (the one exception to I10).
+# - Such a pause has two parts. The cluster-wide pause is in the log, and an operator can end it. The pause in this
+#   process lasts until the process exits.
 
 
 class StorageConfirmation:
-    """Tracks when the storage last confirmed that it holds no later incarnation (`storage.cleanups_pause_after`).
+    """Tracks when the storage last confirmed that the cluster has not been restored elsewhere.
 
-    Only a write by this process confirms. It counts from when it was sent, because any later reservation is newer than
-    that. The clock includes suspend. Runs on the node's main loop; any thread may read `is_overdue`.
+    This implements `storage.cleanups_pause_after`. Only a successful write by this process counts as a confirmation. It
+    is dated to when the write was sent, because a restore could reserve a later incarnation at any time after that. The
+    clock includes time spent suspended. Runs on the node's main loop, but any thread may read `is_overdue`.
     """
 
     def __init__(self, pause_after_ms: int, boottime_ns: Callable[[], int]) -> None:
-        """With `pause_after_ms` 0 it is never overdue."""
+        """If `pause_after_ms` is 0, the check is disabled and `is_overdue` is always False."""
         self._pause_after_ns = pause_after_ms * NS_PER_MS
         self._boottime_ns = boottime_ns
         self._confirmed_ns: int | None = None
 
     @contextmanager
-    def asking(self) -> Iterator[None]:
-        """Wrap a call that the storage refuses to a replaced incarnation. The call confirms if it does not raise."""
-        asked_ns = self._boottime_ns()
+    def confirm_on_success(self) -> Iterator[None]:
+        """Record a confirmation if the block succeeds. The block must make a write that the storage fences."""
+        sent_ns = self._boottime_ns()
         yield
-        self._confirmed_ns = asked_ns
+        self._confirmed_ns = sent_ns
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the last confirmation is too old, or there has been none yet."""
+        """True if the last confirmation is older than `pause_after_ms`, or there has been none yet."""
         if not self._pause_after_ns:
             return False
         confirmed_ns = self._confirmed_ns
@@ -100,12 +101,15 @@ _log = structlog.get_logger(__name__)
 
 
 class IncarnationNotReady(Exception):
-    """Nothing can be written yet; the message says what it waits for."""
+    """The incarnation has no id yet, so nothing can be written to the storage. The message gives the reason."""
 
 
 @dataclass(kw_only=True, eq=False)
 class IncarnationKeeper:
-    """Names the incarnation in the log, reserves it, and reacts to refusals. Runs on the node's main loop."""
+    """Gives the cluster's incarnation an id, reserves it in the storage, and stops cleanups if it is superseded.
+
+    Runs on the node's main loop.
+    """
 
     node_id: str
     machine: Machine
@@ -113,31 +117,32 @@ class IncarnationKeeper:
     storage: Storage
     random: Random
     now_ms: Callable[[], int]
-    """The leader's cluster time."""
+    """Returns the current cluster time on the leader."""
     confirmation: StorageConfirmation
 
     def __post_init__(self) -> None:
         self._finding = ""
-        """What this process has found out about another incarnation."""
+        """A description of the conflicting incarnation or diverged archive that this process has detected, if any."""
         self.superseded = False
-        """Whether another incarnation was seen. This process then starts no more cleanups. Any thread may read it."""
+        """True once a conflict was detected. This process then starts no more cleanups. Any thread may read this."""
 
     @property
     def holds_cleanups(self) -> bool:
-        """Whether no cleanup may start because the cluster may have been restored elsewhere. Thread-safe."""
+        """True if cleanups must not start, because the cluster may have been restored elsewhere. Thread-safe."""
         return self.superseded or self.confirmation.is_overdue
 
     @property
     def present(self) -> Incarnation | None:
-        """The incarnation according to the log; None while it has no id."""
+        """The cluster's current incarnation according to the log, or None if it has no id yet."""
         machine = self.machine
         return Incarnation(machine.incarnation, machine.incarnation_id) if machine.incarnation_id else None
 
     @property
     def pause_reason(self) -> str:
-        """Why cleanups are paused: this process's finding, or else the reason in the log. Empty if they are not.
+        """The reason why cleanups are paused, or an empty string if they are not.
 
-        The finding comes first because an operator's resume clears the logged reason, which may be the only evidence.
+        A conflict that this process detected takes precedence over the reason in the log. An operator's resume clears
+        the logged reason, which may be the only other evidence of the conflict.
         """
         return self._finding or self.machine.cleanups_pause_reason
 
@@ -153,56 +158,61 @@ class IncarnationKeeper:
                 raise IncarnationNotReady(
                     f"every member has to read feature level {needed}, and the cluster is at {machine.feature_level}"
                 )
-            drawn = NameIncarnation(self.random.randbytes(ID_BYTES).hex())
-            await self.queue.submit((drawn,), timeout_s=SUBMIT_TIMEOUT_S)
+            naming = NameIncarnation(self.random.randbytes(ID_BYTES).hex())
+            await self.queue.submit((naming,), timeout_s=SUBMIT_TIMEOUT_S)
         incarnation = self.present
         if incarnation is None:
             raise IncarnationNotReady("the cluster's incarnation has no id yet")
-        # This is no confirmation: repeating a reservation succeeds even when a later incarnation exists.
+        # This call does not count as a confirmation, because it succeeds again even when a later incarnation exists.
         await self.storage.incarnations.reserve(incarnation, by=self.node_id)
         return incarnation
 
     async def refused(self, error: Fenced | IncarnationTaken) -> str:
-        """Explain a refusal in a clause. Pause cleanups if another incarnation caused it."""
+        """Return an explanation of why the storage refused a write.
+
+        Pause cleanups if another incarnation is the cause.
+        """
         own = self.machine.incarnation
         highest = error.highest if isinstance(error, IncarnationTaken) else error.incarnation
         if isinstance(error, Fenced) and highest == own and error.term:
-            return str(error)  # a later leader of the same incarnation
+            return str(error)  # a newer leader of the same incarnation has taken over, which is normal
         if highest < own:
             return str(error)
-        finding = (
-            f"the storage holds incarnation {highest} of this cluster, and this is incarnation {own} of another id"
-        )
         if highest > own:
             finding = (
                 f"the storage holds incarnation {highest} of this cluster, and this is {own}: it was restored elsewhere"
             )
+        else:
+            finding = (
+                f"the storage holds incarnation {highest} of this cluster, and this is incarnation {own} of another id"
+            )
         return await self.stop_cleanups(finding)
 
     async def stop_cleanups(self, finding: str) -> str:
-        """Stop all cleanups because another history of this cluster exists. Returns the given finding."""
+        """Stop all cleanups, because the storage holds a conflicting copy of this cluster. Returns `finding`."""
         self._finding = finding
-        self.superseded = True  # takes effect at once, and outlasts an operator's resume
-        await self._pause(finding)
+        self.superseded = True  # this takes effect immediately, and an operator's resume does not undo it
+        await self._submit_pause(finding)
         return finding
 
-    async def _pause(self, finding: str) -> None:
+    async def _submit_pause(self, finding: str) -> None:
+        """Pause cleanups cluster-wide through the log, unless they are already paused for this reason."""
         known = self.machine.cleanups_pause_reason
         if finding in known:
             return
-        # Replace any other reason for a pause: `contradicts` needs this one after the log is compacted.
+        # Overwrite any other pause reason, because `contradicts` relies on this reason after the log is compacted.
         _log.error("another_incarnation", reason=finding, what="cleanups are paused")
         reason = f"{finding}; stop this cluster if that one is served"
         try:
             pausing = PauseCleanups(self.now_ms(), "", "", ACTOR, reason)
             await self.queue.submit((pausing,), timeout_s=SUBMIT_TIMEOUT_S)
         except OperatingError as error:
-            _log.warning("cleanups_not_paused", reason=str(error))  # the next refusal retries
+            _log.warning("cleanups_not_paused", reason=str(error))  # the next refused write retries the pause
 
 
-# -- Detecting disks that were put back --------------------------------------------------------------------------------
-# Disks from a backup continue the log from an earlier entry, with the same nodes, the same incarnation and often the
-# same terms. Only a comparison of entries shows that.
+# -- Detecting rolled-back disks ---------------------------------------------------------------------------------------
+# If all disks are rolled back to a backup, the log continues from an earlier entry with the same nodes, the same
+# incarnation and often the same terms. Only comparing the log's entries with the archive's reveals that.
 
 PUT_BACK = (
     "the disks of this cluster were put back to an earlier time, and it has forgotten what was acknowledged since: see"
@@ -211,17 +221,21 @@ PUT_BACK = (
 
 
 def put_back(span: Span) -> str:
-    """The clause that reports it. It is stored in the reason of the pause, where `contradicts` looks for it."""
+    """Return the message that reports a disk rollback.
+
+    The message is stored in the reason for pausing cleanups, where `contradicts` searches for it.
+    """
     return f"the archive has other entries up to {span.last_index}; {PUT_BACK}"
 
 
 async def contradicts(
     storage: Storage, cursor: LogCursor, incarnation: int, span: Span, pause_reason: str, up_to: int | None = None
 ) -> bool:
-    """Whether log and archive differ at the end of `span`, or at `up_to` if that is earlier. Raises StorageError.
+    """Return True if the log's entry differs from the archive's at the end of `span`, or at `up_to` if that is earlier.
 
-    False if either has no entry there. If the log has already dropped the entry, an earlier finding counts:
-    `pause_reason`, the reason why the cluster's cleanups are paused, records it.
+    Returns False if either has no entry at that index. If the log has been compacted past the entry, returns whether
+    `pause_reason`, the reason why cleanups are paused, records that a difference was found earlier. Raises
+    StorageError.
     """
     index = span.last_index if up_to is None else min(span.last_index, up_to)
     run = await cursor.read(index)
@@ -244,28 +258,28 @@ ResultT = TypeVar("ResultT")
 
 
 class NothingToCopy(Exception):
-    """This node has no usable snapshot and could not take one, or the copy is no longer needed."""
+    """No snapshot was copied, because this node has no usable one or the copy is no longer needed."""
 
 
 @dataclass(kw_only=True, eq=False)
 class SnapshotCopier:
-    """Copies this node's snapshot files to the storage, one at a time and piece by piece.
+    """Copies this node's snapshot files to the storage, one file at a time.
 
-    A copy is complete or absent. Memory holds one piece, plus what the backend buffers. Runs on the node's main loop;
-    `executor` reads the disk.
+    A copy is either complete or absent. Files are streamed, so memory holds one chunk plus what the backend buffers.
+    Runs on the node's main loop, and reads the disk on `executor`.
     """
 
     node_id: str
     storage: Storage
     cursor: LogCursor
     folder: Path
-    """Holds this node's snapshots."""
+    """The folder that contains this node's snapshot files."""
     executor: Executor
     retention: Retention
     random: Random
     wall_ms: Callable[[], int]
     pause_reason: Callable[[], str]
-    """For `contradicts`."""
+    """Returns the reason why cleanups are paused, which may record an earlier disk rollback. See `contradicts`."""
     disk: Disk
 
     def __post_init__(self) -> None:
@@ -279,33 +293,35 @@ class SnapshotCopier:
         Raises NothingToCopy, StorageError, and errors from reading the disk.
         """
         async with self._lock:
-            # Fail early while the storage is away. Otherwise each retry would take a snapshot.
+            # Fail early if the storage is unreachable. Otherwise each retry would take a snapshot for nothing.
             await self.storage.archive.spans(incarnation.number)
-            header = await self._newest(fresh=fresh)
-            if (await self._run(lambda: self._state_in(header))).succession is not None:
-                # A restored node's first snapshot holds only the inputs of its state.
-                header = await self._newest(fresh=True)
-            await self._require_one_history(incarnation.number, header.index)
+            header = await self._get_or_take_snapshot(fresh=fresh)
+            state_header = await self._run_on_executor(lambda: self._read_state_header(header))
+            if state_header.succession is not None:
+                # The snapshot that a restore writes holds only the data to rebuild the state from, so take a real one.
+                header = await self._get_or_take_snapshot(fresh=True)
+            await self._require_log_matches_archive(incarnation.number, header.index)
             latest = self._latest if self._latest_local == header.snapshot_id else None
             if latest is not None and latest in await self.storage.snapshots.whole():
                 return latest
-            self._latest = stored = await self._copy(incarnation, header)
+            self._latest = stored = await self._upload_snapshot(incarnation, header)
             self._latest_local = header.snapshot_id
             _log.info("snapshot_copied", index=header.index, size_bytes=stored.size_bytes)
             await self.storage.snapshots.prune(incarnation, self.retention, self.wall_ms())
             return stored
 
-    async def _require_one_history(self, incarnation: int, index: int) -> None:
-        """Raise NothingToCopy if the archive has other entries up to the snapshot's `index`.
+    async def _require_log_matches_archive(self, incarnation: int, index: int) -> None:
+        """Raise NothingToCopy if this node's log has diverged from the archive at or before the snapshot's `index`.
 
-        Comparing at the archive's end is not enough. A log that was put back may not have reached that end again, and a
+        Comparing at the archive's end is not enough. A rolled-back log may not have reached that index again, and a
         restore would replay the archived entries on top of this snapshot.
         """
         for span in await self.storage.archive.spans(incarnation):
             if await contradicts(self.storage, self.cursor, incarnation, span, self.pause_reason(), index):
                 raise NothingToCopy(put_back(span))
 
-    async def _newest(self, *, fresh: bool) -> SnapshotHeader:
+    async def _get_or_take_snapshot(self, *, fresh: bool) -> SnapshotHeader:
+        """Return the header of this node's newest snapshot. Take a snapshot first if `fresh` or if there is none."""
         header = self.cursor.newest_snapshot
         if fresh or header is None:
             try:
@@ -317,10 +333,10 @@ class SnapshotCopier:
             raise NothingToCopy("this node has no snapshot yet")
         return header
 
-    async def _copy(self, incarnation: Incarnation, header: SnapshotHeader) -> StoredSnapshot:
-        file = await self._run(lambda: self.disk.open(self.folder / name_of(header)))
+    async def _upload_snapshot(self, incarnation: Incarnation, header: SnapshotHeader) -> StoredSnapshot:
+        file = await self._run_on_executor(lambda: self.disk.open(self.folder / name_of(header)))
         try:
-            pieces = self._pieces(file, header)
+            pieces = self._read_verified_chunks(file, header)
             first = await anext(pieces)
             state = header_in(first)
             if state.succession is not None:
@@ -346,30 +362,32 @@ class SnapshotCopier:
             except SnapshotUnknown as error:
                 raise NothingToCopy("others had copied later snapshots before this one was whole; ask again") from error
             finally:
-                await sink.abandon()  # without effect when it was finished
+                await sink.abandon()  # this does nothing if the snapshot was finished
         finally:
-            await self._run(file.close)
+            await self._run_on_executor(file.close)
 
-    def _state_in(self, header: SnapshotHeader) -> Header:
+    def _read_state_header(self, header: SnapshotHeader) -> Header:
         file = self.disk.open(self.folder / name_of(header))
         try:
-            return header_in(next(read_chunks(file, decode_header(file.path, file.read(HEADER_BYTES, 0))[1])))
+            _, chain = decode_header(file.path, file.read(HEADER_BYTES, 0))
+            first_chunk = next(read_chunks(file, chain))
+            return header_in(first_chunk)
         finally:
             file.close()
 
-    async def _pieces(self, file: DiskFile, header: SnapshotHeader) -> AsyncIterator[bytes]:
-        """The file's pieces, each verified by the file's own checksums. Raises raft's SnapshotDamaged."""
+    async def _read_verified_chunks(self, file: DiskFile, header: SnapshotHeader) -> AsyncIterator[bytes]:
+        """Yield the snapshot file's chunks, verifying each checksum. Raises the Raft package's SnapshotDamaged."""
 
-        def begin() -> tuple[SnapshotHeader, int]:
+        def read_file_header() -> tuple[SnapshotHeader, int]:
             return decode_header(file.path, file.read(HEADER_BYTES, 0))
 
-        found, chain = await self._run(begin)
+        found, chain = await self._run_on_executor(read_file_header)
         assert found.snapshot_id == header.snapshot_id, "a snapshot keeps its name"
         pieces = read_chunks(file, chain)
-        while (piece := await self._run(lambda: next(pieces, None))) is not None:
+        while (piece := await self._run_on_executor(lambda: next(pieces, None))) is not None:
             yield piece
 
-    async def _run(self, job: Callable[[], ResultT]) -> ResultT:
+    async def _run_on_executor(self, job: Callable[[], ResultT]) -> ResultT:
         return await asyncio.wrap_future(self.executor.submit(job))
 
 
@@ -381,39 +399,40 @@ SAMPLES_MAX = 512
 class ArchiveProgress:
     """Tracks how far the archive lags behind the applied log, by this node's clock. Runs on the main loop.
 
-    Memory is bounded: of a long outage, only the first samples and the last one are kept.
+    To limit memory use during a long outage, only the oldest samples and the newest sample are kept.
     """
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[int, int]] = deque()
-        """(applied index, when this node saw it applied) for unarchived entries, ascending."""
+        """Samples of unarchived entries in ascending order, as (index, when this node noticed that it was applied)."""
         self.archived_index = 0
-        """The last archived index that this node knows. It falls when another incarnation begins."""
+        """The last index that this node knows to be archived. It can decrease when a new incarnation begins."""
         self.failure = ""
-        """Why nothing can be archived at present, as a clause; empty when it can."""
+        """The reason why archiving is currently failing, or an empty string if it works."""
 
     def applied(self, index: int, now_ns: int) -> None:
-        """Everything up to `index` is applied here."""
+        """Record that this node has applied all entries up to `index`."""
         waiting = self._waiting
-        if index <= (waiting[-1][0] if waiting else self.archived_index):
+        last_index = waiting[-1][0] if waiting else self.archived_index
+        if index <= last_index:
             return
         if len(waiting) >= SAMPLES_MAX:
-            waiting.pop()  # the oldest samples matter most
+            waiting.pop()  # drop the newest sample, because the oldest ones determine the lag
         waiting.append((index, now_ns))
 
     def archived(self, index: int) -> None:
-        """Everything up to `index` is archived."""
+        """Record that all entries up to `index` are archived."""
         self.archived_index = index
         while self._waiting and self._waiting[0][0] <= index:
             self._waiting.popleft()
 
     def lag_s(self, now_ns: int) -> float:
-        """Seconds since the oldest unarchived entry was seen applied here; 0 if there is none."""
+        """Return how many seconds the oldest unarchived entry has been waiting, or 0 if everything is archived."""
         return (now_ns - self._waiting[0][1]) / NS_PER_S if self._waiting else 0.0
 
 
 FOLLOW_S = 5.0
-"""How often a node that does not lead asks how far the archive is."""
+"""How often a follower polls the storage for the archive's progress."""
 RETRY_S_MIN = 0.5
 RETRY_S_MAX = 10.0
 TRIM_S = 60.0
@@ -421,7 +440,10 @@ TRIM_S = 60.0
 
 @dataclass(kw_only=True, eq=False)
 class Archiver(LeadershipObserver):
-    """Archives the log while this node leads. `run` lasts as long as the node, on its main loop."""
+    """Appends committed log entries to the archive while this node is the leader.
+
+    `run` is a background task on the node's main loop for as long as the node runs.
+    """
 
     storage: Storage
     keeper: IncarnationKeeper
@@ -454,25 +476,25 @@ class Archiver(LeadershipObserver):
         self._changed.set()
 
     async def run(self) -> None:
-        """Lead or follow, for ever. Raises nothing."""
-        self.cursor.keep_from(0, self.backlog_bytes_max)  # nothing is known to be archived
+        """Archive entries as the leader, or poll the archive as a follower, until cancelled. All errors are retried."""
+        self.cursor.keep_from(0, self.backlog_bytes_max)  # keep all entries until the archive's end is known
         while True:
             try:
                 if self._epoch:
-                    await self._lead(self._epoch)
+                    await self._archive_while_leader(self._epoch)
                 else:
-                    await self._follow()
-                    await self._pause(FOLLOW_S)
+                    await self._poll_archive_progress()
+                    await self._sleep_until_woken(FOLLOW_S)
             except (Fenced, IncarnationTaken) as error:
-                await self._failed(await self.keeper.refused(error))
+                await self._record_failure_and_back_off(await self.keeper.refused(error))
             except (StorageError, IncarnationNotReady, NothingToCopy, OperatingError) as error:
-                await self._failed(str(error))
-            except Exception as error:  # noqa: BLE001  # a crash would repeat on each next leader
+                await self._record_failure_and_back_off(str(error))
+            except Exception as error:  # noqa: BLE001  # a crash here would also crash each new leader
                 _log.exception("archiver_bug")
-                await self._failed(f"{type(error).__name__}: see the log")
+                await self._record_failure_and_back_off(f"{type(error).__name__}: see the log")
 
     async def catch_up(self) -> None:
-        """Wait until the leader has archived all that is applied here now. The caller sets a deadline."""
+        """Wait until all entries that this node has applied so far are archived. The caller must set a timeout."""
         applied_index = (await self.cursor.read(INTEGER_MAX)).applied_index
         while self.progress.archived_index < applied_index:
             self._changed.set()
@@ -480,55 +502,63 @@ class Archiver(LeadershipObserver):
 
     # -- leading ----------------------------------------------------------------------------------------------
 
-    async def _lead(self, epoch: int) -> None:
-        """Archive until this node stops leading. `run` handles the errors."""
+    async def _archive_while_leader(self, epoch: int) -> None:
+        """Archive entries until this node stops being the leader. Errors propagate to `run`, which retries."""
         writer = Writer(await self.keeper.reserve(), epoch)
-        with self.keeper.confirmation.asking():
+        with self.keeper.confirmation.confirm_on_success():
             span = await self.storage.archive.resume(writer)
-        if span is not None and not await self._continues_archive(writer, span):
-            await self._failed(await self.keeper.stop_cleanups(put_back(span)))
+        if span is not None and not await self._log_matches_archive(writer, span):
+            await self._record_failure_and_back_off(await self.keeper.stop_cleanups(put_back(span)))
             return
         _log.info("archiving", from_index=1 if span is None else span.next_index)
         while self._epoch == epoch:
-            span = await self._archive_waiting(writer, span)
-            self._succeeded()
-            await self._trim(writer)
-            await self._pause(self.interval_s)
+            span = await self._archive_pending_entries(writer, span)
+            self._record_success()
+            await self._trim_if_due(writer)
+            await self._sleep_until_woken(self.interval_s)
 
-    async def _continues_archive(self, writer: Writer, span: Span) -> bool:
-        """Whether this log contains the archive's last entry. It was committed, so every later leader must have it."""
+    async def _log_matches_archive(self, writer: Writer, span: Span) -> bool:
+        """Return True if this node's log agrees with the archive's last entry.
+
+        That entry was committed, so every later leader must have it unless the disks were rolled back.
+        """
         if (await self.cursor.read(span.last_index)).applied_index < span.last_index:
             return False
         reason = self.keeper.pause_reason
         return not await contradicts(self.storage, self.cursor, writer.incarnation.number, span, reason)
 
-    async def _archive_waiting(self, writer: Writer, span: Span | None) -> Span | None:
-        """Append the entries that are applied now. Later ones wait for the next call, since a busy log never ends."""
+    async def _archive_pending_entries(self, writer: Writer, span: Span | None) -> Span | None:
+        """Archive the entries that have been applied so far, and return the last span.
+
+        Entries that are applied meanwhile are left to the next call, so that this call ends even on a busy cluster.
+        """
         up_to: int | None = None
         while up_to is None or span is None or span.last_index < up_to:
             next_index = 1 if span is None else span.next_index
             run = await self.cursor.read(next_index)
             self.progress.applied(run.applied_index, self.monotonic_ns())
-            up_to = run.applied_index if up_to is None else up_to
-            if span is None or (not run.entries and run.available_from > next_index):
+            if up_to is None:
+                up_to = run.applied_index
+            was_compacted = not run.entries and run.available_from > next_index
+            if span is None or was_compacted:
                 if run.available_from > run.applied_index and not run.entries:
-                    return span  # nothing is there yet that a span could begin with
+                    return span  # the log has no entry yet with which a new span could start
                 span = await self._begin_span(writer, run)
                 continue
-            # The log may already follow a later leader, unknown to this loop. That leader archives the rest.
+            # The log may already contain entries of a newer leader. Leave those for that leader to archive.
             entries = [each for each in run.entries if each.term <= writer.term]
             if not entries:
                 return span
-            span = await self._append(writer, entries)
+            span = await self._append_entries(writer, entries)
         return span
 
-    async def _append(self, writer: Writer, entries: Sequence[CommittedEntry]) -> Span:
+    async def _append_entries(self, writer: Writer, entries: Sequence[CommittedEntry]) -> Span:
         now_ms = self.wall_ms()
-        with self.keeper.confirmation.asking():
+        with self.keeper.confirmation.confirm_on_success():
             span = await self.storage.archive.append(
                 writer, [ArchivedEntry(each.index, each.term, each.payload, now_ms) for each in entries]
             )
-        self._note(span)
+        self._record_progress(span)
         return span
 
     async def _begin_span(self, writer: Writer, run: Run) -> Span:
@@ -536,12 +566,13 @@ class Archiver(LeadershipObserver):
         index = run.available_from
         if index > 1:
             _log.warning("archive_gap", begins_anew_at=index)
-            await self._cover(writer.incarnation, index - 1)
+            await self._ensure_snapshot_covers(writer.incarnation, index - 1)
         span = await self.storage.archive.begin_span(writer, index)
-        self._note(span)
+        self._record_progress(span)
         return span
 
-    async def _cover(self, incarnation: Incarnation, index: int) -> None:
+    async def _ensure_snapshot_covers(self, incarnation: Incarnation, index: int) -> None:
+        """Make sure that the storage has a snapshot at `index` or later, by copying one if necessary."""
         for stored in await self.storage.snapshots.whole():
             if stored.header.incarnation == incarnation and stored.header.index >= index:
                 return
@@ -549,7 +580,8 @@ class Archiver(LeadershipObserver):
         if stored.header.index < index:
             await self.copier.copy(incarnation, fresh=True)
 
-    async def _trim(self, writer: Writer) -> None:
+    async def _trim_if_due(self, writer: Writer) -> None:
+        """Delete the archived entries that no snapshot needs, at most once every `TRIM_S`."""
         now_ns = self.monotonic_ns()
         if self._trimmed_ns is None or now_ns - self._trimmed_ns > TRIM_S * NS_PER_S:
             self._trimmed_ns = now_ns
@@ -557,9 +589,10 @@ class Archiver(LeadershipObserver):
 
     # -- following --------------------------------------------------------------------------------------------
 
-    async def _follow(self) -> None:
+    async def _poll_archive_progress(self) -> None:
+        """As a follower, read how far the leader has archived, so that this node can compact its log."""
         incarnation = self.keeper.present
-        await self.sample_applied()
+        await self.sample_applied_index()
         if incarnation is None:
             return
         reserved = await self.storage.incarnations.reserved()
@@ -567,36 +600,40 @@ class Archiver(LeadershipObserver):
             return
         spans = await self.storage.archive.spans(incarnation.number)
         if spans:
-            self._note(spans[-1])
-        self._succeeded()
+            self._record_progress(spans[-1])
+        self._record_success()
 
-    # -- both -------------------------------------------------------------------------------------------------
+    # -- shared by leader and follower ------------------------------------------------------------------------
 
-    def _note(self, span: Span) -> None:
+    def _record_progress(self, span: Span) -> None:
+        """Record that the archive reaches the end of `span`, and allow the log to be compacted up to there."""
         self.progress.archived(span.last_index)
-        # Keep the last archived entry, too: `contradicts` compares it.
+        # The log must also keep the last archived entry, because `contradicts` compares it with the archive.
         self.cursor.keep_from(span.last_index, self.backlog_bytes_max)
 
-    def _succeeded(self) -> None:
+    def _record_success(self) -> None:
         if self.progress.failure:
             _log.info("archive_reached", archived_index=self.progress.archived_index)
         self.progress.failure = ""
         self._retries.reset()
 
-    async def _failed(self, why: str) -> None:
+    async def _record_failure_and_back_off(self, why: str) -> None:
         if self._epoch and self.keeper.confirmation.is_overdue:
             why += "; cleanups wait for the storage, as storage.cleanups_pause_after has it"
         if self.progress.failure != why:
             _log.warning("archive_waits", reason=why, archived_index=self.progress.archived_index)
         self.progress.failure = why
-        await self.sample_applied()  # so that the lag stays visible during an outage
-        await self._pause(self._retries.next_s())
+        await self.sample_applied_index()  # sampling keeps the reported lag accurate during an outage
+        await self._sleep_until_woken(self._retries.next_s())
 
-    async def sample_applied(self) -> None:
+    async def sample_applied_index(self) -> None:
+        """Record the current applied index, from which the archive's lag is computed."""
         self.progress.applied((await self.cursor.read(INTEGER_MAX)).applied_index, self.monotonic_ns())
 
-    async def _pause(self, delay_s: float) -> None:
-        """Wait for `delay_s`, or until this node has started or stopped leading since the last pause."""
+    async def _sleep_until_woken(self, delay_s: float) -> None:
+        """Sleep for `delay_s`, but wake early if leadership has changed or `catch_up` was called since the last
+        sleep.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(delay_s):
                 await self._changed.wait()

@@ -1,8 +1,9 @@
-"""Holds the endings that a node has applied and that the history may still lack.
+"""An in-memory buffer of the cleanup results that a node has applied, but that may not be in the history yet.
 
-The log cannot serve for this: an ending follows from an entry only together with the state before it.
+An `Ending` records how one cleanup ended. Endings cannot be read back from the log, because they depend on the state
+before the entry as well as on the entry.
 
-Invariants: the backlog has every ending after its `base`, and takes at most `bytes_max`. It reads no clock.
+Invariants: the backlog holds every ending after its `base`, and uses at most `bytes_max`. It reads no clock.
 """
 
 from array import array
@@ -15,9 +16,9 @@ import msgspec
 from garbagetruck.cluster.machine.endings import Ending
 
 ENTRY_BYTES = 24
-"""What each entry takes beside its endings."""
+"""The memory that each log entry uses in the backlog, in addition to its encoded endings."""
 OVERFLOW_SHARE = 16
-"""A full backlog drops one in this many of its entries at once, the oldest."""
+"""When the backlog is full, it drops the oldest 1/OVERFLOW_SHARE of its entries."""
 
 NOT_APPLIED = "the nodes restarted or fell behind while the history was off or could not be written"
 OVERFLOWED = "the nodes ran out of room while the history could not be written"
@@ -28,28 +29,35 @@ _decoder = msgspec.json.Decoder(Ending)
 
 
 class Mark(NamedTuple):
-    """A log entry, and the cluster time after it."""
+    """A position in the log: an entry's index, and the cluster time after that entry was applied."""
 
     entry: int
     clock_ms: int
 
 
 class Backlog:
-    """The entries after `base`, with their endings. It is packed, so that it costs the garbage collector nothing."""
+    """The log entries after `base`, each with the cleanups that ended in it.
+
+    The data is packed into arrays, so that Python's garbage collector does not have to scan it.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.restart(Mark(0, 0))
 
     def restart(self, base: Mark) -> None:
-        """Drop everything, because a snapshot has replaced the state."""
+        """Drop all entries and continue from `base`, because a snapshot has replaced the state."""
         self.base = base
         self.why_missing = NOT_APPLIED
-        """The reason for a gap, if the history ends before `base`."""
-        self._indexes, self._clocks_ms = array("q"), array("q")
+        """The reason to record for the gap if the history ends before `base`."""
+        self._indexes = array("q")
+        self._clocks_ms = array("q")
         self._lines = bytearray()
         self._ends = array("q")
-        """Where each entry's lines end, counting the dropped bytes."""
+        """For each entry, the offset at which its lines end.
+
+        Offsets include the bytes already dropped from `_lines`.
+        """
         self._dropped_bytes = 0
 
     def __len__(self) -> int:
@@ -61,39 +69,49 @@ class Backlog:
 
     @property
     def first(self) -> Mark:
-        return self._mark(min(1, len(self)))
+        """The position of the oldest entry, or `base` if the backlog is empty."""
+        return self._position_after(min(1, len(self)))
 
     @property
     def last(self) -> Mark:
-        return self._mark(len(self))
+        """The position of the newest entry, or `base` if the backlog is empty."""
+        return self._position_after(len(self))
 
     def add(self, mark: Mark, endings: Sequence[Ending]) -> None:
-        """Add the next entry."""
+        """Append a log entry with its endings. If the backlog overflows, drop the oldest entries."""
         if endings:
             self._lines += _encoder.encode_lines(endings)
         self._indexes.append(mark.entry)
         self._clocks_ms.append(mark.clock_ms)
         self._ends.append(self._dropped_bytes + len(self._lines))
         while self.size_bytes > self._bytes_max:
-            self._drop(1 + len(self) // OVERFLOW_SHARE, OVERFLOWED)
+            self._drop_oldest(1 + len(self) // OVERFLOW_SHARE, OVERFLOWED)
 
     def drop_recorded(self, index: int) -> None:
-        """Drop the entries up to `index`, which the history covers."""
+        """Drop the entries up to `index`, because they are already in the history."""
         if self.base.entry < index and self:
-            self._drop(bisect_right(self._indexes, index), LOST_BY_STORAGE)
-            if self:  # `index` may be one of Raft's own entries, which another node has marked
+            self._drop_oldest(bisect_right(self._indexes, index), LOST_BY_STORAGE)
+            if self:  # `index` may be an internal Raft entry that only another node's backlog had
                 self.base = Mark(index, self.base.clock_ms)
 
     def run(self, bytes_max: int | None) -> tuple[Mark, list[Ending]]:
-        """The first entry, and those after it that fit into `bytes_max`: their last mark, and their endings."""
-        count = 1 if bytes_max is None else max(1, bisect_right(self._ends, self._dropped_bytes + bytes_max))
-        return self._mark(count), _decoder.decode_lines(self._lines[: self._ends[count - 1] - self._dropped_bytes])
+        """Return the next batch to write to the history, as (position of its last entry, its endings).
 
-    def _mark(self, count: int) -> Mark:
+        The batch has the oldest entries that fit into `bytes_max`, and at least one. If `bytes_max` is None, it has
+        exactly one. The entries stay in the backlog.
+        """
+        count = 1
+        if bytes_max is not None:
+            count = max(1, bisect_right(self._ends, self._dropped_bytes + bytes_max))
+        end = self._ends[count - 1] - self._dropped_bytes
+        return self._position_after(count), _decoder.decode_lines(self._lines[:end])
+
+    def _position_after(self, count: int) -> Mark:
+        """Return the position reached after the oldest `count` entries, which is `base` if `count` is 0."""
         return Mark(self._indexes[count - 1], self._clocks_ms[count - 1]) if count else self.base
 
-    def _drop(self, count: int, why: str) -> None:
-        self.base = self._mark(count)
+    def _drop_oldest(self, count: int, why: str) -> None:
+        self.base = self._position_after(count)
         self.why_missing = why
         if count:
             del self._lines[: self._ends[count - 1] - self._dropped_bytes]

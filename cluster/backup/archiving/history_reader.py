@@ -8,7 +8,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster import errors
 from garbagetruck.cluster.access.grants import Grant
-from garbagetruck.cluster.backup.archiving.service import LASTING
+from garbagetruck.cluster.backup.archiving.service import PERMANENT_ERRORS
 from garbagetruck.cluster.gateway import HistoryCursor, HistorySource
 from garbagetruck.storage.errors import StorageError
 from garbagetruck.storage.history import TIME_MS_MAX, HistoryRow, Search
@@ -16,25 +16,28 @@ from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.v1 import history_pb2
 
 SEARCHES_AT_ONCE_MAX = 1
-"""Further ones wait for their turn, so that readers leave room for the history's writer."""
+"""The most concurrent reads of the history. Further reads wait, so that readers cannot starve the history's writer."""
 OUTCOMES = {
     name.removeprefix("HISTORY_OUTCOME_").lower(): number for name, number in history_pb2.HistoryOutcome.items()
 }
 CAUSES = {name.removeprefix("HISTORY_CAUSE_").lower(): number for name, number in history_pb2.HistoryCause.items()}
-"""The API's number for each stored word."""
+"""Maps each cause, as it is stored in the history, to its enum value in the API."""
 
 
 class HistoryReader(HistorySource):
-    """Runs on the node's main loop. `opened` gives the history, or raises `StorageError` while it is not open."""
+    """Serves the API's history requests from the storage. Runs on the node's main loop.
+
+    The `opened` callback returns the history, or raises `StorageError` while the storage is not open.
+    """
 
     def __init__(self, opened: Callable[[], HistoryStorage]) -> None:
         self._opened = opened
-        self._turn = asyncio.Semaphore(SEARCHES_AT_ONCE_MAX)
+        self._read_limit = asyncio.Semaphore(SEARCHES_AT_ONCE_MAX)
 
     @override
     async def coverage(self, wanted: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
-        async with self._turn:
-            with _api_errors():
+        async with self._read_limit:
+            with _translate_storage_errors():
                 extent = await self._opened().extent()
         if extent is None:
             return history_pb2.ListHistoryResponse()
@@ -52,27 +55,32 @@ class HistoryReader(HistorySource):
         self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int, grant: Grant
     ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
         causes = frozenset(word for word, number in CAUSES.items() if number in wanted.causes)
-        with_unknown = history_pb2.HISTORY_CAUSE_UNSPECIFIED in wanted.causes  # also the words of later versions
+        with_unknown = history_pb2.HISTORY_CAUSE_UNSPECIFIED in wanted.causes  # includes causes from newer versions
+        if with_unknown:  # unknown causes cannot be listed, so exclude the known ones that were not requested
+            except_causes = frozenset(CAUSES.keys() - causes)
+            causes = frozenset()
+        else:
+            except_causes = frozenset()
         search = Search(
             namespace=wanted.namespace,
             name=wanted.resource,
             name_prefix=wanted.name_prefix,
             target=wanted.target,
             outcomes=frozenset(word for word, number in OUTCOMES.items() if number in wanted.outcomes),
-            causes=frozenset() if with_unknown else causes,
-            except_causes=frozenset(CAUSES.keys() - causes if with_unknown else ()),
+            causes=causes,
+            except_causes=except_causes,
             since_ms=wanted.since_wall_ms,
             until_ms=wanted.until_wall_ms or TIME_MS_MAX,
             granted_namespaces=() if grant.enters("") else grant.namespaces,
             granted_names=grant.resources,
         )
-        async with self._turn:
-            with _api_errors():
+        async with self._read_limit:
+            with _translate_storage_errors():
                 page = await self._opened().search(search, after, rows_max)
-        return ((cursor, _message(row)) for cursor, row in page.found), page.next_after
+        return ((cursor, _row_to_proto(row)) for cursor, row in page.found), page.next_after
 
 
-def _message(row: HistoryRow) -> history_pb2.HistoryRow:
+def _row_to_proto(row: HistoryRow) -> history_pb2.HistoryRow:
     return history_pb2.HistoryRow(
         at_wall_ms=row.at_ms,
         namespace=row.namespace,
@@ -93,9 +101,9 @@ def _message(row: HistoryRow) -> history_pb2.HistoryRow:
 
 
 @contextmanager
-def _api_errors() -> Iterator[None]:
+def _translate_storage_errors() -> Iterator[None]:
     try:
         yield
     except StorageError as error:
-        kind = errors.StorageRefused if isinstance(error, LASTING) else errors.StorageAway
+        kind = errors.StorageRefused if isinstance(error, PERMANENT_ERRORS) else errors.StorageAway
         raise kind(f"the history cannot be read: {error}") from error

@@ -1,13 +1,15 @@
 """Writes how each cleanup ended to the storage's history (docs/decisions/0040-any-node-writes-the-history.md).
 
-Every node finds the same endings, and keeps them until the history's position has passed them. The leader writes them.
-A follower does when the position stalls.
+The history's *position* is the last log entry that it covers. Every node computes the same endings (cleanup results),
+and buffers them until the position has passed them. Normally the leader writes them. A follower takes over if the
+position stops advancing.
 
 Invariants:
 
-- Each ending is in the history once, or within a gap. The storage refuses an append if the position has moved.
-- A node writes a gap only after the other nodes have had time to continue without one.
-- A node calls the storage only while it has applied something that the history may lack.
+- Each ending is either in the history exactly once, or within a recorded gap. The storage refuses an append if the
+  position has moved.
+- A node records a gap only after the other nodes have had time to continue the history without a gap.
+- A node calls the storage only while it has applied entries that may not be in the history yet.
 - Nothing in the cluster waits for the history (I10). Every failure to write, even a bug, is logged and retried.
 """
 
@@ -33,23 +35,26 @@ from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import Incarnation
 
 RUN_BYTES_MAX = 192 * 1024
-"""The packed endings in one append, about a thousand. One entry is never split."""
+"""The size limit of one append, which fits about a thousand rows. The rows of one log entry are never split."""
 FOLLOW_S = 1.0
-"""How often a follower reads the position."""
+"""How often a follower polls the storage for the last log entry that the history covers."""
 RETRY_S_MIN = 0.5
 RETRY_S_MAX = 5.0
 STALL_S = 3.0
-"""A follower writes once the position has stood still for this long, plus two of the leader's intervals."""
+"""A follower starts writing once the history has not advanced for this long, plus two write intervals."""
 GAP_WAIT_S = 15.0
-"""A gap waits this much longer, so that every other node has retried and has noticed the stall."""
+"""The extra wait before a node records a gap, which gives every other node time to continue without one."""
 GAP_WAIT_DOUBLES_AT_BITS = 16
-"""The wait grows with the logarithm of the missing entries, so that a node with a much smaller gap goes first."""
+"""The wait before recording a gap doubles when the number of missing entries has this many bits.
+
+The wait grows with the logarithm of that number, so that a node that lacks far fewer entries writes first.
+"""
 EXPIRE_S = 60.0
 CLOCK_TRUSTED_AFTER_MS = 86_400_000
-"""When the time of day jumps ahead, rows expire by the earlier time for this long."""
+"""How long expiry ignores a forward jump of the wall clock, so that a wrong clock does not delete rows early."""
 LAG_WARNING_S = 60.0
 GAP_WARNING_MS = 86_400_000
-"""`status` warns of a gap for this long after its end."""
+"""How long `status` keeps warning about a gap after the gap's end."""
 
 RESTORED = "the cluster was restored"
 PUT_BACK = "the disks of the cluster were put back to an earlier time"
@@ -59,7 +64,10 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(kw_only=True, eq=False)
 class Recorder(ApplyListener):
-    """Listens to the applier from the node's start. `run` lasts as long as the storage is open, on the main loop."""
+    """Collects the results of cleanups from applied log entries, and writes them to the history.
+
+    It must be registered with the applier from the node's start. `run` runs on the main loop while the storage is open.
+    """
 
     storage: Storage
     machine: Machine
@@ -80,12 +88,15 @@ class Recorder(ApplyListener):
         self._retries = Backoff(RETRY_S_MIN, RETRY_S_MAX)
         self._extent: Extent | None = None
         self._written: Position | None = None
-        """Where this node's last append ended."""
+        """The history's position after this node's last append."""
         self._stalled_ns: int | None = None
-        """Since when the position has stood still although the storage works."""
+        """The time since which the history has not advanced although the storage is working. None after a failure."""
         self._expired_ns: int | None = None
         self._logged: tuple[str, Position | None] = "", None
-        """The last failure in the log. A follower's reads may succeed between its failing writes."""
+        """The last logged failure as (message, position), which is used to suppress repeated warnings.
+
+        `progress.failure` cannot be used for that, because a follower's reads may succeed between its failing writes.
+        """
 
     # -- collecting -------------------------------------------------------------------------------------------
 
@@ -95,8 +106,9 @@ class Recorder(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        # A snapshot may end with one of Raft's own entries. The position must reach it, or a restart would find a gap.
-        if (index := self.applied_index()) > self._backlog.last.entry:
+        # A snapshot may end at an internal Raft entry. The history must cover it too, or a restart would find a gap.
+        index = self.applied_index()
+        if index > self._backlog.last.entry:
             self._backlog.add(Mark(index, self.machine.clock_ms), ())
         self.progress.applied(index, self.monotonic_ns())
 
@@ -107,97 +119,118 @@ class Recorder(ApplyListener):
     # -- writing ----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Write or follow, for ever. Raises nothing."""
+        """Keep writing the history, or polling it while another node writes, until cancelled.
+
+        All errors are retried.
+        """
         while True:
             await self.catch_up()
             if self.progress.failure:
                 await asyncio.sleep(self._retries.next_s())
             else:
                 self._retries.reset()
-                await asyncio.sleep(self.interval_s if self._has_turn() else FOLLOW_S)
+                await asyncio.sleep(self.interval_s if self._is_current_writer() else FOLLOW_S)
 
     async def flush(self) -> None:
-        """Write the backlog without waiting for the leader, unless that fails. The caller sets a deadline."""
+        """Write the backlog at shutdown, without waiting for the leader to do it. The caller must set a timeout.
+
+        If a write fails, the rest of the backlog is not written.
+        """
         self.on_progress()
         await self.catch_up(stopping=True)
 
     async def catch_up(self, *, stopping: bool = False) -> None:
-        """Write what is applied now, if it is this node's turn. Later entries wait, since a busy log never ends."""
+        """Write the entries applied so far to the history, if this node should be the one to write.
+
+        Entries that are applied meanwhile are left to the next call, so that this call ends even on a busy cluster.
+        """
         up_to = self._backlog.last.entry
         try:
             while self._backlog.base.entry < up_to:
                 async with self._lock:
-                    if not await self._step(stopping=stopping):
+                    if not await self._write_next_batch(stopping=stopping):
                         break
         except StorageError as error:
-            self._failed(str(error), is_news=not isinstance(error, Fenced))  # the archiver reports a fence
-        except Exception as error:  # noqa: BLE001  # a crash would repeat on every node
+            self._record_failure(
+                str(error), should_log=not isinstance(error, Fenced)
+            )  # the archiver logs Fenced errors
+        except Exception as error:  # noqa: BLE001  # a crash here would happen on every node
             _log.exception("recorder_bug")
-            self._failed(f"{type(error).__name__}: see the log", is_news=False)
+            self._record_failure(f"{type(error).__name__}: see the log", should_log=False)
         else:
             self.progress.failure = ""
 
-    async def _step(self, *, stopping: bool) -> bool:
-        """Read the position, and append one run if it is this node's turn. Returns whether to go on at once."""
-        self._note(await self.storage.history.extent())
+    async def _write_next_batch(self, *, stopping: bool) -> bool:
+        """Read the history's position, and append one batch if this node should write.
+
+        Returns True if the caller should continue immediately with the next batch.
+        """
+        self._update_extent(await self.storage.history.extent())
         if not (self._backlog and self.machine.incarnation_id):
             return False
         incarnation = Incarnation(self.machine.incarnation, self.machine.incarnation_id)
         seen = self._position
         try:
-            if seen is None or self._can_continue(seen):
-                if not (stopping or self._has_turn() or self._has_stalled_for(0.0)):
+            if seen is None or self._can_continue_without_gap(seen):
+                should_write = stopping or self._is_current_writer() or self._has_stalled_for(0.0)
+                if not should_write:
                     return False
-                await self._append(incarnation, seen, self._gap_of_other_log(seen) if seen else self._first_gap())
-            elif self._may_give_up(seen):
-                await self._append(incarnation, seen, self._gap_before_backlog(seen))
+                gap = self._find_rollback_gap(seen) if seen else self._find_initial_gap()
+                await self._append_batch(incarnation, seen, gap)
+            elif self._should_accept_gap(seen):
+                await self._append_batch(incarnation, seen, self._gap_before_backlog(seen))
             else:
-                if seen.incarnation == incarnation.number:  # the wait counts only while the others can write
+                # An empty append tests the storage. If it fails, other nodes cannot write either, so the wait restarts.
+                if seen.incarnation == incarnation.number:
                     await self.storage.history.append(incarnation, seen, seen, ())
                 return False
         except HistoryMoved:
             return stopping
         if not stopping:
-            await self._expire(incarnation)
+            await self._expire_old_rows(incarnation)
         return True
 
-    async def _append(self, incarnation: Incarnation, seen: Position | None, gap: Gap | None) -> None:
-        # The history begins with its first append, so that one ends as early as it can.
+    async def _append_batch(self, incarnation: Incarnation, seen: Position | None, gap: Gap | None) -> None:
+        # The first append determines when the history starts, so it takes only one entry to start as early as possible.
         last, endings = self._backlog.run(None if seen is None else RUN_BYTES_MAX)
-        reached = Position(incarnation.number, last.entry, self._time_of(last.clock_ms))
-        times_ms = {at_ms: self._time_of(at_ms) for at_ms in {each.at_ms for each in endings}}
-        rows = [_row(each, times_ms[each.at_ms]) for each in endings]
-        self._note(await self.storage.history.append(incarnation, seen, reached, rows, gap))
+        reached = Position(incarnation.number, last.entry, self._to_wall_ms(last.clock_ms))
+        times_ms = {at_ms: self._to_wall_ms(at_ms) for at_ms in {each.at_ms for each in endings}}
+        rows = [_row_from_ending(each, times_ms[each.at_ms]) for each in endings]
+        self._update_extent(await self.storage.history.append(incarnation, seen, reached, rows, gap))
         self._written = reached
         if gap is not None:
             _log.warning("history_gap", from_ms=gap.from_ms, to_ms=gap.to_ms, reason=gap.reason)
 
-    async def _expire(self, incarnation: Incarnation) -> None:
-        """Delete some old rows, if that is due."""
+    async def _expire_old_rows(self, incarnation: Incarnation) -> None:
+        """Delete a batch of rows that are past their retention. Runs every `EXPIRE_S`, or sooner if more are left."""
         now_ns = self.monotonic_ns()
         clock_ms = self.machine.clock_ms
-        back_ms = min(CLOCK_TRUSTED_AFTER_MS, self.retention_ms)
-        if clock_ms < back_ms or (self._expired_ns is not None and now_ns - self._expired_ns < EXPIRE_S * NS_PER_S):
+        lookback_ms = min(CLOCK_TRUSTED_AFTER_MS, self.retention_ms)
+        if clock_ms < lookback_ms:
+            return
+        if self._expired_ns is not None and now_ns - self._expired_ns < EXPIRE_S * NS_PER_S:
             return
         self._expired_ns = now_ns
-        now_ms = min(self._time_of(clock_ms), self._time_of(clock_ms - back_ms) + back_ms)
+        # Also extrapolate from an earlier wall-clock time, so that a recent forward jump deletes nothing early.
+        now_ms = min(self._to_wall_ms(clock_ms), self._to_wall_ms(clock_ms - lookback_ms) + lookback_ms)
         if await self.storage.history.expire(incarnation, storable_ms(now_ms - self.retention_ms)):
             self._expired_ns = None
 
-    def _note(self, extent: Extent | None) -> None:
+    def _update_extent(self, extent: Extent | None) -> None:
+        """Store the history's latest extent, drop the backlog entries that it covers, and update the stall timer."""
         before = self._position
         self._extent = extent
         position = self._position
         if position is not None and position.incarnation == self.machine.incarnation:
             self._backlog.drop_recorded(position.index)
             self.progress.archived(position.index)
-        # Without a leader, the nodes that could continue may be down.
-        must_wait = position is not None and not self._can_continue(position) and not self.knows_leader()
+        # While there is no leader, the nodes that have the missing entries may be down, so do not count this time.
+        must_wait = position is not None and not self._can_continue_without_gap(position) and not self.knows_leader()
         if position != before or self._stalled_ns is None or must_wait:
             self._stalled_ns = self.monotonic_ns()
 
-    def _failed(self, why: str, *, is_news: bool) -> None:
-        if is_news and (why, self._position) != self._logged:
+    def _record_failure(self, why: str, *, should_log: bool) -> None:
+        if should_log and (why, self._position) != self._logged:
             self._logged = why, self._position
             _log.warning("history_waits", reason=why)
         self.progress.failure = why
@@ -209,49 +242,71 @@ class Recorder(ApplyListener):
     def _position(self) -> Position | None:
         return None if self._extent is None else self._extent.position
 
-    def _can_continue(self, seen: Position) -> bool:
+    def _can_continue_without_gap(self, seen: Position) -> bool:
+        """Return True if this node's backlog starts exactly where the history ends, so that there would be no gap."""
         return (seen.incarnation, seen.index) == (self.machine.incarnation, self._backlog.base.entry)
 
-    def _has_turn(self) -> bool:
-        """A follower that has taken over goes on until another node writes."""
+    def _is_current_writer(self) -> bool:
+        """Return True if this node is the leader, or is a follower that made the most recent append."""
         return self.is_leading() or (self._written is not None and self._written == self._position)
 
     def _has_stalled_for(self, more_s: float) -> bool:
+        """Return True if the history has not advanced for the normal takeover delay plus `more_s` seconds."""
         wait_s = STALL_S + 2 * self.interval_s + more_s
         return self._stalled_ns is not None and self.monotonic_ns() - self._stalled_ns >= wait_s * NS_PER_S
 
-    def _may_give_up(self, seen: Position) -> bool:
-        """Whether no other node will continue."""
+    def _should_accept_gap(self, seen: Position) -> bool:
+        """Return True if this node should stop waiting for another node to supply the entries that its backlog
+        lacks.
+        """
         if self.is_leading() and len(self.machine.members()) == 1:
             return True
         bits = (self._backlog.base.entry - seen.index).bit_length()
         return self._has_stalled_for(self.gap_wait_s * (1 + bits / GAP_WAIT_DOUBLES_AT_BITS))
 
     def _gap_before_backlog(self, seen: Position) -> Gap:
-        # A new leader's first entry may repeat the last stamp. The time of day that it brings counts from the next one.
-        to_ms = self._time_of(self._backlog.first.clock_ms + 1)
+        """Return the gap between the end of the history and the start of this node's backlog."""
+        # A new leader's first entry may repeat the last cluster time. Its wall-clock time applies from 1 ms later.
+        to_ms = self._to_wall_ms(self._backlog.first.clock_ms + 1)
         is_restored = seen.incarnation != self.machine.incarnation
-        return Gap(seen.at_ms, to_ms, RESTORED if is_restored else self._backlog.why_missing)
+        reason = RESTORED if is_restored else self._backlog.why_missing
+        return Gap(seen.at_ms, to_ms, reason)
 
-    def _first_gap(self) -> Gap | None:
-        """A history that a restored cluster begins has the time of the backup's end, and lacks what came after that."""
-        from_ms, to_ms = (self._time_of(self._backlog.first.clock_ms + each) for each in (0, 1))
-        return Gap(from_ms, to_ms, RESTORED) if self.machine.incarnation > 1 and to_ms > from_ms + 1 else None
+    def _find_initial_gap(self) -> Gap | None:
+        """Return the gap to record if a restored cluster starts a new history, or None.
 
-    def _gap_of_other_log(self, seen: Position) -> Gap | None:
-        """Disks from a backup use the same indexes again. The entry at the position then has another time."""
-        if self.machine.time_of_day(clock_ms := self._backlog.base.clock_ms) and self._time_of(clock_ms) != seen.at_ms:
-            return Gap(seen.at_ms, self._time_of(clock_ms + 1), PUT_BACK)
+        Such a history starts at the time when the backup ended, and has no rows from then until the restore.
+        """
+        first_clock_ms = self._backlog.first.clock_ms
+        from_ms = self._to_wall_ms(first_clock_ms)
+        to_ms = self._to_wall_ms(first_clock_ms + 1)
+        was_restored = self.machine.incarnation > 1
+        if was_restored and to_ms > from_ms + 1:
+            return Gap(from_ms, to_ms, RESTORED)
         return None
 
-    def _time_of(self, clock_ms: int) -> int:
-        """The cluster's time of day, which is the same on every node. Where it has none, this node estimates it."""
+    def _find_rollback_gap(self, seen: Position) -> Gap | None:
+        """Return a gap if the cluster's disks were rolled back since the history's last append, or else None.
+
+        Rolled-back disks reuse log indexes, so the entry at the history's position has a different time than was
+        recorded.
+        """
+        clock_ms = self._backlog.base.clock_ms
+        if self.machine.time_of_day(clock_ms) and self._to_wall_ms(clock_ms) != seen.at_ms:
+            return Gap(seen.at_ms, self._to_wall_ms(clock_ms + 1), PUT_BACK)
+        return None
+
+    def _to_wall_ms(self, clock_ms: int) -> int:
+        """Convert a cluster time to wall-clock time.
+
+        This uses the replicated mapping, which is the same on every node. If there is none, it uses this node's clock.
+        """
         return storable_ms(self.machine.time_of_day(clock_ms) or self.wall_ms() - (self.machine.clock_ms - clock_ms))
 
     # -- reporting --------------------------------------------------------------------------------------------
 
     def facts(self) -> HistoryFacts:
-        """For metrics."""
+        """Return the history's lag, backlog size and gaps, for metrics."""
         gaps = () if self._extent is None else self._extent.gaps
         return HistoryFacts(
             lag_s=self.progress.lag_s(self.monotonic_ns()),
@@ -261,12 +316,12 @@ class Recorder(ApplyListener):
         )
 
     def warnings(self) -> Iterator[str]:
-        """What `status` says about a long lag and about a recent gap."""
+        """Yield warnings for `status` if the history lags far behind or has a recent gap."""
         lag_s = self.progress.lag_s(self.monotonic_ns())
         if lag_s >= LAG_WARNING_S:
             why = f": {self.progress.failure}" if self.progress.failure else ""
             yield f"the history of cleanups is {format_remaining(int(lag_s) * 1_000)} behind{why}"
-        now_ms = self._time_of(self.machine.clock_ms)
+        now_ms = self._to_wall_ms(self.machine.clock_ms)
         if self._extent is not None and (recent := self._extent.gaps_within(now_ms - GAP_WARNING_MS)):
             gap = recent[-1]
             yield (
@@ -275,7 +330,7 @@ class Recorder(ApplyListener):
             )
 
 
-def _row(ending: Ending, at_ms: int) -> HistoryRow:
+def _row_from_ending(ending: Ending, at_ms: int) -> HistoryRow:
     return HistoryRow(
         at_ms=at_ms,
         namespace=ending.namespace,

@@ -1,9 +1,9 @@
-"""Runs a node's storage, and serves its snapshots to the API and to peers.
+"""Runs a node's backup tasks, and serves snapshot requests from the API and from peers.
 
-`StorageService` opens the storage, runs the archiver and the recorder, copies snapshots on a schedule, and drains at
-shutdown. `NodeSnapshots` is what the API and the peers call.
+`StorageService` opens the storage, runs the archiver and the history recorder, copies snapshots on a schedule, and
+writes a final backup at shutdown. The API and the peers call `NodeSnapshots`.
 
-Invariant: the storage never keeps a node from starting, serving or stopping. Every wait is bounded.
+Invariant: the storage never keeps a node from starting, serving or stopping. Every wait has a timeout.
 """
 
 import asyncio
@@ -52,33 +52,33 @@ REMEMBERED_MAX = 64
 
 
 class SnapshotsOnDemand:
-    """Takes one snapshot for each request id, and continues when the caller stops waiting. Runs on the main loop.
+    """Takes snapshots on request, at most once for each request id. Runs on the main loop.
 
-    At most UNDER_WAY_MAX run at once, and REMEMBERED_MAX results are kept in memory. A failure is not kept, so a
-    repeated request tries again.
+    A snapshot continues in the background if its caller times out. At most UNDER_WAY_MAX run concurrently, and the last
+    REMEMBERED_MAX results are cached. Failures are not cached, so a repeated request tries again.
     """
 
     def __init__(self, create: Callable[[], Awaitable[StoredSnapshot]]) -> None:
         self._create = create
         self._under_way: dict[str, asyncio.Task[StoredSnapshot]] = {}
         self._done: OrderedDict[str, StoredSnapshot] = OrderedDict()
-        self._nameless = count(1)
+        self._anonymous_ids = count(1)
 
     async def snapshot(self, request_id: str, timeout_s: float) -> StoredSnapshot:
-        """The snapshot of that request id; with an empty one, a new one.
+        """Return the snapshot for `request_id`, taking it if necessary. An empty id always takes a new snapshot.
 
-        Raises what taking it raises; Overloaded, and OutcomeUnknown when it is not there within `timeout_s`.
+        Raises Overloaded if too many are in progress, OutcomeUnknown after `timeout_s`, and any error of `create`.
         """
-        name = f"id {request_id}" if request_id else f"number {next(self._nameless)}"
+        name = f"id {request_id}" if request_id else f"number {next(self._anonymous_ids)}"
         if name in self._done:
             return self._done[name]
         task = self._under_way.get(name)
         if task is None:
             if len(self._under_way) >= UNDER_WAY_MAX:
                 raise Overloaded(f"{UNDER_WAY_MAX} snapshots are asked for already; ask again later")
-            task = asyncio.get_running_loop().create_task(self._take(name), name="snapshot-on-demand")
+            task = asyncio.get_running_loop().create_task(self._take_and_cache(name), name="snapshot-on-demand")
             self._under_way[name] = task
-            task.add_done_callback(lambda ended: self._ended(name, ended))
+            task.add_done_callback(lambda ended: self._on_task_done(name, ended))
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
             raise OutcomeUnknown(
@@ -88,10 +88,10 @@ class SnapshotsOnDemand:
 
     @property
     def under_way(self) -> tuple[asyncio.Task[StoredSnapshot], ...]:
-        """The running tasks, which the service cancels when it stops."""
+        """The tasks of the snapshots in progress, which the service cancels when it stops."""
         return tuple(self._under_way.values())
 
-    async def _take(self, name: str) -> StoredSnapshot:
+    async def _take_and_cache(self, name: str) -> StoredSnapshot:
         stored = await self._create()
         if name.startswith("id "):
             self._done[name] = stored
@@ -99,29 +99,32 @@ class SnapshotsOnDemand:
                 self._done.popitem(last=False)
         return stored
 
-    def _ended(self, name: str, task: asyncio.Task[StoredSnapshot]) -> None:
+    def _on_task_done(self, name: str, task: asyncio.Task[StoredSnapshot]) -> None:
         self._under_way.pop(name, None)
         if not task.cancelled():
-            task.exception()  # mark it as retrieved: there may be no waiter left
+            task.exception()  # no caller may be waiting, so keep asyncio from logging an unretrieved exception
 
 
 # -- Service -----------------------------------------------------------------------------------------------------------
 
 LAG_WARNING_S = 5.0
-"""A shorter lag causes no warning."""
+"""The archive lag at which `status` starts to show a warning."""
 SPREAD = 0.25
-"""Each interval is shortened at random by up to this share, so that nodes do not all copy at once."""
+"""The largest fraction by which a snapshot interval is randomly shortened, so that nodes do not copy in lockstep."""
 FIRST_S_MAX = 60.0
-"""The first copy of a node comes within this, or within its interval if that is shorter."""
+"""The longest delay before a node's first snapshot copy, and before the retry of a failed copy."""
 STOP_S_MAX = 5.0
 FLUSH_S_MAX = 2.0
-"""How long a draining node writes to the history."""
+"""The timeout for writing the remaining history rows at shutdown."""
 
 _log = structlog.get_logger(__name__)
 
 
 class StorageService:
-    """Call `start` once the log has started, and `stop` in any case. Runs on the node's main loop."""
+    """Runs a node's background tasks that write to the storage, on the node's main loop.
+
+    Call `start` once the Raft log has started. Always call `stop`, even if `start` was never called.
+    """
 
     def __init__(
         self,
@@ -135,9 +138,9 @@ class StorageService:
     ) -> None:
         self._archiver = archiver
         self.recorder = recorder
-        """None if the history is off."""
+        """The writer of the cleanup history, or None if the history is disabled."""
         self.location = location
-        """Where the storage is, for display."""
+        """The storage's address or folder, for display."""
         self._snapshot_interval_s = snapshot_interval_s
         self._random = random
         self._monotonic_ns = monotonic_ns
@@ -147,10 +150,10 @@ class StorageService:
 
     async def start(self) -> None:
         """Start the background task without waiting for the storage."""
-        self._tasks = [asyncio.get_running_loop().create_task(self._run(), name="storage")]
+        self._tasks = [asyncio.get_running_loop().create_task(self._run_storage_tasks(), name="storage")]
 
     async def stop(self) -> None:
-        """Cancel all tasks. One that hangs is abandoned, since the process ends next. Idempotent."""
+        """Cancel all tasks. A task that hangs is abandoned, since the process is about to exit. Idempotent."""
         tasks: list[asyncio.Task[Any]] = [*self._tasks, *self.on_demand.under_way]
         self._tasks = []
         for task in tasks:
@@ -162,16 +165,18 @@ class StorageService:
         """Copy a fresh snapshot and wait until the log is archived, for up to `timeout_s`. Then flush the history."""
         if not self._open:
             return
-        await self._within(timeout_s, self._copy_and_catch_up(), "not_archived_at_the_end")
-        if self.recorder is not None:  # after the snapshot, since the next start finds only the endings after that
-            await self._within(min(timeout_s, FLUSH_S_MAX), self.recorder.flush(), "not_recorded_at_the_end")
+        await self._run_with_timeout(timeout_s, self._copy_and_catch_up(), "not_archived_at_the_end")
+        # Flush after the snapshot, because after a restart only the endings since the snapshot are applied again.
+        if self.recorder is not None:
+            await self._run_with_timeout(min(timeout_s, FLUSH_S_MAX), self.recorder.flush(), "not_recorded_at_the_end")
 
-    async def _within(self, timeout_s: float, work: Coroutine[Any, Any, None], event_if_late: str) -> None:
+    async def _run_with_timeout(self, timeout_s: float, work: Coroutine[Any, Any, None], event_if_late: str) -> None:
+        """Run `work` for up to `timeout_s`. On timeout, cancel it and log the warning `event_if_late`."""
         task = asyncio.get_running_loop().create_task(work, name="storage-drain")
         self._tasks.append(task)
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
-            task.cancel()  # not awaited: a hanging storage may delay the cancellation, too
+            task.cancel()  # do not await the task, because a hanging storage may also delay its cancellation
             _log.warning(event_if_late, reason=f"it took longer than {timeout_s:g} s")
 
     async def _copy_and_catch_up(self) -> None:
@@ -182,44 +187,45 @@ class StorageService:
             _log.warning("not_archived_at_the_end", reason=str(error))
 
     async def create_snapshot(self) -> StoredSnapshot:
-        """Take one now and copy it. Raises NothingToCopy, StorageError, RaftError."""
+        """Take a new snapshot and copy it to the storage. Raises NothingToCopy, StorageError and RaftError."""
         incarnation = self._archiver.keeper.present
         if not self._open or incarnation is None:
             raise StorageUnreachable("the storage has not been reached yet")
         return await self._archiver.copier.copy(incarnation, fresh=True)
 
     async def list_snapshots(self) -> Sequence[StoredSnapshot]:
-        """The snapshots of all nodes, the latest first. Raises StorageError."""
-        return await self._opened().snapshots.whole()
+        """List the stored snapshots of all nodes, newest first. Raises StorageError."""
+        return await self._require_open_storage().snapshots.whole()
 
     async def read_snapshot(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
-        """Its chunks, as `SnapshotStorage.read` gives them. Raises as that does."""
-        async with aclosing(self._opened().snapshots.read(snapshot_id)) as chunks:  # type: ignore[type-var]  # a generator
+        """Yield a stored snapshot's chunks. Raises the same errors as `SnapshotStorage.read`."""
+        storage = self._require_open_storage()
+        async with aclosing(storage.snapshots.read(snapshot_id)) as chunks:  # type: ignore[type-var]  # a generator
             async for chunk in chunks:
                 yield chunk
 
     def opened_history(self) -> HistoryStorage:
-        """The history, for searches. Raises StorageError."""
-        return self._opened().history
+        """Return the cleanup history for searching. Raises StorageUnreachable if the storage is not open."""
+        return self._require_open_storage().history
 
-    def _opened(self) -> Storage:
+    def _require_open_storage(self) -> Storage:
         if not self._open:
             raise StorageUnreachable("the storage has not been reached yet")
         return self._archiver.storage
 
     @property
     def holds_cleanups(self) -> bool:
-        """Whether no cleanup may start because the cluster may have been restored elsewhere. Thread-safe."""
+        """True if cleanups must not start, because the cluster may have been restored elsewhere. Thread-safe."""
         return self._archiver.keeper.holds_cleanups
 
     def facts(self) -> ArchiveFacts:
-        """For metrics and the console."""
+        """Return the archive's progress and health, for metrics and the console."""
         return ArchiveFacts(archived_index=self.archived_index, lag_s=self.lag_s, failing=bool(self.failure))
 
     def waits(self) -> str:
-        """A warning about the archive's lag, for operators; empty while the lag is small."""
+        """Return a warning for operators about the archive's lag, or an empty string if the lag is small."""
         leading_s = (self._monotonic_ns() - self._archiver.leading_since_ns) / NS_PER_S
-        # A follower asks the storage only every few seconds, so a new leader overestimates the lag at first.
+        # A follower polls the storage only every few seconds, so a new leader overestimates the lag at first.
         is_estimate = leading_s < LAG_WARNING_S and not self.failure
         if self.lag_s < LAG_WARNING_S or is_estimate:
             return ""
@@ -228,20 +234,20 @@ class StorageService:
 
     @property
     def lag_s(self) -> float:
-        """Seconds since the oldest unarchived entry was applied here; 0 if there is none."""
+        """How many seconds the oldest unarchived entry has been waiting, or 0 if everything is archived."""
         return self._archiver.progress.lag_s(self._monotonic_ns())
 
     @property
     def archived_index(self) -> int:
-        """The last archived index that this node knows."""
+        """The last log index that this node knows to be archived."""
         return self._archiver.progress.archived_index
 
     @property
     def failure(self) -> str:
-        """Why nothing is archived at present, as a clause; empty when it is."""
+        """The reason why archiving is currently failing, or an empty string if it works."""
         return self._archiver.progress.failure
 
-    async def _run(self) -> None:
+    async def _run_storage_tasks(self) -> None:
         while True:
             try:
                 async with self._archiver.storage:
@@ -253,8 +259,8 @@ class StorageService:
                         group.create_task(self._copy_on_schedule(), name="snapshot-copier")
             except (StorageError, OSError, ValueError) as error:
                 self._archiver.progress.failure = f"the storage cannot be opened: {error}"
-                _log.error("storage_not_opened", reason=str(error))  # settings that only an operator can correct
-                await self._archiver.sample_applied()  # `status` and the alert go by the lag
+                _log.error("storage_not_opened", reason=str(error))  # an operator must correct the settings
+                await self._archiver.sample_applied_index()  # `status` and the alert are based on the lag
             finally:
                 self._open = False
             await asyncio.sleep(RETRY_S_MAX)
@@ -268,7 +274,7 @@ class StorageService:
             except (StorageError, NothingToCopy, RaftError) as error:
                 _log.warning("snapshot_not_copied", reason=str(error))
                 delay_s = min(delay_s, FIRST_S_MAX)
-            except Exception:  # noqa: BLE001  # a bug here must not end the node
+            except Exception:  # noqa: BLE001  # a bug here must not crash the node
                 _log.exception("snapshot_copier_bug")
             await asyncio.sleep(delay_s)
 
@@ -278,20 +284,23 @@ class StorageService:
 VERIFIED_AT_ONCE_MAX = 2
 SAVED_AT_ONCE_MAX = 2
 SAVED_CHUNK_BYTES = 1024 * 1024
-LASTING = (StorageRefused, StorageMisconfigured, StorageFull, StorageDamaged)
-"""Errors that a retry does not fix."""
+PERMANENT_ERRORS = (StorageRefused, StorageMisconfigured, StorageFull, StorageDamaged)
+"""The storage errors that are permanent, so that retrying does not help."""
 
 
 class SnapshotPeers(Protocol):
-    """Asks another node for a snapshot."""
+    """The interface for requesting a snapshot from another node."""
 
     async def create_snapshot(self, node_id: str, request_id: str, *, timeout_s: float) -> SnapshotRecord:
-        """Raises `OperatingError`s; `MemberUnreachable` when it was not asked."""
+        """Ask node `node_id` to take a snapshot and copy it to the storage.
+
+        Raises an `OperatingError`, which is `MemberUnreachable` if the request was never sent.
+        """
 
 
 @dataclass
 class SnapshotFiles:
-    """Reads this node's own snapshots for `snapshot save`. Runs on the node's main loop."""
+    """Streams this node's local snapshot files for `snapshot save`. Runs on the node's main loop."""
 
     cursor: LogCursor
     folder: Path
@@ -299,7 +308,7 @@ class SnapshotFiles:
     _reading: int = field(default=0, init=False)
 
     async def take_and_read(self) -> AsyncGenerator[bytes, None]:
-        """Yield a new snapshot's file. Once it is open, later snapshots may delete it without harm."""
+        """Take a new snapshot, and yield its file in chunks. Once the file is open, deleting it does no harm."""
         if self._reading >= SAVED_AT_ONCE_MAX:
             raise Overloaded(f"this node is sending {SAVED_AT_ONCE_MAX} snapshots already; ask another one, or later")
         self._reading += 1
@@ -321,8 +330,8 @@ class SnapshotFiles:
 class NodeSnapshots(SnapshotSource):
     """Creates, lists and verifies stored snapshots, and raises the API's errors. Runs on the node's main loop.
 
-    `service` is None on a node without a storage. A peer is asked only if its recorded feature level can read the
-    request.
+    `service` is None if the node has no storage. A request is forwarded to a peer only if the peer's recorded feature
+    level supports it.
     """
 
     def __init__(
@@ -347,9 +356,9 @@ class NodeSnapshots(SnapshotSource):
 
     async def create_own(self, request_id: str, timeout_s: float) -> SnapshotRecord:
         """Take and copy a snapshot of this node, for the API or for a peer. Raises the same errors as `create`."""
-        service = self._required()
-        with _api_errors():
-            return self._record(await service.on_demand.snapshot(request_id, timeout_s))
+        service = self._require_service()
+        with _translate_storage_errors():
+            return self._to_api_record(await service.on_demand.snapshot(request_id, timeout_s))
 
     @override
     def save(self) -> AsyncGenerator[bytes, None]:
@@ -357,24 +366,24 @@ class NodeSnapshots(SnapshotSource):
 
     @override
     async def list(self) -> Sequence[SnapshotRecord]:
-        service = self._required()
-        with _api_errors():
-            return [self._record(each) for each in await service.list_snapshots()]
+        service = self._require_service()
+        with _translate_storage_errors():
+            return [self._to_api_record(each) for each in await service.list_snapshots()]
 
     @override
     async def verify(self, snapshot_id: str) -> AsyncGenerator[Verified, None]:
-        service = self._required()
+        service = self._require_service()
         if self._verifying >= VERIFIED_AT_ONCE_MAX:
             raise Overloaded(
                 f"{VERIFIED_AT_ONCE_MAX} snapshots are being read back by this node; ask another one, or later"
             )
         self._verifying += 1
         try:
-            with _api_errors():
+            with _translate_storage_errors():
                 found = next((each for each in await self.list() if each.id == snapshot_id), None)
                 if found is None:
                     raise UnknownSnapshot(f"the storage has no snapshot {snapshot_id!r}")
-                async with aclosing(_steps(service, found)) as steps:
+                async with aclosing(_verify_with_progress(service, found)) as steps:
                     async for step in steps:
                         yield step
         except SnapshotUnknown as error:
@@ -382,7 +391,7 @@ class NodeSnapshots(SnapshotSource):
         finally:
             self._verifying -= 1
 
-    def _required(self) -> StorageService:
+    def _require_service(self) -> StorageService:
         if self._service is None:
             raise errors.StorageAbsent(
                 f"{self._node_id} keeps no copies outside the nodes: its configuration names no storage;"
@@ -391,7 +400,7 @@ class NodeSnapshots(SnapshotSource):
             )
         return self._service
 
-    def _record(self, stored: StoredSnapshot) -> SnapshotRecord:
+    def _to_api_record(self, stored: StoredSnapshot) -> SnapshotRecord:
         assert self._service is not None, "it came from there"
         header = stored.header
         return SnapshotRecord(
@@ -410,7 +419,8 @@ class NodeSnapshots(SnapshotSource):
         )
 
 
-async def _steps(service: StorageService, snapshot: SnapshotRecord) -> AsyncGenerator[Verified, None]:
+async def _verify_with_progress(service: StorageService, snapshot: SnapshotRecord) -> AsyncGenerator[Verified, None]:
+    """Read a stored snapshot to verify it, and yield the progress after each chunk and the result at the end."""
     so_far = Verified(snapshot, 0, 0)
     yield so_far
     try:
@@ -425,13 +435,13 @@ async def _steps(service: StorageService, snapshot: SnapshotRecord) -> AsyncGene
 
 
 @contextmanager
-def _api_errors() -> Iterator[None]:
+def _translate_storage_errors() -> Iterator[None]:
     """Translate errors of the storage into those of the API."""
     try:
         yield
     except SnapshotUnknown:
         raise
-    except LASTING as error:
+    except PERMANENT_ERRORS as error:
         raise errors.StorageRefused(str(error)) from error
     except StorageError as error:
         raise errors.StorageAway(str(error)) from error

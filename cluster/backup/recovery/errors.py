@@ -9,32 +9,33 @@ from garbagetruck.cluster.raft.errors import DiskFailed, JournalDamaged, Snapsho
 
 
 class RecoveryError(Exception):
-    """Nothing was restored. The base of all errors here."""
+    """The base class of all recovery errors. If it is raised, nothing was restored."""
 
 
 class NothingToRestore(RecoveryError):
-    """There is no data folder, or nothing in it that a cluster could begin with."""
+    """The source does not exist, or contains no data from which a cluster could be restored."""
 
 
 class RestoreRefused(RecoveryError):
-    """The source is in use or belongs to another cluster, or the new folder or the incarnation is taken."""
+    """The source is in use or belongs to another cluster, the new folder is not empty, or the incarnation is taken."""
 
 
 class SourceAway(RecoveryError):
-    """The storage does not answer, or denies access."""
+    """The storage to restore from is unreachable, or denies access."""
 
 
 class SourceDamaged(RecoveryError):
-    """The stored data is damaged, or was written by a later version."""
+    """The data to restore from is damaged, or was written by a newer version."""
 
 
 def unreadable_file(path: Path, offset: int | None, reason: str) -> SourceDamaged:
+    """Build the error for a source file that cannot be read, which advises restoring from another copy."""
     where = f"{path}" if offset is None else f"{path}, at offset {offset}"
     return SourceDamaged(f"{where}: {reason}. Restore from another node's folder, or from a copy, if there is one")
 
 
 def unreadable(error: StorageRefused | DiskFailed) -> SourceDamaged:
-    """Translate an error of the log into one whose advice fits a restore."""
+    """Convert an error from reading the Raft log into a SourceDamaged error with advice for a restore."""
     match error:
         case JournalDamaged() | SnapshotDamaged():
             return unreadable_file(error.path, error.offset, f"damaged: {error.reason}")

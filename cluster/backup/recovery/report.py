@@ -1,4 +1,7 @@
-"""Says what a restore brought back, and what may be missing. Scripts rely on the keys, and people see their order."""
+"""Builds the report of what a restore recovered and what may be missing.
+
+Scripts depend on the report's keys, and users see the keys in the order given here.
+"""
 
 import datetime as dt
 from typing import Any
@@ -11,7 +14,7 @@ PROTECTION_MISSING = (
     " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
     " resume cleanups."
 )
-"""The quarantine does not protect these resources, because no holder renews them."""
+"""A warning about lost holds, keeps and forgets. No holder renews them, so the wait after a restore does not help."""
 WAIT_FOR_LEASES = " Before you resume cleanups, wait for the longest TTL of any lease that was taken since."
 IN_DOUBT = (
     "Everything that the backup knew is now in doubt, so resuming does not clean it. `garbagetruck docs"
@@ -28,54 +31,62 @@ NO_REPEATS = (
 
 
 def report(restored: Restored[Any], level: int) -> dict[str, Any]:
-    """`level` is the founder's. The counts are None if it has yet to apply entries, which will change them."""
+    """Return the report of a restore. `level` is the feature level of the restored node.
+
+    The counts are None if the node must still replay archived entries, because those will change the counts.
+    """
     source = restored.source
     is_stored = isinstance(restored.source, StoredSource)
     later_entries = source.later_entries if is_stored else 0
     counts = restored.holds._asdict()
     counts["claims_voided"] = counts.pop("claimed")
-    missing = (_missing_in_storage(source) if is_stored else _missing_on_disk(source)) + PROTECTION_MISSING
+    if later_entries:
+        counts = dict.fromkeys(counts)
+    missing = _explain_missing_from_storage(source) if is_stored else _explain_missing_from_disk(source)
+    missing += PROTECTION_MISSING
+    if not features.for_level(level).target_keeps:
+        missing += NO_REPEATS.format(level=level)
     return {
         "cluster_id": restored.identity.cluster_id,
         "incarnation": restored.incarnation,
         "node_id": restored.identity.node_id,
         "data_dir": str(restored.data_dir),
-        "source": _storage(source) if is_stored else _disk(source),
-        **(dict.fromkeys(counts) if later_entries else counts),
+        "source": _describe_storage_source(source) if is_stored else _describe_disk_source(source),
+        **counts,
         "later_entries": later_entries,
         "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
         "wait_ms": restored.wait_ms,
-        "may_be_missing": missing
-        if features.for_level(level).target_keeps
-        else missing + NO_REPEATS.format(level=level),
+        "may_be_missing": missing,
         "doubt": IN_DOUBT if features.for_level(level).doubts else NO_DOUBT,
     }
 
 
 def missing_under_doubt(may_be_missing: str) -> str:
-    """Reword that field for a cluster that puts things in doubt, where nothing has to precede the resume.
+    """Reword the report's `may_be_missing` text for a cluster that puts restored resources in doubt.
 
-    The field itself stays as releases have printed it.
+    Resources in doubt are not cleaned when cleanups resume, so the precautions apply to `--end-wait` instead. The
+    report's field itself keeps the wording that earlier releases printed.
     """
     leases = " Before you use --end-wait, wait for the longest TTL of any lease that was taken since."
     protection = " Holds, keeps and forgets may be missing, too. Repeat them before you use --end-wait."
     return may_be_missing.replace(WAIT_FOR_LEASES, leases).replace(PROTECTION_MISSING, protection)
 
 
-def _disk(source: Source) -> dict[str, Any]:
+def _describe_disk_source(source: Source) -> dict[str, Any]:
     path = str(source.folder)
+    location = {"file": path} if source.is_file else {"data_dir": path, "node_id": source.identity.node_id}
     return {
-        **({"file": path} if source.is_file else {"data_dir": path, "node_id": source.identity.node_id}),
+        **location,
         "incarnation": source.identity.incarnation,
         "commit_index": source.commit_index,
         "last_index": source.last_index,
         "term": source.term,
         "clock_ms": source.state.clock_ms,
-        "written_at": _time_of(source.written_s),
+        "written_at": _format_utc_time(source.written_s),
     }
 
 
-def _storage(source: StoredSource) -> dict[str, Any]:
+def _describe_storage_source(source: StoredSource) -> dict[str, Any]:
     return {
         "storage": source.location,
         "incarnation": source.incarnation,
@@ -87,16 +98,16 @@ def _storage(source: StoredSource) -> dict[str, Any]:
         "archive_last_index": source.archive_last_index,
         "last_index": source.last_index,
         "term": source.term,
-        "written_at": None if source.written_ms is None else _time_of(source.written_ms / 1_000),
+        "written_at": None if source.written_ms is None else _format_utc_time(source.written_ms / 1_000),
     }
 
 
-def _missing_on_disk(source: Source) -> str:
+def _explain_missing_from_disk(source: Source) -> str:
     if source.is_file:
         return f"Everything after entry {source.last_index}, at which the file was saved, is missing.{WAIT_FOR_LEASES}"
     missing = (
         f"Writes after entry {source.last_index} are missing, because {source.identity.node_id} never got them."
-        f" It last wrote at {_time_of(source.written_s)}."
+        f" It last wrote at {_format_utc_time(source.written_s)}."
     )
     if source.entries_beyond_commit:
         missing += (
@@ -109,13 +120,13 @@ def _missing_on_disk(source: Source) -> str:
     return missing
 
 
-def _missing_in_storage(source: StoredSource) -> str:
-    when = "" if source.written_ms is None else f" (written at {_time_of(source.written_ms / 1_000)})"
+def _explain_missing_from_storage(source: StoredSource) -> str:
+    when = "" if source.written_ms is None else f" (written at {_format_utc_time(source.written_ms / 1_000)})"
     missing = f"Writes after entry {source.last_index}{when} are missing."
     if source.last_index < source.archive_last_index:
         return f"{missing} The archive goes on to entry {source.archive_last_index}."
     return f"{missing} They were not archived yet: usually less than a second's worth, or as much as the archive's lag."
 
 
-def _time_of(seconds: float) -> str:
+def _format_utc_time(seconds: float) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(timespec="seconds")

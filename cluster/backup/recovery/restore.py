@@ -1,13 +1,14 @@
-"""Restores a cluster from a data folder, a snapshot file or the storage, and writes the founding node's folder.
+"""Restores a cluster from a data folder, a snapshot file or the storage, into a new data folder.
 
-The new folder has one snapshot and no journal. The node creates the journal at its first start, as a follower does
-after receiving a snapshot.
+The node that starts from the new folder is the *founder*: the only member of the restored cluster until others join.
+The folder has one snapshot and no journal. The node creates the journal at its first start, as a follower does after
+receiving a snapshot.
 
 Invariants:
 
 - The old folder is not changed, and nothing is overwritten.
-- The new folder cannot be served until all of it is durable and was read back.
-- The new incarnation deletes nothing by itself (I9; `machine.restoring`).
+- No node can start from the new folder until all of it is durable and has been read back.
+- The restored cluster deletes nothing until an operator resumes cleanups (I9; `machine.restoring`).
 """
 
 import asyncio
@@ -80,20 +81,22 @@ from garbagetruck.storage.records import Incarnation, Reservation
 
 @dataclass(frozen=True, slots=True)
 class Beginning:
-    """The first snapshot of an incarnation. The log continues after `index`, in a term after `term`."""
+    """The first snapshot of a restored cluster. The log continues after `index`, in a term later than `term`."""
 
     pieces: Iterable[bytes]
     snapshot_id: str
-    """Random."""
+    """A random id for the snapshot."""
     index: int
     term: int
 
 
-def refuse_taken(path: Path, *, source: Path | None) -> None:
-    """Raise RestoreRefused unless `path` is absent or empty, and no part of the folder `source`."""
+def require_empty_destination(path: Path, *, source: Path | None) -> None:
+    """Raise RestoreRefused unless `path` is missing or empty, and lies outside the folder `source`."""
     if source is not None and path.resolve().is_relative_to(source.resolve()):
         raise RestoreRefused(f"{path} lies within {source}, which is only read; name a folder elsewhere")
-    if path.exists() and (not path.is_dir() or any(each.name != LOST_AND_FOUND for each in path.iterdir())):
+    if not path.exists():
+        return
+    if not path.is_dir() or any(each.name != LOST_AND_FOUND for each in path.iterdir()):
         raise RestoreRefused(
             f"{path} is not empty, and nothing is ever written over; name another folder with --data-dir. The"
             " remains of an interrupted restore have no node.json, and can be deleted"
@@ -101,9 +104,9 @@ def refuse_taken(path: Path, *, source: Path | None) -> None:
 
 
 def write_folder(path: Path, identity: NodeIdentity, beginning: Beginning) -> None:
-    """Make the folder. Raises RecoveryError."""
+    """Create the restored node's data folder, with its identity and first snapshot. Raises RecoveryError."""
     try:
-        DataFolder(path).found(identity, lambda raft: _fill(raft, identity, beginning))
+        DataFolder(path).found(identity, lambda raft: _write_first_snapshot(raft, identity, beginning))
     except FolderTakenError as error:
         raise RestoreRefused(str(error)) from error
     except IdentityError as error:
@@ -117,10 +120,10 @@ def write_folder(path: Path, identity: NodeIdentity, beginning: Beginning) -> No
         raise unreadable(error) from error
 
 
-def _fill(raft: Path, identity: NodeIdentity, beginning: Beginning) -> None:
+def _write_first_snapshot(raft: Path, identity: NodeIdentity, beginning: Beginning) -> None:
     store = SnapshotStore(REAL_DISK, RaftFolder(raft, REAL_DISK).snapshots_folder, cluster_id=identity.cluster_id)
-    store.open()  # makes the folder
-    header = _header(identity, beginning)
+    store.open()  # opening the store creates its folder
+    header = _build_snapshot_header(identity, beginning)
     writer = store.begin(header)
     for piece in beginning.pieces:
         writer.write(piece)
@@ -129,8 +132,8 @@ def _fill(raft: Path, identity: NodeIdentity, beginning: Beginning) -> None:
     store.load(RaftFolder(raft, REAL_DISK).snapshots_folder / name_of(header), lambda _: None)
 
 
-def _header(identity: NodeIdentity, beginning: Beginning) -> SnapshotHeader:
-    """The header makes this node the only voter. All other nodes have to join again."""
+def _build_snapshot_header(identity: NodeIdentity, beginning: Beginning) -> SnapshotHeader:
+    """Build the first snapshot's header, which makes this node the only voter. All other nodes must join again."""
     return SnapshotHeader(
         identity.cluster_id,
         identity.incarnation,
@@ -153,16 +156,17 @@ class Restored(Generic[SourceT]):
     """The result of a restore."""
 
     identity: NodeIdentity
-    """The founding node's identity."""
+    """The identity of the restored cluster's first node."""
     data_dir: Path
     source: SourceT
     holds: Holdings
-    """What the state held before the restore voided running cleanups, each of which counts as an attempt.
+    """The counts of leases, resources and so on in the state, before the restore cancelled the running cleanups.
 
-    For a restore from the storage it covers only the snapshot, if any, and not the later entries.
+    Each cancelled cleanup counts as an attempt. For a restore from the storage, the counts cover only the snapshot, if
+    there is one, and not the archived entries after it.
     """
     wait_ms: int | None
-    """The longest wait after an operator resumes cleanups. None if it is known only once the node has started."""
+    """The longest time that cleanups wait after an operator resumes them. None if unknown until the node starts."""
 
     @property
     def incarnation(self) -> int:
@@ -178,42 +182,49 @@ def restore(
     data_dir: Path | None = None,
     incarnation: int | None = None,
 ) -> Restored[Source]:
-    """Restore the cluster of `settings` from the data folder or file `source`, founded by the node of `settings`.
+    """Restore a cluster from the data folder or snapshot file `source`. The node in `settings` becomes its first node.
 
-    `data_dir` overrides `node.data_dir`. `incarnation` defaults to the next one. `random` is a `SystemRandom`. Takes as
-    long as a start of that node would. Raises RecoveryError.
+    `data_dir` overrides `node.data_dir`. `incarnation` defaults to the next number. `random` should be a
+    `SystemRandom`. This takes about as long as starting a node from `source` would. Raises RecoveryError.
     """
-    check_level(settings, Features.restores.level)
+    require_feature_level(settings, Features.restores.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
-    refuse_taken(folder, source=source)
+    require_empty_destination(folder, source=source)
     with reading(
         source, cluster_id=settings.cluster.id, skips=skips_of(settings), level=settings.node.feature_level
     ) as found:
         highest = max(found.identity.incarnation, found.state.incarnation)
-        # A file or folder knows of no later restore, but the configuration may.
-        number = choose_incarnation(incarnation or max(highest, settings.cluster.incarnation) + 1, highest)
-        # Without the level, the next incarnation's first leader with a storage draws the id.
-        known = features.for_level(settings.node.feature_level).incarnation_ids
-        new = Incarnation(number, random.randbytes(ID_BYTES).hex() if known else "")
+        # The source has no record of later restores, but `cluster.incarnation` in the configuration may reflect them.
+        next_number = max(highest, settings.cluster.incarnation) + 1
+        number = choose_incarnation(incarnation or next_number, highest)
+        # At a lower feature level the id stays empty, and the first leader that has a storage generates it later.
+        supports_ids = features.for_level(settings.node.feature_level).incarnation_ids
+        incarnation_id = random.randbytes(ID_BYTES).hex() if supports_ids else ""
+        new = Incarnation(number, incarnation_id)
         place = "a snapshot file" if found.is_file else f"the disk of {found.identity.node_id}"
         origin = f"{place} at entry {found.last_index}"
-        identity, succession = successor(settings, new, origin=origin, random=random)
+        identity, succession = build_succession(settings, new, origin=origin, random=random)
         state = found.state
         holds = Queries(found.state).count_totals()
         begin_incarnation(state, succession)
         assert state.quarantine is not None, "a restore begins one"
         wait_ms = max([state.quarantine.wait_ms, *(each.wait_ms for each in state.namespace_waits.values())])
-        # One entry further, so that no two incarnations have two states at one index.
+        # The restore changes the state, so it uses the next index. The same index must not name two different states.
         index = found.last_index + 1
         snapshot_id = random.randbytes(ID_BYTES).hex()
         write_folder(folder, identity, Beginning(pieces(state, index, found.term), snapshot_id, index, found.term))
         return Restored(identity, folder, found, holds, wait_ms)
 
 
-def successor(
+def build_succession(
     settings: NodeSettings, new: Incarnation, *, origin: str, random: Random, left_out: Mapping[str, int] | None = None
 ) -> tuple[NodeIdentity, Succession]:
-    """The founding node's identity and the succession of a new incarnation. `origin` describes the source."""
+    """Return the identity of the restored cluster's first node, and the `Succession` record that starts incarnation
+    `new`.
+
+    `origin` describes the source. `left_out` maps namespaces to the longest TTL among the leases that the restore
+    omits.
+    """
     identity = NodeIdentity(
         cluster_id=settings.cluster.id,
         node_id=settings.node.id,
@@ -221,7 +232,7 @@ def successor(
         incarnation=new.number,
         has_journal=False,
     )
-    founder = _founder(settings, identity)
+    founder = _build_founder_record(settings, identity)
     ttls = dict(left_out or {})
     if not features.for_level(settings.node.feature_level).namespace_waits:
         ttls = {quarantine.CLUSTER: quarantine.longest_wait_ms(ttls)}
@@ -229,7 +240,8 @@ def successor(
     return identity, Succession(new.number, (founder,), origin, new.id, for_all_ms, tuple(sorted(ttls.items())))
 
 
-def check_level(settings: NodeSettings, needed: int) -> None:
+def require_feature_level(settings: NodeSettings, needed: int) -> None:
+    """Raise RecoveryError if the node's configured feature level is below `needed`."""
     if settings.node.feature_level < needed:
         raise RecoveryError(
             f"node.feature_level is {settings.node.feature_level}, and a restored state needs {needed}: set it to"
@@ -238,7 +250,10 @@ def check_level(settings: NodeSettings, needed: int) -> None:
 
 
 def choose_incarnation(wanted: int | None, highest: int) -> int:
-    """The number of the new incarnation: `wanted`, or else the next after the `highest` that the source knows."""
+    """Return the new incarnation's number: `wanted`, or by default one more than the source's `highest`.
+
+    Raises RestoreRefused if the number is not above `highest`, or is too large.
+    """
     chosen = highest + 1 if wanted is None else wanted
     if chosen <= highest:
         raise RestoreRefused(f"incarnation {chosen} is not above {highest}, the source's highest; name a higher one")
@@ -247,8 +262,11 @@ def choose_incarnation(wanted: int | None, highest: int) -> int:
     return chosen
 
 
-def _founder(settings: NodeSettings, identity: NodeIdentity) -> MemberRecord:
-    """The founder's member record, as the node will report it at its start. The disk id admits it."""
+def _build_founder_record(settings: NodeSettings, identity: NodeIdentity) -> MemberRecord:
+    """Build the member record of the restored cluster's first node, as that node will report it when it starts.
+
+    The disk id in the record is what admits the node to the cluster.
+    """
     own = settings.member
     level = settings.node.feature_level
     return MemberRecord(own.id, str(own.api), str(own.http), str(own.raft), "", identity.disk_id, level, str(own.peer))
@@ -264,19 +282,19 @@ def _founder(settings: NodeSettings, identity: NodeIdentity) -> MemberRecord:
 #
 # - Of two concurrent restores, one reserves the incarnation and the other fails.
 # - The old incarnation is fenced before the final read, so that read sees everything it ever wrote.
-# - Everything that was found goes into the new snapshot, or the restore fails. Memory holds one piece at a time.
+# - Everything that was found goes into the new snapshot, or the restore fails. The data is streamed piece by piece.
 
 
 ENTRIES_BYTES = 512 * 1024
-"""A chunk of entries ends once its payloads reach this size."""
+"""The payload size at which a chunk of archived entries is full, and the next chunk starts."""
 
 
 async def first_snapshot_pieces(
     storage: Storage, source: StoredSource, succession: Succession, *, index: int, skips: Skips
 ) -> AsyncIterator[bytes]:
-    """Yield the pieces of the snapshot at `index` with which `succession` begins. Raises StorageError.
+    """Yield the restored cluster's first snapshot, which is at `index`, in pieces. Raises StorageError.
 
-    It wraps the stored snapshot and the later entries, in the format of `machine.restoring`.
+    That snapshot wraps the stored snapshot and the archived entries after it, in the format of `machine.restoring`.
     """
     former = build_header(State(), 0, 0) if source.found is None else source.found.header
     yield restoring.encode_header(former, index, source.term, succession)
@@ -287,17 +305,17 @@ async def first_snapshot_pieces(
         async for piece in storage.snapshots.read(source.snapshot.header.snapshot_id):
             yield piece
     count = 0
-    waiting = bytearray()
-    async for chunk in _later_entries(storage, source, skips):
+    buffer = bytearray()
+    async for chunk in _encode_later_entries(storage, source, skips):
         count += 1
-        waiting += chunk
-        for piece in cut(waiting):
+        buffer += chunk
+        for piece in cut(buffer):
             yield piece
-    yield bytes(waiting + restoring.encode_end_marker(count))
+    yield bytes(buffer + restoring.encode_end_marker(count))
 
 
-async def _later_entries(storage: Storage, source: StoredSource, skips: Skips) -> AsyncIterator[bytes]:
-    """Yield the entries after the snapshot as chunks. Raises EntriesMissing if some have disappeared."""
+async def _encode_later_entries(storage: Storage, source: StoredSource, skips: Skips) -> AsyncIterator[bytes]:
+    """Yield the archived entries after the snapshot as encoded chunks. Raises EntriesMissing if some have vanished."""
     if not source.later_entries:
         return
     entries = list[LaterEntry]()
@@ -309,62 +327,66 @@ async def _later_entries(storage: Storage, source: StoredSource, skips: Skips) -
             continue
         count += 1
         checksum = checksum_to_skip(skips, entry.index, entry.payload)
-        entries.append(LaterEntry(entry.index, entry.payload if checksum is None else b"", checksum))
+        payload = entry.payload if checksum is None else b""
+        entries.append(LaterEntry(entry.index, payload, checksum))
         size_bytes += len(entry.payload)
         if size_bytes >= ENTRIES_BYTES:
             yield restoring.encode_later_entries(entries)
             entries = []
             size_bytes = 0
-    if count != source.later_entries:  # the database failed over to a replica that lags
+    if count != source.later_entries:  # this happens if the database failed over to a lagging replica
         raise EntriesMissing(source.incarnation, source.last_index)
     if entries:
         yield restoring.encode_later_entries(entries)
 
 
 def blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:
-    """Wrap `pieces` in a blocking iterator for another thread. The calling task's loop must keep running.
+    """Wrap `pieces` in a blocking iterator for use on another thread. The calling task's loop must keep running.
 
-    The iterator raises CancelledError once that task stops waiting, as after Ctrl-C. The loop then closes `pieces`,
-    which would otherwise look like their normal end.
+    The iterator raises CancelledError once the calling task is cancelled or done, as after Ctrl-C. The loop then closes
+    `pieces`, which would otherwise be mistaken for the normal end of the data.
     """
     loop = asyncio.get_running_loop()
-    waiting = asyncio.current_task()
-    assert waiting is not None, "somebody waits for who writes them"
+    caller = asyncio.current_task()
+    assert caller is not None, "this must be called from a task"
 
-    async def following() -> bytes | None:
-        if waiting.cancelling() or waiting.done():
+    async def next_piece() -> bytes | None:
+        if caller.cancelling() or caller.done():
             raise asyncio.CancelledError
         return await anext(pieces, None)
 
-    return iter(lambda: asyncio.run_coroutine_threadsafe(following(), loop).result(), None)
+    return iter(lambda: asyncio.run_coroutine_threadsafe(next_piece(), loop).result(), None)
 
 
 WATCH_MS_MIN = 5_000
 WATCH_INTERVALS = 3
-"""An idle cluster archives its clock once a second, or once in `storage.archive_interval` if that is longer."""
+"""For how many archive intervals a restore watches the storage to check that the old cluster has stopped writing.
+
+Even an idle cluster archives an entry once a second, or once per `storage.archive_interval` if that is longer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreRequest:
-    """What to restore, and from where."""
+    """The options of a restore: its source, and the point to restore to."""
 
     source: str
-    """`postgresql://…`, a folder or a file."""
+    """Where to restore from: a `postgresql://` address, a folder or a snapshot file."""
     point: Point
     old_cluster_is_dead: bool = False
-    """Skip the check that the old cluster no longer writes."""
+    """Whether to skip the check that the old cluster has stopped writing to the storage."""
     incarnation: int | None = None
 
 
 def is_storage(source: str) -> bool:
-    """Whether `source` names a storage, as opposed to a node's data folder."""
+    """Return True if `source` is a PostgreSQL address or a storage folder, rather than a data folder or a file."""
     if source.partition("://")[0] in SCHEMES:
         return True
     return any(Path(source).glob(f"{PREFIX}*/incarnations"))
 
 
 def restore_from(settings: NodeSettings, wanted: RestoreRequest, data_dir: Path | None) -> Restored[Any]:
-    """Restore from whatever `wanted` names: a storage, a data folder or a file. Raises RecoveryError."""
+    """Restore a cluster from `wanted.source`, which is a storage, a data folder or a file. Raises RecoveryError."""
     random = SystemRandom()
     if is_storage(wanted.source):
         return restore_from_storage(settings, wanted, random=random, data_dir=data_dir)
@@ -374,20 +396,20 @@ def restore_from(settings: NodeSettings, wanted: RestoreRequest, data_dir: Path 
 def restore_from_storage(
     settings: NodeSettings, wanted: RestoreRequest, *, random: Random, data_dir: Path | None = None
 ) -> Restored[StoredSource]:
-    """Restore the cluster of `settings`, founded by the node of `settings`. Raises RecoveryError.
+    """Restore a cluster from a storage. The node in `settings` becomes its first node. Raises RecoveryError.
 
-    Password file, schema and timeouts come from `settings`. `random` and `data_dir` are as in `restore`.
+    The password file, schema and timeouts come from `settings`. See `restore` for `random` and `data_dir`.
     """
-    check_level(settings, Features.successions.level)
+    require_feature_level(settings, Features.successions.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
     section = section_of(settings.storage, wanted.source)
-    refuse_taken(folder, source=section.folder)
-    return asyncio.run(_restore(settings, section, wanted, random, folder))
+    require_empty_destination(folder, source=section.folder)
+    return asyncio.run(_run_storage_restore(settings, section, wanted, random, folder))
 
 
 @asynccontextmanager
 async def opened(section: StorageSection, cluster_id: str, who: str = "snapshot") -> AsyncIterator[Storage]:
-    """Open a storage for a command, and translate its errors into RecoveryError."""
+    """Open a storage for a CLI command, and translate its errors into RecoveryError."""
     with ThreadPoolExecutor(1, thread_name_prefix="storage") as executor:
         try:
             storage = open_storage(section, cluster_id, executor, who=who)
@@ -408,9 +430,9 @@ def section_of(section: StorageSection, source: str) -> StorageSection:
     """Return `section` with `source` as its address or folder. Raises RecoveryError for an invalid address."""
     if source.partition("://")[0] not in SCHEMES:
         return replace(section, kind="directory", folder=Path(source).absolute())
-    # A writer that was cut off keeps its locks until the statement timeout, so wait that long.
-    patience_ms = section.statement_timeout_ms
-    changed = replace(section, kind="postgres", dsn=Secret(source), folder=None, lock_timeout_ms=patience_ms)
+    # A disconnected writer keeps its locks until the statement timeout, so wait that long for a lock.
+    lock_timeout_ms = section.statement_timeout_ms
+    changed = replace(section, kind="postgres", dsn=Secret(source), folder=None, lock_timeout_ms=lock_timeout_ms)
     try:
         described(changed)
     except ValueError as error:
@@ -419,7 +441,7 @@ def section_of(section: StorageSection, source: str) -> StorageSection:
 
 
 def without_password(source: str) -> str:
-    """`source` for display."""
+    """Return `source` in a form that is safe to display, with any password removed."""
     if source.partition("://")[0] not in SCHEMES:
         return source
     try:
@@ -428,7 +450,7 @@ def without_password(source: str) -> str:
         return "that server"
 
 
-async def _restore(
+async def _run_storage_restore(
     settings: NodeSettings, section: StorageSection, wanted: RestoreRequest, random: Random, folder: Path
 ) -> Restored[StoredSource]:
     async with opened(section, settings.cluster.id, f"restore by {settings.node.id}") as storage:
@@ -445,22 +467,26 @@ async def _restore(
         number = choose_incarnation(wanted.incarnation, reserved[-1].incarnation.number)
         incarnation = Incarnation(number, random.randbytes(ID_BYTES).hex())
         await storage.incarnations.reserve(incarnation, by=f"a restore by {settings.node.id}")
-        _, found = await _plan_restore(storage, wanted.point, before=incarnation.number)  # includes the last writes
+        # Plan again, to include what the old cluster wrote before the reservation fenced it.
+        _, found = await _plan_restore(storage, wanted.point, before=incarnation.number)
         source = await read_up_to(found, base=base)
         origin = f"{source.location} at entry {source.last_index}"
         left_out = await longest_ttls_behind(storage, found, source)
-        identity, succession = successor(settings, incarnation, origin=origin, random=random, left_out=left_out)
-        index = source.last_index + 1  # so that no two incarnations have two states at one index
+        identity, succession = build_succession(settings, incarnation, origin=origin, random=random, left_out=left_out)
+        # The restore changes the state, so it uses the next index. The same index must not name two different states.
+        index = source.last_index + 1
         pieces = first_snapshot_pieces(storage, source, succession, index=index, skips=skips)
         beginning = Beginning(blocking_iterator(pieces), random.randbytes(ID_BYTES).hex(), index, source.term)
         await asyncio.to_thread(write_folder, folder, identity, beginning)
-        return Restored(identity, folder, source, Holdings() if source.found is None else source.found.holds, None)
+        holds = Holdings() if source.found is None else source.found.holds
+        return Restored(identity, folder, source, holds, None)
 
 
 async def find_base_while_watching(storage: Storage, found: Plan, level: int, watch_ms: int) -> BaseSnapshot:
-    """Choose the snapshot while watching for writes. Both take seconds and change nothing. Raises the first error.
+    """Find the snapshot to restore from, while concurrently checking that the old cluster has stopped writing.
 
-    Reading a large state outlasts the watch, so the last check for writes comes when both are done.
+    Both steps take seconds and change nothing. The first error of either is raised. Reading a large snapshot can take
+    longer than `watch_ms`, so writes are checked for once more when both steps are done.
     """
     try:
         async with asyncio.TaskGroup() as group:
@@ -475,6 +501,7 @@ async def find_base_while_watching(storage: Storage, found: Plan, level: int, wa
 async def _plan_restore(
     storage: Storage, point: Point, before: int = INCARNATION_MAX + 1
 ) -> tuple[list[Reservation], Plan]:
+    """Return the reservations of the incarnations below `before`, and the plan for restoring them to `point`."""
     reserved = [each for each in await storage.incarnations.reserved() if each.incarnation.number < before]
     if not reserved:
         others = ", ".join(await storage.cluster_ids()) or "no cluster at all"

@@ -1,6 +1,7 @@
-"""Lists and verifies the snapshots on a node's disk or in a storage without a running cluster, and saves one.
+"""Lists, verifies and saves snapshots, on a node's disk or in a storage. No running cluster is needed.
 
-The node may be serving: a snapshot never changes once it has its name, and one that is deleted meanwhile is left out.
+Reading the disk of a running node is safe: a snapshot file never changes once it has its final name, and a file that is
+deleted meanwhile is skipped.
 """
 
 import asyncio
@@ -34,25 +35,28 @@ RAFT = "raft"
 
 @dataclass(frozen=True, slots=True)
 class LocalSnapshot:
-    """A snapshot file. `damage` describes the damage found so far, if any."""
+    """What is known about a snapshot file on disk. `damage` describes any damage that was found so far."""
 
     path: Path
     size_bytes: int
     written_s: float
-    """Seconds since 1970, by the clock of that machine."""
+    """The file's modification time, as a Unix timestamp."""
     header: SnapshotHeader | None
-    """None when it cannot be read."""
+    """The file's header, or None if it is unreadable."""
     damage: str = ""
     offset: int | None = None
-    """The byte offset of the damage, if it has one."""
+    """The byte offset of the damage, if that is known."""
     clock_ms: int | None = None
-    """The snapshot's cluster time. This and the next two fields are known once the whole file was read."""
+    """The snapshot's cluster time. Like `leases` and `resources`, it is set only after the whole file was read."""
     leases: int | None = None
     resources: int | None = None
 
 
 def find(where: Path) -> Sequence[Path]:
-    """The snapshot at `where`, or those in the data folder there, the newest first. Raises NothingToRestore."""
+    """Return the snapshot files in the data folder `where`, newest first, or `where` itself if it is a file.
+
+    Raises NothingToRestore if `where` is neither a file nor a data folder.
+    """
     if where.is_file():
         return [where]
     if not where.exists():
@@ -66,15 +70,16 @@ def find(where: Path) -> Sequence[Path]:
 
 
 def read_header(path: Path) -> LocalSnapshot | None:
-    """Read only the header. None if the file is gone. Raises OSError."""
+    """Describe a snapshot file by reading only its header. Return None if the file is gone. Raises OSError."""
     try:
-        status, file = path.stat(), READ_ONLY_DISK.open(path)
+        status = path.stat()
+        file = READ_ONLY_DISK.open(path)
     except FileNotFoundError:
         return None
     try:
         header = decode_header(path, file.read(HEADER_BYTES, 0))[0]
     except StorageRefused as error:
-        return LocalSnapshot(path, status.st_size, status.st_mtime, None, _reason(error), error.offset)
+        return LocalSnapshot(path, status.st_size, status.st_mtime, None, _describe_damage(error), error.offset)
     finally:
         file.close()
     return LocalSnapshot(path, status.st_size, status.st_mtime, header)
@@ -82,7 +87,7 @@ def read_header(path: Path) -> LocalSnapshot | None:
 
 @without_collector()
 def verify(path: Path) -> LocalSnapshot | None:
-    """Check every checksum and the digest of the state. None if the file is gone. Raises OSError."""
+    """Verify a snapshot file's checksums and state digest. Return None if the file is gone. Raises OSError."""
     seen = read_header(path)
     if seen is None or seen.header is None:
         return seen
@@ -99,7 +104,7 @@ def verify(path: Path) -> LocalSnapshot | None:
     except SnapshotUnfit as error:
         return replace(seen, damage=str(error))
     except StorageRefused as error:
-        return replace(seen, damage=_reason(error), offset=error.offset)
+        return replace(seen, damage=_describe_damage(error), offset=error.offset)
     finally:
         file.close()
     summary = Queries(state).summary()
@@ -108,7 +113,10 @@ def verify(path: Path) -> LocalSnapshot | None:
 
 @contextmanager
 def saving(path: Path) -> Iterator[BinaryIO]:
-    """Yield a private file, which replaces `path` once it is durable and its checksums hold. Raises RecoveryError."""
+    """Yield a private temporary file to write a snapshot into. Raises RecoveryError.
+
+    When the block ends, the file is verified, made durable, and renamed to `path`.
+    """
     if path.exists() and not path.is_file():
         raise RecoveryError(f"{path} is not a regular file; name the file to write")
     try:
@@ -116,17 +124,18 @@ def saving(path: Path) -> Iterator[BinaryIO]:
             yield file
             file.flush()
             with closing(READ_ONLY_DISK.open(Path(file.name))) as written:
-                for _ in read_chunks(written, decode_header(path, written.read(HEADER_BYTES, 0))[1]):
-                    pass
+                _, seed = decode_header(path, written.read(HEADER_BYTES, 0))
+                for _ in read_chunks(written, seed):
+                    pass  # reading a chunk verifies its checksum
     except StorageRefused as error:
         raise SourceDamaged(
-            f"the snapshot is unusable, and was not saved: {_reason(error)}; try another node"
+            f"the snapshot is unusable, and was not saved: {_describe_damage(error)}; try another node"
         ) from error
     except OSError as error:
         raise RecoveryError(f"{path} cannot be written: {error.strerror}; check its folder") from error
 
 
-def _reason(error: StorageRefused) -> str:
+def _describe_damage(error: StorageRefused) -> str:
     return error.reason if isinstance(error, SnapshotDamaged) else str(error)
 
 
@@ -142,7 +151,7 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(frozen=True, slots=True)
 class StorageLocation:
-    """A storage and a cluster in it. An empty `cluster_id` means the only cluster there."""
+    """Identifies a storage and one cluster in it. An empty `cluster_id` selects the storage's only cluster."""
 
     section: StorageSection
     cluster_id: str = ""
@@ -150,72 +159,80 @@ class StorageLocation:
 
 @dataclass(frozen=True, slots=True)
 class OutsideSnapshot:
-    """A snapshot in the storage. `damage` describes the damage found so far, if any."""
+    """What is known about a snapshot in the storage. `damage` describes any damage that was found so far."""
 
     stored: StoredSnapshot
     cluster_id: str
     location: str
-    """Where the storage is, for display."""
+    """The storage's address or folder, for display."""
     chunks_verified: int = 0
     bytes_verified: int = 0
     damage: str = ""
     leases: int | None = None
-    """`leases` and `resources` are known once the whole snapshot was read."""
+    """The number of leases in the snapshot. Like `resources`, it is set only after the whole snapshot was read."""
     resources: int | None = None
 
 
 def locate(source: str, section: StorageSection | None, cluster_id: str) -> StorageLocation:
-    """The storage at `source`, an address or a folder. Other settings come from `section`. Raises RecoveryError."""
+    """Return the location of the storage at `source`, which is a database address or a folder.
+
+    The other storage settings come from `section`. Raises RecoveryError.
+    """
     if cluster_id and not is_name(cluster_id):
         raise NothingToRestore(f"{cluster_id!r} is no id of a cluster: 1 to 64 letters, digits, '.', '_' and '-'")
     return StorageLocation(section_of(section or StorageSection(), source), cluster_id)
 
 
 def list_stored(place: StorageLocation) -> Sequence[OutsideSnapshot]:
-    """List the complete snapshots, the latest first. Raises RecoveryError."""
-    return asyncio.run(_run(place, lambda storage: _look(storage, place)))
+    """List the complete snapshots in the storage, newest first. Raises RecoveryError."""
+    return asyncio.run(_run_with_storage(place, lambda storage: _list_snapshots(storage, place)))
 
 
 def verify_stored(
     place: StorageLocation, snapshot_ids: Sequence[str], on_step: Callable[[OutsideSnapshot], None]
 ) -> Sequence[OutsideSnapshot]:
-    """Verify the named snapshots, or all. `on_step` gets the progress after each chunk. Raises RecoveryError."""
+    """Verify the stored snapshots with the given ids, or all of them if no id is given. Raises RecoveryError.
 
-    async def work(storage: Storage) -> Sequence[OutsideSnapshot]:
-        found = {each.stored.header.snapshot_id: each for each in await _look(storage, place)}
+    `on_step` is called with the progress after each chunk.
+    """
+
+    async def verify_selected(storage: Storage) -> Sequence[OutsideSnapshot]:
+        found = {each.stored.header.snapshot_id: each for each in await _list_snapshots(storage, place)}
         unknown = [each for each in snapshot_ids if each not in found]
         if unknown:
             raise NothingToRestore(f"the storage has no snapshot {', '.join(unknown)}; `snapshot list` shows the ids")
-        return [await _verified(storage, found[each], on_step) for each in snapshot_ids or found]
+        return [await _verify_stored_snapshot(storage, found[each], on_step) for each in snapshot_ids or found]
 
-    return asyncio.run(_run(place, work))
+    return asyncio.run(_run_with_storage(place, verify_selected))
 
 
 def migrate(source: str, section: StorageSection | None) -> tuple[str, str]:
-    """Migrate the schema, for nodes whose role may not. Returns the displayable address and the schema's name.
+    """Migrate the PostgreSQL schema at `source`, for clusters whose nodes lack the privilege to do so.
 
-    Other settings come from `section`, except for its password, which is another role's. Raises RecoveryError.
+    Returns the address for display, and the schema's name. The other settings come from `section`, except for its
+    password, which belongs to the nodes' role. Raises RecoveryError.
     """
     place = locate(source, replace(section or StorageSection(), password_file=None), "")
     if place.section.kind != "postgres":
         raise NothingToRestore(f"{source} is not a database; give an address like postgresql://...")
 
-    async def first_query() -> None:
+    async def run_migrations() -> None:
         async with opened(replace(place.section, migrate=True), NO_CLUSTER) as storage:
-            await storage.history.extent()  # it needs all tables, and so migrates them
+            await storage.history.extent()  # this query needs all tables, so it triggers every migration
 
-    asyncio.run(first_query())
+    asyncio.run(run_migrations())
     return described(place.section), place.section.schema
 
 
-async def _look(storage: Storage, place: StorageLocation) -> list[OutsideSnapshot]:
+async def _list_snapshots(storage: Storage, place: StorageLocation) -> list[OutsideSnapshot]:
     location = described(place.section)
     return [OutsideSnapshot(each, storage.cluster_id, location) for each in await storage.snapshots.whole()]
 
 
-async def _verified(
+async def _verify_stored_snapshot(
     storage: Storage, snapshot: OutsideSnapshot, on_step: Callable[[OutsideSnapshot], None]
 ) -> OutsideSnapshot:
+    """Read a stored snapshot, and return its description with either its counts or the damage that was found."""
     pieces = InspectionInPieces()
     so_far = snapshot
     try:
@@ -234,15 +251,16 @@ async def _verified(
     if header.cluster_id != storage.cluster_id:
         return replace(so_far, damage=f"its state is that of cluster {header.cluster_id}")
     digest = f"{header.digest:016x}"
-    said = snapshot.stored.header.digest
-    if digest != said:
-        return replace(so_far, damage=f"the digest of its state is not {said}, as it says, but {digest}")
+    recorded_digest = snapshot.stored.header.digest
+    if digest != recorded_digest:
+        return replace(so_far, damage=f"the digest of its state is not {recorded_digest}, as it says, but {digest}")
     return replace(so_far, leases=found.holds.leases, resources=found.holds.resources)
 
 
-async def _run(place: StorageLocation, work: Callable[[Storage], Awaitable[ResultT]]) -> ResultT:
+async def _run_with_storage(place: StorageLocation, work: Callable[[Storage], Awaitable[ResultT]]) -> ResultT:
+    """Open the storage of the selected cluster without migrating it, and return the result of `work(storage)`."""
     section = replace(place.section, migrate=False)
-    ids = [place.cluster_id] if place.cluster_id else await _cluster_ids(section)
+    ids = [place.cluster_id] if place.cluster_id else await _list_cluster_ids(section)
     if len(ids) != 1:
         others = f"clusters {', '.join(ids)}: name one with --cluster" if ids else "no cluster at all"
         raise NothingToRestore(f"the storage has {others}")
@@ -250,6 +268,6 @@ async def _run(place: StorageLocation, work: Callable[[Storage], Awaitable[Resul
         return await work(storage)
 
 
-async def _cluster_ids(section: StorageSection) -> Sequence[str]:
+async def _list_cluster_ids(section: StorageSection) -> Sequence[str]:
     async with opened(section, NO_CLUSTER) as storage:
         return await storage.cluster_ids()

@@ -1,11 +1,11 @@
-"""Reads the sources of a restore: a node's data folder, a snapshot file, or the storage. It changes none.
+"""Reads the source of a restore, without changing it: a node's data folder, a snapshot file, or the storage.
 
-A data folder yields the state after the last entry of its log. Every entry is applied, whether it is known to be
-committed or not (docs/decisions/0020). The folder is locked meanwhile, so that no node can serve it.
+A data folder yields the state after the last entry of its log. Every entry is applied, whether or not it is known to be
+committed (docs/decisions/0020). The folder is locked meanwhile, so that no node can start from it.
 
 The storage yields a snapshot and the archived entries after it, up to the end or to a requested point. Only verified
-data counts: a snapshot by its checksums and its state's digest, an entry by its checksum. No entry is left out. Memory
-holds one chunk or one page of entries, never a state.
+data is used: a snapshot must match its checksums and its state's digest, and an entry its checksum. No entry is left
+out. Memory holds one chunk or one page of entries at a time, never a whole state.
 """
 
 import gc
@@ -45,7 +45,7 @@ from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import Reservation, SnapshotHeader, Span, StoredSnapshot
 
 Skips = Mapping[int, int]
-"""The checksums of `node.skip_entries` by index. A restore skips the same entries as a serving node."""
+"""Maps the index of each entry in `node.skip_entries` to its checksum. A restore skips them, as a running node does."""
 
 
 def skips_of(settings: NodeSettings) -> Skips:
@@ -53,7 +53,7 @@ def skips_of(settings: NodeSettings) -> Skips:
 
 
 def checksum_to_skip(skips: Skips, index: int, payload: bytes) -> int | None:
-    """The entry's checksum if the entry is to be skipped; None if it is to be applied."""
+    """Return the entry's checksum if `skips` lists this entry, or None if the entry should be applied."""
     wanted = skips.get(index)
     return wanted if wanted is not None and crc32(payload) == wanted else None
 
@@ -63,41 +63,41 @@ def checksum_to_skip(skips: Skips, index: int, payload: bytes) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A folder's identity, and the cluster's state as that folder has it."""
+    """What a restore read from a data folder or a snapshot file: the node's identity and the cluster's state."""
 
     folder: Path
     identity: NodeIdentity
     state: State
-    """The caller owns it and may change it."""
+    """The cluster's state after entry `last_index`. The caller owns this object and may modify it."""
     last_index: int
     term: int
-    """The highest that this disk has seen."""
+    """The highest Raft term that is recorded in the source."""
     commit_index: int
-    """The highest commit index that this disk recorded."""
+    """The highest commit index that is recorded in the source."""
     written_s: float
-    """The time of the last write, in seconds since 1970 by that machine's clock. For display."""
+    """When the source was last written, as a Unix timestamp by the writing machine's clock. For display."""
     has_lost_journal: bool
-    """Whether the entries after the snapshot are lost."""
+    """True if the folder's journal is missing, so that the entries after its snapshot are lost."""
 
     @property
     def is_file(self) -> bool:
-        """Whether `folder` is a snapshot file, which names no node."""
+        """True if the source is a snapshot file rather than a data folder. A snapshot file has no node id."""
         return not self.identity.node_id
 
     @property
     def entries_beyond_commit(self) -> int:
-        """Entries that this disk does not know to be committed. They may have been acknowledged all the same."""
+        """The number of entries after the recorded commit index. They may still have been acknowledged to clients."""
         return max(0, self.last_index - self.commit_index)
 
 
 @contextmanager
 def reading(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterator[Source]:
-    """Read a snapshot file, or a data folder, which stays locked during the block. Raises RecoveryError.
+    """Read a snapshot file or a data folder. A data folder stays locked during the block. Raises RecoveryError.
 
-    `level` is the highest feature level to read. It and `skips` mean the same as on a serving node.
+    `level` is the highest feature level to accept, and `skips` lists the entries to skip, as on a running node.
     """
     if path.is_file():
-        yield _read_file(path, cluster_id, level)
+        yield _read_snapshot_file(path, cluster_id, level)
         return
     if not path.is_dir():
         raise NothingToRestore(
@@ -121,10 +121,10 @@ def reading(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterato
                 f"{path} belongs to cluster {identity.cluster_id}, and cluster.id is {cluster_id}; name the folder of a"
                 " node of that cluster, or the right configuration"
             )
-        yield _read(folder, identity, skips, level)
+        yield _read_data_folder(folder, identity, skips, level)
 
 
-def _read_file(path: Path, cluster_id: str, level: int) -> Source:
+def _read_snapshot_file(path: Path, cluster_id: str, level: int) -> Source:
     store = SnapshotStore(READ_ONLY_DISK, path.parent, cluster_id=cluster_id)
     try:
         with closing(READ_ONLY_DISK.open(path)) as file:
@@ -145,7 +145,7 @@ def _read_file(path: Path, cluster_id: str, level: int) -> Source:
     return Source(path, identity, state, header.index, header.term, header.index, written_s, has_lost_journal=False)
 
 
-def _read(folder: DataFolder, identity: NodeIdentity, skips: Skips, level: int) -> Source:
+def _read_data_folder(folder: DataFolder, identity: NodeIdentity, skips: Skips, level: int) -> Source:
     path = folder.path
     raft = folder.raft
     if not raft.is_dir():
@@ -155,7 +155,7 @@ def _read(folder: DataFolder, identity: NodeIdentity, skips: Skips, level: int) 
         written_s = max(each.stat().st_mtime for each in (raft, *raft.rglob("*")))
     except (StorageRefused, DiskFailed) as error:
         raise unreadable(error) from error
-    state = _replay(log, raft, skips, level)
+    state = _replay_log(log, raft, skips, level)
     if not state.cluster_id:
         raise NothingToRestore(f"{path} has a log without a cluster in it: its node never became part of one")
     if state.cluster_id != identity.cluster_id:
@@ -168,12 +168,14 @@ def _read(folder: DataFolder, identity: NodeIdentity, skips: Skips, level: int) 
     )
 
 
-def _replay(log: SavedLog[State], raft: Path, skips: Skips, level: int) -> State:
+def _replay_log(log: SavedLog[State], raft: Path, skips: Skips, level: int) -> State:
+    """Apply all of the log's entries to its snapshot, and return the resulting state."""
     state = State() if log.state is None else log.state
     machine = Machine(state, level=level)
     for entry in log.entries:
         try:
-            if (checksum := checksum_to_skip(skips, entry.index, entry.payload)) is not None:
+            checksum = checksum_to_skip(skips, entry.index, entry.payload)
+            if checksum is not None:
                 machine.skip(entry.index, checksum)
             else:
                 machine.apply(entry.payload)
@@ -185,26 +187,31 @@ def _replay(log: SavedLog[State], raft: Path, skips: Skips, level: int) -> State
 # -- From the storage --------------------------------------------------------------------------------------------------
 
 DAMAGED_MAX = 1_000
-"""How many damaged entries the search for the longest TTL passes over."""
+"""The most damaged entries that are skipped while scanning a span of the archive for the longest TTL."""
 
 _log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """How far to restore: to an index, to a time by the writers' wall clocks, or to the end if neither is given."""
+    """The point to restore to: a log index, a time by the writers' wall clocks, or the end if neither is given."""
 
     index: int | None = None
     wall_ms: int | None = None
 
     def reaches(self, index: int, wall_ms: int) -> bool:
-        """Whether something with this index and time is within the point."""
-        return (self.index is None or index <= self.index) and (self.wall_ms is None or wall_ms <= self.wall_ms)
+        """Return True if an entry or snapshot with this index and time is at or before the restore point."""
+        is_within_index = self.index is None or index <= self.index
+        is_within_time = self.wall_ms is None or wall_ms <= self.wall_ms
+        return is_within_index and is_within_time
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The candidates for a restore, the latest first. A snapshot of None is the empty state before entry 1."""
+    """The snapshots that a restore could start from, newest first, and the archived spans of their incarnation.
+
+    A snapshot of None means starting from the empty state, and replaying the archive from entry 1.
+    """
 
     incarnation: int
     snapshots: Sequence[StoredSnapshot | None]
@@ -213,42 +220,45 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class StoredSource:
-    """What a restore found in the storage."""
+    """What a restore found and verified in the storage."""
 
     location: str
-    """Where the storage is, for display."""
+    """The storage's address or folder, for display."""
     incarnation: int
-    """The incarnation that wrote it."""
+    """The number of the incarnation that wrote the snapshot and the entries."""
     snapshot: StoredSnapshot | None
-    """None when the archive goes back to the first entry, and was enough."""
+    """The snapshot that the restore starts from, or None if it replays the archive from entry 1."""
     found: Inspection | None
-    """What the snapshot holds."""
+    """A summary of the snapshot's content, or None if there is no snapshot."""
     last_index: int
     term: int
     """The term of the entry at `last_index`."""
     written_ms: int | None
-    """When that entry was archived, or else the snapshot taken, by the writer's clock. For display."""
+    """When the last restored entry was archived, or else when the snapshot was taken. For display."""
     archive_last_index: int
-    """The archive's last index; 0 without an archive."""
+    """The index of the archive's last entry, or 0 if there is no archive."""
     later_entries: int
     """How many entries after the snapshot have a payload. The restored node applies them when it starts."""
     snapshots_damaged: tuple[str, ...] = ()
-    """The ids of later snapshots that are unusable."""
+    """The ids of newer snapshots that were skipped because they are unusable."""
 
 
 async def plan(storage: Storage, reserved: Sequence[Reservation], point: Point) -> Plan:
-    """What to restore from. Raises NothingToRestore, StorageError."""
-    whole = await storage.snapshots.whole()
+    """Choose the newest incarnation that can be restored to `point`, and list its candidate snapshots.
+
+    Raises NothingToRestore and StorageError.
+    """
+    complete = await storage.snapshots.whole()
     archived = {each.incarnation.number: await storage.archive.spans(each.incarnation.number) for each in reserved}
-    _require_there(
-        point, [each.header.index for each in whole] + [each.last_index for each in chain(*archived.values())]
-    )
+    snapshot_indexes = [each.header.index for each in complete]
+    span_ends = [each.last_index for each in chain(*archived.values())]
+    _require_index_exists(point, snapshot_indexes + span_ends)
     for reservation in reversed(reserved):
         number = reservation.incarnation.number
         spans = archived[number]
         found: list[StoredSnapshot | None] = [
             each
-            for each in whole
+            for each in complete
             if each.header.incarnation == reservation.incarnation
             and point.reaches(each.header.index, each.header.taken_at_ms)
         ]
@@ -262,8 +272,10 @@ async def plan(storage: Storage, reserved: Sequence[Reservation], point: Point) 
     )
 
 
-def _require_there(point: Point, known: Sequence[int]) -> None:
-    """Raise NothingToRestore for an index beyond the last entry, such as a date written without dashes."""
+def _require_index_exists(point: Point, known: Sequence[int]) -> None:
+    """Raise NothingToRestore if `point.index` is beyond the last stored entry, as when a date is typed without
+    dashes.
+    """
     if point.index is not None and known and point.index > max(known):
         raise NothingToRestore(
             f"there is no entry {point.index}: the last is {max(known)}. Leave --at out to restore all there is; a day"
@@ -276,12 +288,12 @@ class BaseSnapshot:
     """The snapshot that a restore starts from. `snapshot` is None for a start at the first entry."""
 
     plan: Plan
-    """What it was chosen from."""
+    """The plan from whose candidates the snapshot was chosen."""
     snapshot: StoredSnapshot | None
     found: Inspection | None
-    """What it holds."""
+    """A summary of the snapshot's content, or None if there is no snapshot."""
     damaged: tuple[str, ...]
-    """The ids of later snapshots that are unusable."""
+    """The ids of newer snapshots that were skipped because they are unusable."""
 
 
 async def find_base_snapshot(storage: Storage, plan: Plan, level: int) -> BaseSnapshot:
@@ -290,8 +302,8 @@ async def find_base_snapshot(storage: Storage, plan: Plan, level: int) -> BaseSn
     for snapshot in plan.snapshots:
         try:
             if snapshot is not None:
-                await _require_one_history(storage, plan, snapshot.header)
-            found = None if snapshot is None else await _inspect(storage, snapshot, level)
+                await _require_snapshot_matches_archive(storage, plan, snapshot.header)
+            found = None if snapshot is None else await _inspect_snapshot(storage, snapshot, level)
         except (SnapshotDamaged, SnapshotUnknown, SnapshotUnfit) as error:
             assert snapshot is not None
             _log.error("snapshot_done_without", snapshot=snapshot.header.snapshot_id, reason=str(error))
@@ -311,10 +323,11 @@ async def read(
     level: int,
     base: BaseSnapshot | None = None,
 ) -> StoredSource:
-    """Verify the snapshot and the entries up to `point`. `skips` and `level` mean the same as on a serving node.
+    """Verify the snapshot and the archived entries up to `point`, and return a description of them.
 
-    An earlier `base` is reused if the snapshots have not changed. Raises SourceDamaged, NothingToRestore,
-    StorageError.
+    `level` is the highest feature level to accept, and `skips` lists the entries to skip, as on a running node. `base`
+    is a snapshot that was verified earlier, and is reused if the plan's candidates have not changed. Raises
+    SourceDamaged, NothingToRestore and StorageError.
     """
     if base is None or (base.plan.incarnation, base.plan.snapshots) != (plan.incarnation, plan.snapshots):
         base = await find_base_snapshot(storage, plan, level)
@@ -323,7 +336,7 @@ async def read(
     term = 0 if snapshot is None else snapshot.header.term
     written_ms = None if snapshot is None else snapshot.header.taken_at_ms
     count = 0
-    is_begun = snapshot is not None
+    has_cluster = snapshot is not None
     if any(span.first_index <= last_index + 1 <= span.last_index for span in plan.spans):
         try:
             async for entry in storage.archive.read(plan.incarnation, last_index + 1, point.index):
@@ -333,13 +346,15 @@ async def read(
                     count += 1
                     if checksum_to_skip(skips, entry.index, entry.payload) is None:
                         require_readable(entry.payload, level)
-                    is_begun = is_begun or _founds_cluster(entry.payload)
-                last_index, term, written_ms = entry.index, entry.term, entry.archived_at_ms
+                    has_cluster = has_cluster or _creates_cluster(entry.payload)
+                last_index = entry.index
+                term = entry.term
+                written_ms = entry.archived_at_ms
         except ArchiveDamaged as error:
             raise SourceDamaged(f"{error}; restore to the entry before it with --at {error.index - 1}") from error
         except FormatTooNew as error:
             raise SourceDamaged(f"entry {last_index + 1}: {error}; {error.remedy}") from error
-    if not is_begun:
+    if not has_cluster:
         raise NothingToRestore("there is no cluster yet at that point")
     return StoredSource(
         location,
@@ -355,21 +370,22 @@ async def read(
     )
 
 
-async def _require_one_history(storage: Storage, plan: Plan, header: SnapshotHeader) -> None:
-    """Raise SnapshotUnfit if the archived entry at the snapshot's index has another term.
+async def _require_snapshot_matches_archive(storage: Storage, plan: Plan, header: SnapshotHeader) -> None:
+    """Raise SnapshotUnfit if the archived entry at the snapshot's index has a different term than the snapshot.
 
-    That happens when disks were put back to an earlier time. They may also repeat the same terms, which a snapshot does
-    not reveal. So the copier compares the entries themselves (`archiving.archiver.contradicts`).
+    That happens after the disks were rolled back to an earlier time. Rolled-back disks may also repeat the same terms,
+    which this check cannot detect. So the copier compares the entries themselves (`archiving.archiver.contradicts`).
     """
     if not any(span.first_index <= header.index <= span.last_index for span in plan.spans):
         return
-    with suppress(ArchiveDamaged, EntriesMissing):  # the restore does not need that entry
+    with suppress(ArchiveDamaged, EntriesMissing):  # the restore itself does not need this entry
         async for entry in storage.archive.read(plan.incarnation, header.index, header.index):
             if entry.term != header.term:
                 raise SnapshotUnfit(f"the archive has entry {header.index} of term {entry.term}, not {header.term}")
 
 
-async def _inspect(storage: Storage, snapshot: StoredSnapshot, level: int) -> Inspection:
+async def _inspect_snapshot(storage: Storage, snapshot: StoredSnapshot, level: int) -> Inspection:
+    """Read and verify a stored snapshot, and return a summary of its content."""
     pieces = InspectionInPieces(level)
     try:
         async for piece in storage.snapshots.read(snapshot.header.snapshot_id):
@@ -379,8 +395,8 @@ async def _inspect(storage: Storage, snapshot: StoredSnapshot, level: int) -> In
     return pieces.finish()
 
 
-def _founds_cluster(payload: bytes) -> bool:
-    """Whether this entry founds the cluster."""
+def _creates_cluster(payload: bytes) -> bool:
+    """Return True if the log entry contains the `CreateCluster` operation."""
     try:
         return any(isinstance(each, CreateCluster) for each in decode_batch(payload).operations)
     except (Unreadable, FormatTooNew):
@@ -388,34 +404,37 @@ def _founds_cluster(payload: bytes) -> bool:
 
 
 async def longest_ttls_behind(storage: Storage, plan: Plan, source: StoredSource) -> dict[str, int]:
-    """The `quarantine.longest_by_namespace` known TTLs among the leases that the restore leaves out.
+    """Return each namespace's longest known TTL among the leases that the restore omits.
 
-    Such a lease may still be held, and its holder need not renew until most of the TTL has passed. That includes the
-    leases of later incarnations, which are left out entirely. The archive shows the requested TTLs. Where it was
-    trimmed or has a gap, a later snapshot shows the leases that were held.
+    Such a lease may still be held, and its holder need not renew it until most of the TTL has passed. This includes the
+    leases of later incarnations, which are omitted entirely. The TTLs come from the requests in the archive. In case
+    the archive was trimmed or has a gap, the leases in a later snapshot are counted too.
     """
-    ttls = await _longest_held(storage, plan.incarnation, source.last_index)
-    most_ms = (Bounds() if source.found is None else source.found.header.bounds).ttl_ms_max
+    ttls = await _find_longest_ttls_in_snapshot(storage, plan.incarnation, source.last_index)
+    bounds = Bounds() if source.found is None else source.found.header.bounds
     left_out = [
         (plan.incarnation, max(each.first_index, source.last_index + 1), each.last_index) for each in plan.spans
     ]
     for reservation in await storage.incarnations.reserved():
-        if (number := reservation.incarnation.number) > plan.incarnation:
+        number = reservation.incarnation.number
+        if number > plan.incarnation:
             left_out += [(number, each.first_index, each.last_index) for each in await storage.archive.spans(number)]
-            ttls |= await _longest_held(storage, number, 0)
+            ttls |= await _find_longest_ttls_in_snapshot(storage, number, 0)
     for incarnation, first_index, last_index in left_out:
-        async for payload in _readable(storage, incarnation, first_index, last_index):
-            with suppress(Unreadable, FormatTooNew):  # Raft's own entries are no batches
+        async for payload in _iter_intact_payloads(storage, incarnation, first_index, last_index):
+            with suppress(Unreadable, FormatTooNew):  # internal Raft entries cannot be decoded as batches
                 asked = quarantine.ttls_in_operations(decode_batch(payload).operations)
-                ttls.update(quarantine.longest_by_namespace(each for each in asked if each[1] <= most_ms).items())
+                ttls.update(
+                    quarantine.longest_by_namespace(each for each in asked if each[1] <= bounds.ttl_ms_max).items()
+                )
     return quarantine.longest_by_namespace(ttls)
 
 
-async def _longest_held(storage: Storage, incarnation: int, behind_index: int) -> set[quarantine.Ttl]:
-    """The longest TTLs in the incarnation's latest snapshot after `behind_index`, if there is one."""
+async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, after_index: int) -> set[quarantine.Ttl]:
+    """Return the longest lease TTLs in the incarnation's newest snapshot after `after_index`, if there is one."""
     ttls: set[quarantine.Ttl] = set()
     for each in await storage.snapshots.whole():
-        if each.header.incarnation.number != incarnation or each.header.index <= behind_index:
+        if each.header.incarnation.number != incarnation or each.header.index <= after_index:
             continue
         pieces = InspectionInPieces()
         try:
@@ -423,14 +442,19 @@ async def _longest_held(storage: Storage, incarnation: int, behind_index: int) -
                 pieces.add(piece)
             pieces.finish()
         except (SnapshotDamaged, SnapshotUnknown, SnapshotUnfit):
-            ttls.update(pieces.found.longest_ttls.items())  # partial: also read the next snapshot
+            ttls.update(pieces.found.longest_ttls.items())  # these are incomplete, so also read the next snapshot
         else:
             return ttls.union(pieces.found.longest_ttls.items())
     return ttls
 
 
-async def _readable(storage: Storage, incarnation: int, first_index: int, last_index: int) -> AsyncIterator[bytes]:
-    """Yield the payloads, passing over damaged entries: a restore that stops at one omits the later ones, too."""
+async def _iter_intact_payloads(
+    storage: Storage, incarnation: int, first_index: int, last_index: int
+) -> AsyncIterator[bytes]:
+    """Yield the payloads of a range of archived entries, skipping the damaged ones.
+
+    A restore that stops at a damaged entry also omits the intact entries after it, so their TTLs must be counted.
+    """
     for _ in range(DAMAGED_MAX):
         if first_index > last_index:
             return
@@ -450,12 +474,13 @@ async def _readable(storage: Storage, incarnation: int, first_index: int, last_i
 
 @contextmanager
 def without_collector() -> Iterator[None]:
-    """Collect garbage once, then disable the process's collector while a state is read. Also a decorator.
+    """Run Python's garbage collector once, and then disable it during the block. Also usable as a decorator.
 
-    The collector would scan the growing state again and again, which takes a third of the time. The first collection
-    frees any state that was read before: it has reference cycles, and two large states may not fit in memory.
+    While a state is being loaded, the collector would scan it again and again, which takes a third of the time. The
+    initial collection frees any state that was loaded before: it has reference cycles, and two large states may not fit
+    in memory.
     """
-    gc.collect()  # about a second for a large state
+    gc.collect()  # this takes about a second for a large state
     was_on = gc.isenabled()
     gc.disable()
     try:
