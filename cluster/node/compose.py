@@ -10,7 +10,6 @@ This module must not depend on the order of starting and stopping (`running`), o
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import garbagetruck
@@ -130,7 +129,7 @@ class Core:
         own = RaftMember(identity.node_id, str(settings.raft_listen))
 
         def to_raft_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
-            return members_at(own, places, attrgetter("raft"), settings.node.raft_routes, self.directory.disks)
+            return members_at(own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks)
 
         folder = DataFolder(settings.node.data_dir)
         self.log = world.make_replica(
@@ -359,7 +358,7 @@ class NodeParts:
         own = RaftMember(identity.node_id, str(settings.peer_listen))
 
         def to_peer_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
-            return members_at(own, places, attrgetter("peer"), settings.node.peer_routes, core.directory.disks)
+            return members_at(own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks)
 
         self.mesh = PeerMesh(
             identity=_to_raft_identity(identity),

@@ -219,7 +219,7 @@ class Leadership(ApplyListener):
         try:
             return await self._log.transfer_leadership(to)
         except RaftError:
-            return False  # the log is being stopped
+            return False  # the Raft log is shutting down, so no transfer can happen
         finally:
             self._hand_over_task = None
             self._restart_epoch()
