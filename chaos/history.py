@@ -1,7 +1,7 @@
-"""The history of a run: the one format between the code that drives a cluster and the code that judges it.
+"""The history of a chaos run: the only data that passes from the code that drives a cluster to the checkers.
 
-Records are only appended. They say what was observed, never what it means. Times are nanoseconds of one clock that all
-observers share and no fault touches.
+Records are only appended. A record describes what was observed, and leaves the interpretation to the checkers. All
+times are in nanoseconds, on one clock that all observers share and that no fault affects.
 """
 
 import json
@@ -14,16 +14,17 @@ from typing import TypeVar
 from garbagetruck.base.units import NS_PER_MS
 
 NEVER_NS = 1 << 62
+"""A time that is later than every real timestamp."""
 
 
 class Verb(StrEnum):
-    """What was asked of the cluster."""
+    """The kind of request that a client sent to the cluster."""
 
     ACQUIRE = "acquire"
     RENEW = "renew"
     RELEASE = "release"
     KEEP = "keep"
-    """A release that keeps the resource."""
+    """A release that also makes the resource permanent."""
     READ = "read"
     """A linearizable read of a lease."""
     LOOK = "look"
@@ -34,20 +35,23 @@ class Verb(StrEnum):
 
 
 class Outcome(StrEnum):
-    """What a caller knows afterwards."""
+    """The result of a request, as far as the client can know it."""
 
     OK = "ok"
     REFUSED = "refused"
-    """The cluster decided against it: nothing was changed, and `reason` says why."""
+    """The cluster rejected the request and changed nothing. `Attempt.reason` gives the reason."""
     NOT_APPLIED = "not_applied"
     """The call was not applied, and never will be."""
     UNKNOWN = "unknown"
-    """It may have been applied, or may still be."""
+    """The request may have been applied already, may be applied later, or may never be applied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
-    """One message to one node, and what came back. A call that is repeated is several, under one `request_id`."""
+    """One request to one node, and its result.
+
+    A call that is retried is recorded as several attempts with the same `request_id`.
+    """
 
     client: str
     verb: Verb
@@ -64,11 +68,11 @@ class Attempt:
     token: int = 0
     ttl_ms: int = 0
     remaining_ms: int = 0
-    """Of the lease or session, as answered."""
+    """The remaining lifetime of the lease or session, according to the response."""
     term: int = 0
-    """The term of the answering node."""
+    """The Raft term of the node that responded."""
     seen: tuple[str, ...] = ()
-    """For `LOOK`: the requests that created the resource's leases."""
+    """For a `Verb.LOOK` read, the ids of the requests that created the resource's leases."""
 
     @property
     def ok(self) -> bool:
@@ -77,7 +81,7 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Written:
-    """A client made an object, under a lease that it relied on."""
+    """A record that a client created an object while it held a lease on that object."""
 
     client: str
     key: str
@@ -88,19 +92,22 @@ class Written:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gone:
-    """An object disappeared between two scans. Clients never remove objects."""
+    """A record that an object disappeared between two scans of its folder.
+
+    Clients never remove objects, so a cleanup must have deleted this one.
+    """
 
     key: str
     object_id: str
     present_ns: int
-    """A moment at which it was certainly there."""
+    """The last time at which the object was known to exist."""
     absent_ns: int
-    """A moment at which it certainly was not."""
+    """The first time at which the object was known to be deleted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Left:
-    """An object that was there at the very end."""
+    """A record that an object still existed at the end of the run."""
 
     key: str
     object_id: str
@@ -109,11 +116,11 @@ class Left:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cleaned:
-    """The cluster announced that a cleanup is done. Only the scenarios of workers record this."""
+    """A record that the cluster announced a finished cleanup. Only the worker scenarios record this."""
 
     key: str
     token: int
-    """That of its claim."""
+    """The fencing token of the cleanup's claim."""
     at_ns: int
 
 
@@ -124,13 +131,13 @@ class StatusSample:
     node: str
     asked_ns: int
     at_ns: int
-    """When it had answered."""
+    """The time at which the node's response arrived."""
     term: int
     role: str
     applied_index: int
     digest: str
     clock_ms: int
-    """The node's cluster time, at some moment between question and answer."""
+    """The node's cluster time, read at some moment between `asked_ns` and `at_ns`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,25 +155,28 @@ class UsageSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disturbance:
-    """A fault, from just before it was injected until the cluster had recovered from it."""
+    """A record of one fault, from just before its injection until the cluster had recovered from it."""
 
     fault: str
     began_ns: int
     healed_ns: int
     recovered_ns: int
     proof: str
-    """The observed effect; empty if there was none."""
+    """A description of the fault's observed effect, or an empty string if no effect was observed."""
     cut_off: tuple[str, ...] = ()
-    """Nodes that could reach no majority between `began_ns` and `healed_ns`, and ran on."""
+    """The nodes that kept running, but could not reach a majority between `began_ns` and `healed_ns`."""
 
 
 STANDSTILL_MS_MIN = 300
-"""Three heartbeats. Shorter stalls are harmless."""
+"""The shortest stall that is recorded. It equals three Raft heartbeats, and shorter stalls are harmless."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standstill:
-    """The driving process was stalled, perhaps with the whole machine. Its observers and clients did nothing."""
+    """A period in which the process that drives the run was stalled, perhaps along with the whole machine.
+
+    No observer or client ran during this period.
+    """
 
     began_ns: int
     ended_ns: int
@@ -174,18 +184,21 @@ class Standstill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """The result of a scenario's own check."""
+    """The result of a check that a scenario made, as opposed to the checks that every run gets."""
 
     what: str
     holds: bool
     at_ns: int
     stalled_ms: int = 0
-    """The longest standstill in the checked time, if a stall breaks this check too. A failure is then undecided."""
+    """For a timing check, the longest stall of the host during the checked period. Otherwise 0.
+
+    If the host stalled, a failed check makes the run undecided and is not a violation.
+    """
 
 
 Record = Attempt | Written | Gone | Left | Cleaned | StatusSample | UsageSample | Disturbance | Standstill | Finding
 KINDS: dict[type, str] = {StatusSample: "sight", UsageSample: "burden"}
-"""The kinds in history.jsonl that are not named after their class."""
+"""The `kind` field in history.jsonl for the records that do not use their class name in lower case."""
 RecordT = TypeVar("RecordT", bound=Record)
 
 
@@ -195,20 +208,24 @@ class History:
 
     records: list[Record] = field(default_factory=list)
     foreign: set[str] = field(default_factory=set)
-    """Keys of objects that no lease ever named."""
+    """The keys of objects that were never leased, and so must never be deleted."""
     grace_ms: int = 0
-    """How long the cluster leaves an orphan alone."""
+    """How long the cluster waits before it deletes an orphan."""
     grows: bool = False
-    """The scenario fills the nodes on purpose."""
+    """True if the scenario fills the nodes on purpose, so that their memory and disk usage may grow."""
     figures: dict[str, int] = field(default_factory=dict)
-    """The scenario's own measurements."""
+    """The measurements that the scenario adds to the report, by name."""
     turn_due_ns: int | None = None
-    """When the observer of standstills should wake next."""
+    """When the task that detects stalls is next due to wake up, or None if that task has not started."""
 
     def longest_standstill_ms(self, since_ns: int, now_ns: int) -> int:
-        """Of those that ended after `since_ns`, or 0. It includes one that its observer has yet to record."""
+        """Return the length of the longest stall that ended after `since_ns`, or 0 if there was none.
+
+        This includes a stall that has only just ended, and is not recorded yet.
+        """
         spans_ns = [each.ended_ns - each.began_ns for each in self.of(Standstill) if each.ended_ns > since_ns]
-        longest_ms = max([*spans_ns, 0 if self.turn_due_ns is None else now_ns - self.turn_due_ns]) // NS_PER_MS
+        unrecorded_ns = 0 if self.turn_due_ns is None else now_ns - self.turn_due_ns
+        longest_ms = max([*spans_ns, unrecorded_ns]) // NS_PER_MS
         return longest_ms if longest_ms >= STANDSTILL_MS_MIN else 0
 
     def add(self, record: Record) -> None:
@@ -219,7 +236,7 @@ class History:
         return (record for record in self.records if isinstance(record, kind))
 
     def write(self, path: Path) -> None:
-        """One JSON object a line, each with its kind."""
+        """Write the records to a file as JSON Lines. Each line has a `kind` field with the type of its record."""
         with path.open("w", encoding="utf-8") as stream:
             for record in self.records:
                 line = {"kind": KINDS.get(type(record), type(record).__name__.lower()), **asdict(record)}

@@ -1,6 +1,6 @@
-"""Runs every checker on a history.
+"""Runs every checker on the history of a run, and decides the run's verdict.
 
-A run in which a fault had no effect, or clients did nothing, is undecided and never passed.
+If a fault had no effect, or the clients did nothing, the run is undecided and does not count as passed.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -10,7 +10,7 @@ from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Hist
 from garbagetruck.chaos.simulator.result import RunOutcome
 
 VIOLATIONS_MAX = 50
-"""Further violations are left out."""
+"""The maximum number of violations that are reported for one run."""
 
 CHECKERS: Sequence[Callable[[History], Iterable[str]]] = (
     objects.in_use_is_never_deleted,
@@ -30,19 +30,20 @@ CHECKERS: Sequence[Callable[[History], Iterable[str]]] = (
 
 
 def violations_of(history: History) -> list[str]:
-    """Return the checkers' findings, at most `VIOLATIONS_MAX`."""
-    found = [f"not as it should be: {each.what}" for each in history.of(Finding) if not (each.holds or each.stalled_ms)]
+    """Return the scenario's failed checks and the checkers' violations, up to `VIOLATIONS_MAX` in total."""
+    failed_checks = [each for each in history.of(Finding) if not each.holds and not each.stalled_ms]
+    found = [f"not as it should be: {each.what}" for each in failed_checks]
     for check in CHECKERS:
         found.extend(check(history))
     return found[:VIOLATIONS_MAX]
 
 
 def doubts_of(history: History) -> list[str]:
-    """Return the reasons why a run without violations is undecided."""
+    """Return the reasons why the run is undecided even if it has no violations."""
     faults = list(history.of(Disturbance))
     doubts = [f"{each.fault} did not bite" for each in faults if not each.proof]
     doubts.extend(
-        f"the host stood still for {each.stalled_ms} ms, which may be why it does not hold that {each.what}"
+        f"the host stalled for {each.stalled_ms} ms, which may be why this check failed: {each.what}"
         for each in history.of(Finding)
         if each.stalled_ms and not each.holds
     )
@@ -53,7 +54,7 @@ def doubts_of(history: History) -> list[str]:
     if not any(True for _ in history.of(Gone)):
         doubts.append("nothing was deleted")
     if not nodes.indexes_compared(history):
-        doubts.append("no two nodes were seen at the same index")
+        doubts.append("no two nodes were seen at the same index, so their states could not be compared")
     doubts.extend(linearizability.undecided(history))
     return doubts
 

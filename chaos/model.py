@@ -1,10 +1,11 @@
-"""The model of leases and cleanups by which unit tests, the simulator and the scenarios' checkers all judge.
+"""A model of leases and cleanups, against which unit tests, the simulator and the checkers verify the product.
 
-It holds what clients were promised. A lease lasts for the answered TTL, counted from when the call was sent, unless its
-holder gives it up. Until then nothing may clean its resource (I1) or call it ended (I7). Tokens rise (I5).
-A holder whose renewal was denied is alive, so its resource stays beyond that (I12). A list of cleanups runs in order.
+The model records what the cluster promised to clients. A lease lasts for the TTL in the response, counted from when the
+request was sent, unless the holder releases it earlier. Until then, the cluster must neither clean the resource (I1)
+nor report the lease as ended (I7). Fencing tokens must increase (I5). A holder whose renewal was denied is known to be
+alive, so its resource must outlast the lease (I12). The steps of a cleanup must run in order.
 
-It shares no code with `cluster` and reads no node's state, so it cannot repeat their mistakes.
+This module shares no code with `cluster` and reads no node's state, so it cannot repeat their bugs.
 """
 
 from collections import defaultdict
@@ -12,31 +13,33 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
-"""Not those of `base`: what judges the product shares no code with it."""
+# These units are not imported from `base`, because the model must share no code with the product that it checks.
+NS_PER_MS = 1_000_000
+NS_PER_S = 1_000_000_000
 
 NEVER_NS = 1 << 62
 
 
 @dataclass(slots=True)
 class Lifetime:
-    """How long a session lasts, or a lease without one."""
+    """The promised lifetime of a session, or of a lease that has no session."""
 
     until_ns: int = 0
     closed_ns: int = NEVER_NS
-    """When the session's holder first sent a close."""
+    """When the holder first sent a request to close the session."""
     denied: bool = False
-    """A renewal was denied while it lasted, and none has succeeded since."""
+    """True if a renewal was denied before the lifetime ended, and no renewal has succeeded since."""
 
     def extend(self, sent_ns: int, remaining_ms: int) -> None:
-        """Note an acknowledged acquire or renewal. An answer with no time left promises nothing."""
+        """Record a successful acquire or renewal. A response with no remaining time extends nothing."""
         if remaining_ms > 0:
             self.until_ns = max(self.until_ns, sent_ns + remaining_ms * NS_PER_MS)
             self.denied = False
 
     def deny(self, answered_ns: int) -> None:
-        """Note a renewal that was denied for lack of a right. A denial after the end promises nothing."""
-        self.denied |= answered_ns < self.until_ns
+        """Record that a renewal was denied for lack of permission. A denial after the expiry is ignored."""
+        if answered_ns < self.until_ns:
+            self.denied = True
 
     def close(self, sent_ns: int) -> None:
         self.closed_ns = min(self.closed_ns, sent_ns)
@@ -50,13 +53,13 @@ class Promise:
     key: str
     token: int
     first_sent_ns: int
-    """When the first attempt was sent that may have made it."""
+    """When the client sent the first request that may have created the lease."""
     acked_ns: int
     session_id: str = ""
     request_id: str = ""
     client: str = ""
     lifetime: Lifetime = field(default_factory=Lifetime)
-    """The leases of a session share the session's."""
+    """The lifetime of the lease. All leases of a session share the session's `Lifetime` object."""
     released_ns: int = NEVER_NS
 
     @property
@@ -65,28 +68,28 @@ class Promise:
 
     @property
     def given_up_ns(self) -> int:
-        """When its holder first sent a release, or the close of its session."""
+        """When the holder first sent a request to release the lease or to close its session."""
         return min(self.released_ns, self.lifetime.closed_ns)
 
     def release(self, sent_ns: int) -> None:
-        """The holder stops relying on the lease, whatever becomes of the call."""
+        """Record that the holder sent a release. The holder stops relying on the lease even if that request fails."""
         self.released_ns = min(self.released_ns, sent_ns)
 
     def relied_on(self, at_ns: int) -> bool:
-        """Whether the holder knows of the lease and may rely on it at this moment."""
+        """Return True if, at `at_ns`, the lease has been acknowledged and has neither expired nor been released."""
         return self.acked_ns <= at_ns < min(self.until_ns, self.given_up_ns)
 
 
 @dataclass(slots=True)
 class LeaseModel:
-    """All promises of one history."""
+    """All leases and sessions that the cluster acknowledged during one run."""
 
     by_lease: dict[str, Promise] = field(default_factory=dict)
     by_key: dict[str, list[Promise]] = field(default_factory=dict)
     sessions: dict[str, Lifetime] = field(default_factory=lambda: defaultdict(Lifetime))
 
     def grant(self, promise: Promise) -> Promise:
-        """Add a lease. If an earlier answer named it, return that promise instead."""
+        """Add an acknowledged lease and return it. If the lease id is already known, return the existing record."""
         if promise.lease_id not in self.by_lease:
             if promise.session_id:
                 promise.lifetime = self.sessions[promise.session_id]
@@ -95,33 +98,40 @@ class LeaseModel:
         return self.by_lease[promise.lease_id]
 
     def protecting(self, key: str, at_ns: int) -> list[Promise]:
-        """I1: return the leases that forbid a cleanup of the resource at this moment."""
+        """Return the leases that forbid a cleanup of the resource at `at_ns` (I1)."""
         return [each for each in self.by_key.get(key, ()) if each.relied_on(at_ns)]
 
     def denied(self, key: str) -> list[Promise]:
-        """I12: return the leases that forbid a cleanup even after their end. `release` them when their hold goes."""
+        """Return the resource's leases whose renewal was denied, which forbid a cleanup even after expiry (I12).
+
+        The cluster puts a hold on such a resource. Call `release` on these leases when that hold is removed.
+        """
         return [each for each in self.by_key.get(key, ()) if each.lifetime.denied and each.given_up_ns == NEVER_NS]
 
 
 @dataclass(slots=True)
 class CleanupOrder:
-    """The lists of cleanups in one history, by target."""
+    """Tracks the required order of the steps of multi-step cleanups. Each step is identified by its target."""
 
     earlier: dict[str, Sequence[str]] = field(default_factory=dict)
     done: set[str] = field(default_factory=set)
 
     def register(self, targets: Sequence[str]) -> None:
-        """A new resource owns these targets, in this order."""
+        """Record that a new resource has these targets, which must be cleaned in the given order."""
         self.done.difference_update(targets)
         self.earlier.update({target: targets[:position] for position, target in enumerate(targets)})
 
     def waiting_for(self, target: str) -> list[str]:
-        """Return the earlier targets that are not done. While there are any, this one's cleanup may not begin."""
+        """Return the targets that are not cleaned yet, and must be cleaned before `target`."""
         return [each for each in self.earlier.get(target, ()) if each not in self.done]
 
 
 def misordered_tokens(promises: Iterable[Promise]) -> Iterator[str]:
-    """I5: a lease asked for after another was acknowledged has the higher token; no two have the same."""
+    """Yield a message for each violation of the order of fencing tokens (I5).
+
+    No two leases may share a token. A lease that was requested after another lease was acknowledged must have the
+    higher token.
+    """
     leases = sorted(promises, key=lambda each: each.token)
     for one, other in pairwise(leases):
         if one.token == other.token:
@@ -132,7 +142,7 @@ def misordered_tokens(promises: Iterable[Promise]) -> Iterator[str]:
         if earliest is not None and earliest.acked_ns < lease.first_sent_ns:
             yield (
                 f"I5: token {lease.token} of {lease.lease_id} is not above {earliest.token} of {earliest.lease_id},"
-                " which was acknowledged before it was asked for"
+                " which was acknowledged before the first lease was requested"
             )
         if earliest is None or lease.acked_ns < earliest.acked_ns:
             earliest = lease

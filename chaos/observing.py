@@ -1,4 +1,4 @@
-"""Records each node's status and resource usage in the history, finished cleanups, and the stalls of this process."""
+"""Background tasks that record node status, resource usage, finished cleanups and this process's stalls."""
 
 import asyncio
 import contextlib
@@ -13,10 +13,11 @@ from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster, Node
 from garbagetruck.v1 import cluster_pb2, event_pb2
 
-LOOK_S = 0.5
+POLL_S = 0.5
 USAGE_EVERY = 2
-"""Resource usage is sampled once in this many polls."""
+"""The number of status polls for each sample of resource usage."""
 TURN_S = 0.05
+"""How long the stall detector sleeps between wake-ups. Also the delay before a broken watch is retried."""
 ROLES = {
     cluster_pb2.NODE_ROLE_LEADER: "leader",
     cluster_pb2.NODE_ROLE_FOLLOWER: "follower",
@@ -25,19 +26,22 @@ ROLES = {
 
 
 async def observe(cluster: Cluster, history: History, now_ns: Callable[[], int]) -> None:
-    """Poll the nodes until cancelled."""
-    for looks in itertools.count():
+    """Sample the status and resource usage of every node at regular intervals, until cancelled."""
+    for poll_number in itertools.count():
         nodes = list(cluster.nodes.values())
-        seen = await asyncio.gather(*(_sample_status(cluster, node, history, now_ns) for node in nodes))
-        if looks % USAGE_EVERY == 0:
-            # A node that is still reading its disk has not reached its normal usage.
-            for node in itertools.compress(nodes, seen):
+        responded = await asyncio.gather(*(_sample_status(cluster, node, history, now_ns) for node in nodes))
+        if poll_number % USAGE_EVERY == 0:
+            # Skip nodes that did not respond: a node that is still loading its state has not reached its normal usage.
+            for node in itertools.compress(nodes, responded):
                 _sample_usage(node, history, now_ns)
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 async def record_cleanups(cluster: Cluster, history: History, now_ns: Callable[[], int]) -> None:
-    """Record each cleanup that is announced as done, until cancelled. A broken watch goes on at another node."""
+    """Record each cleanup that the cluster announces as done, until cancelled.
+
+    If the event stream breaks, it is resumed at the next node.
+    """
     request = event_pb2.WatchRequest(all_namespaces=True, types=[event_pb2.EVENT_TYPE_CLEANUP_DONE])
     for stubs in itertools.cycle(cluster.apis.values()):
         with contextlib.suppress(grpc.aio.AioRpcError):
@@ -49,23 +53,24 @@ async def record_cleanups(cluster: Cluster, history: History, now_ns: Callable[[
 
 
 async def notice_standstills(history: History, now_ns: Callable[[], int]) -> None:
-    """Record, until cancelled, when the machine was paused or this loop was blocked."""
+    """Record each period in which the machine was paused or this event loop was blocked, until cancelled."""
     while True:
         history.turn_due_ns = due_ns = now_ns() + round(TURN_S * NS_PER_S)
         await asyncio.sleep(TURN_S)
-        turned_ns = now_ns()
-        if turned_ns - due_ns >= STANDSTILL_MS_MIN * NS_PER_MS:
-            history.add(Standstill(began_ns=due_ns, ended_ns=turned_ns))
+        woke_ns = now_ns()
+        if woke_ns - due_ns >= STANDSTILL_MS_MIN * NS_PER_MS:
+            history.add(Standstill(began_ns=due_ns, ended_ns=woke_ns))
 
 
 async def _sample_status(cluster: Cluster, node: Node, history: History, now_ns: Callable[[], int]) -> bool:
-    """Record a node's own status, not its view of the others. Return whether it answered."""
+    """Record the status that a node reports about itself. Return True if the node responded."""
     asked_ns = now_ns()
     status = await cluster.status(node.id) if node.running else None
     if status is None:
         return False
     for each in status.nodes:
-        # A node reads its role first and its clock last. After a new term in between, the clock is another leader's.
+        # A node reads its role first and its clock last. If the term changed in between, the clock value comes from
+        # another leader, so the sample is skipped.
         if each.id == node.id and each.role in ROLES and each.term == status.term:
             history.add(
                 StatusSample(
@@ -87,7 +92,8 @@ def _sample_usage(node: Node, history: History, now_ns: Callable[[], int]) -> No
         return
     pid = node.pid
     used = proc.read(pid, "memory_info", "num_fds", "num_threads")
-    if "memory_info" in used and used["memory_info"].rss and used.get("num_fds") and used.get("num_threads"):
+    has_memory = "memory_info" in used and used["memory_info"].rss
+    if has_memory and used.get("num_fds") and used.get("num_threads"):
         history.add(
             UsageSample(
                 node=node.id,

@@ -1,4 +1,4 @@
-"""Adds keeps to a saved snapshot with the machine's own code, far faster than clients could make them."""
+"""Adds keeps directly to a snapshot file, which is far faster than creating them through clients."""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -15,17 +15,21 @@ from garbagetruck.cluster.replication.machine_snapshots import decode_state, pie
 
 
 def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> float:
-    """Rewrite the file with keeps of targets beside that of its first resource. Return the MiB that they took."""
+    """Add `count` keeps to the snapshot at `path`, and return by how many MiB they grew this process's memory.
+
+    The kept targets are named after the target of the snapshot's first resource.
+    """
     with closing(READ_ONLY_DISK.open(path)) as file:
         header, chain = decode_header(path, file.read(HEADER_BYTES, 0))
         state = decode_state(read_chunks(file, chain))
-    model = next(state.resources.values())
-    assert model.cleanup is not None, "the snapshot's resource has a cleanup"
-    keeps.set_budget(state, max(keeps.KEEPS_MIB_DEFAULT, 2 * count * KEEP_WEIGHT >> 20))
+    template = next(state.resources.values())
+    assert template.cleanup is not None, "the snapshot's resource has a cleanup"
+    needed_mib = (2 * count * KEEP_WEIGHT) >> 20
+    keeps.set_budget(state, max(keeps.KEEPS_MIB_DEFAULT, needed_mib))
     before_mib = resident_mib()
     for number in range(count):
-        cleanup = CleanupSpec(model.cleanup.handler, (), f"{model.cleanup.target}-kept-{number}")
-        keeps.remember(state, replace(model, name=f"kept-{number}", cleanup=cleanup))
+        cleanup = CleanupSpec(template.cleanup.handler, (), f"{template.cleanup.target}-kept-{number}")
+        keeps.remember(state, replace(template, name=f"kept-{number}", cleanup=cleanup))
         state.digest.flush_if_needed()
     grown_mib = resident_mib() - before_mib
     framing = Framing(header)

@@ -24,21 +24,22 @@ from garbagetruck.chaos.simulator.result import RunOutcome
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """One run of one scenario."""
+    """The result of one run of a scenario."""
 
     scenario: str
     seed: int
     verdict: RunOutcome
     violations: tuple[str, ...] = ()
     doubts: tuple[str, ...]
+    """The reasons why the run is undecided even if it has no violations."""
     repeat: str
-    """The command that does it again."""
+    """The command that repeats this run."""
     seconds: float = 0.0
     counts: dict[str, Any] = field(default_factory=dict)
     timeline: tuple[str, ...] = ()
 
     def fields(self) -> dict[str, Any]:
-        """Return the report for `-o json`."""
+        """Return the report as a dictionary, for `-o json` and report.json."""
         return {
             "scenario": self.scenario,
             "seed": self.seed,
@@ -52,29 +53,33 @@ class Report:
         }
 
     def lines(self) -> list[str]:
-        """Return the report as text."""
+        """Return the report as lines of text for the terminal."""
         shown = ", ".join(f"{name} {value}" for name, value in self.counts.items() if not isinstance(value, dict))
-        return [
+        lines = [
             f"{self.scenario}: {self.verdict.value} in {self.seconds:.0f} s, seed {self.seed}",
             f"  {shown}",
             *(f"  {line}" for line in self.timeline),
             *(f"  VIOLATION {each}" for each in self.violations),
-            *(f"  undecided: {each}" for each in self.doubts if self.verdict is RunOutcome.UNDECIDED),
-            *([f"  repeat it: {self.repeat}"] if self.verdict is not RunOutcome.PASSED else []),
         ]
+        if self.verdict is RunOutcome.UNDECIDED:
+            lines.extend(f"  undecided: {each}" for each in self.doubts)
+        if self.verdict is not RunOutcome.PASSED:
+            lines.append(f"  repeat it: {self.repeat}")
+        return lines
 
 
 def nothing_shown(scenario: str, seed: int, why: str, repeat: str) -> Report:
-    """Report a run that did not reach its first fault."""
+    """Return an undecided report for a run that ended before its first fault."""
     return Report(scenario=scenario, seed=seed, verdict=RunOutcome.UNDECIDED, doubts=(why,), repeat=repeat)
 
 
 def counts_of(history: History) -> dict[str, Any]:
-    """How much a run did, and what bounds it saw."""
+    """Return the statistics of a run: how much work it did, and the worst delays and resource usage that it saw."""
     attempts = list(history.of(Attempt))
     late = lateness_ms(history)
     samples = list(history.of(StatusSample))
     usages = list(history.of(UsageSample))
+    p99_index = min(len(late) - 1, len(late) * 99 // 100)
     return {
         **history.figures,
         "acquired": len({each.lease_id for each in attempts if each.ok and each.verb is Verb.ACQUIRE}),
@@ -82,7 +87,7 @@ def counts_of(history: History) -> dict[str, Any]:
         "outcomes": dict(sorted(Counter(each.outcome.value for each in attempts).items())),
         "refusals": dict(sorted(Counter(each.reason for each in attempts if each.outcome == "refused").items())),
         "deleted": sum(1 for _ in history.of(Gone)),
-        "late_ms_p99": round(late[min(len(late) - 1, len(late) * 99 // 100)]) if late else None,
+        "late_ms_p99": round(late[p99_index]) if late else None,
         "late_counted": len(late),
         "faults": sum(1 for _ in history.of(Disturbance)),
         "recovery_ms_max": max(
@@ -100,7 +105,7 @@ def counts_of(history: History) -> dict[str, Any]:
 
 
 def timeline_of(history: History, began_ns: int) -> tuple[str, ...]:
-    """Faults, leaders and findings, in order."""
+    """Return one line of text for each leader change, fault, stall and check of the run, in order of time."""
     lines: list[tuple[int, str]] = []
     leading = ("", 0)
     for sample in history.of(StatusSample):
@@ -109,18 +114,13 @@ def timeline_of(history: History, began_ns: int) -> tuple[str, ...]:
             lines.append((sample.at_ns, f"{sample.node} leads in term {sample.term}"))
     for fault in history.of(Disturbance):
         lines.append((fault.began_ns, f"fault: {fault.fault}"))
-        healed = f"healed: {fault.fault} ({fault.proof or 'no proof that it bit'})"
+        healed = f"healed: {fault.fault} ({fault.proof or 'no effect was observed'})"
         recovered_s = (fault.recovered_ns - fault.healed_ns) / NS_PER_S
-        lines.append((fault.healed_ns, f"{healed}; whole again after {recovered_s:.1f} s"))
-    lines.extend(
-        (
-            each.began_ns,
-            f"nobody looked for {(each.ended_ns - each.began_ns) / NS_PER_S:.1f} s: this process stood still",
-        )
-        for each in history.of(Standstill)
-    )
-    lines.extend(
-        (finding.at_ns, f"{'holds' if finding.holds else 'DOES NOT HOLD'}: {finding.what.splitlines()[0]}")
-        for finding in history.of(Finding)
-    )
+        lines.append((fault.healed_ns, f"{healed}; the cluster recovered after {recovered_s:.1f} s"))
+    for stall in history.of(Standstill):
+        stalled_s = (stall.ended_ns - stall.began_ns) / NS_PER_S
+        lines.append((stall.began_ns, f"this process stalled for {stalled_s:.1f} s, and observed nothing meanwhile"))
+    for finding in history.of(Finding):
+        result = "holds" if finding.holds else "DOES NOT HOLD"
+        lines.append((finding.at_ns, f"{result}: {finding.what.splitlines()[0]}"))
     return tuple(f"{(at_ns - began_ns) / NS_PER_S:7.1f} s  {line}" for at_ns, line in sorted(lines))

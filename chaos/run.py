@@ -1,6 +1,8 @@
-"""Runs one scenario: starts the cluster, clients and observers, plays the scenario, drains the work, and judges.
+"""Runs one scenario from start to finish.
 
-Everything that was started is stopped. A failure to drain is a violation; a failure to start is an error.
+A run starts the cluster, the clients and the observers, plays the scenario, waits for the remaining cleanups, and
+checks the history. Everything that was started is stopped again. If the remaining work does not finish, that is a
+violation. If the cluster does not start, that is an error.
 """
 
 import asyncio
@@ -31,17 +33,21 @@ from garbagetruck.chaos.workload.survey import survey
 from garbagetruck.client.world import boottime_ns
 
 FOREIGN = ("foreign-1", "foreign-2", "foreign-3")
+"""The keys of files that are never leased, and so must never be deleted."""
 WARM_UP_LEASES = 10
 WARM_UP_TIMEOUT_S = 60.0
 INDEXES_COMPARED_MIN = 3
-REST_TIMEOUT_S = 60.0
+COMPARISON_TIMEOUT_S = 60.0
 POLL_S = 0.2
 
 
 async def run_scenario(
     scenario: Scenario, plan: Plan, *, folder: Path, repeat: str, say: Callable[[str], None]
 ) -> Report:
-    """Run a scenario in `folder`, which is kept. Raises `ClusterFailed` if the cluster does not come up."""
+    """Run a scenario and return its report. The history and the report are also saved in `folder`.
+
+    Raises `ClusterFailed` if the cluster does not start.
+    """
     began_ns = boottime_ns()
     history = History(grace_ms=GRACE_MS, grows=scenario.heavy)
     async with Cluster(
@@ -56,7 +62,7 @@ async def run_scenario(
         context = RunContext(nodes=cluster.apis, history=history, now_ns=boottime_ns)
         for namespace in NAMESPACES:
             await set_up_namespace(cluster, namespace)
-        async with _watched(cluster, history) as object_folder:
+        async with _run_observers(cluster, history) as object_folder:
             stage = Stage(cluster=cluster, context=context, object_folder=object_folder, plan=plan, say=say)
             clients: list[Holder] = [LongHolder("hoarder", plan.seed, context)]
             clients += (
@@ -69,29 +75,29 @@ async def run_scenario(
                     await scenario.play(stage)
                 if scenario.ends_serving:
                     await _drain(cluster, context, clients, object_folder, plan.seed)
-                history.add(_survivors(cluster))
-            # Task groups wrap their exceptions.
+                history.add(_check_no_node_exited(cluster))
+            # `except*` is needed because task groups wrap their exceptions in groups.
             except* FaultUnavailable:
-                pass  # the history tells of it: undecided
+                pass  # The history already has a record that makes the run undecided.
             except* ClusterFailed as errors:
-                for error in _leaves(errors):
-                    history.add(Finding(what=f"the run goes on: {error}", holds=False, at_ns=boottime_ns()))
-    report = _judged(scenario, plan, history, began_ns, repeat)
+                for error in _flatten_exceptions(errors):
+                    history.add(Finding(what=f"the run can continue: {error}", holds=False, at_ns=boottime_ns()))
+    report = _build_report(scenario, plan, history, began_ns, repeat)
     history.write(folder / "history.jsonl")
     (folder / "report.json").write_text(json.dumps(report.fields(), indent=1) + "\n", encoding="utf-8")
     if report.verdict is RunOutcome.PASSED:
-        # The data folders of a passed run are not needed.
+        # The nodes' data and logs are only needed to debug a run that did not pass.
         await asyncio.to_thread(shutil.rmtree, folder / "cluster", ignore_errors=True)
     return report
 
 
-def _leaves(error: BaseException) -> list[BaseException]:
+def _flatten_exceptions(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for each in error.exceptions for leaf in _leaves(each)]
+        return [leaf for each in error.exceptions for leaf in _flatten_exceptions(each)]
     return [error]
 
 
-def _judged(scenario: Scenario, plan: Plan, history: History, began_ns: int, repeat: str) -> Report:
+def _build_report(scenario: Scenario, plan: Plan, history: History, began_ns: int, repeat: str) -> Report:
     violations = violations_of(history)
     doubts = doubts_of(history)
     return Report(
@@ -108,8 +114,8 @@ def _judged(scenario: Scenario, plan: Plan, history: History, began_ns: int, rep
 
 
 @asynccontextmanager
-async def _watched(cluster: Cluster, history: History) -> AsyncIterator[ObjectFolder]:
-    """Observe the object folder and the nodes during the block. A failing observer fails the run."""
+async def _run_observers(cluster: Cluster, history: History) -> AsyncIterator[ObjectFolder]:
+    """Observe the object folder and the nodes during the block. If an observer raises, the run fails."""
     drafts = cluster.folder / "drafts"
     drafts.mkdir()
     object_folder = ObjectFolder(cluster.files, drafts, history, boottime_ns)
@@ -128,33 +134,44 @@ async def _watched(cluster: Cluster, history: History) -> AsyncIterator[ObjectFo
 
 
 async def _warm_up(history: History) -> None:
-    """Wait until the clients have something that a fault could lose. Raises `ClusterFailed`."""
+    """Wait until the clients have acquired enough leases for a fault to put some at risk.
 
-    def warm() -> bool:
+    Raises `ClusterFailed` on timeout.
+    """
+
+    def has_enough_leases() -> bool:
         return sum(each.ok and each.verb is Verb.ACQUIRE for each in history.of(Attempt)) >= WARM_UP_LEASES
 
-    if not await within(WARM_UP_TIMEOUT_S, warm, poll_s=POLL_S):
-        raise ClusterFailed(f"fewer than {WARM_UP_LEASES} leases in {WARM_UP_TIMEOUT_S:g} s")
+    if not await within(WARM_UP_TIMEOUT_S, has_enough_leases, poll_s=POLL_S):
+        raise ClusterFailed(f"the clients acquired fewer than {WARM_UP_LEASES} leases in {WARM_UP_TIMEOUT_S:g} s")
 
 
 async def _drain(
     cluster: Cluster, context: RunContext, clients: Sequence[Holder], object_folder: ObjectFolder, seed: int
 ) -> None:
-    """Count what is there, release the rest, and wait for the last orphan, and for nodes that can be compared."""
+    """Finish the run: verify the leases, release the long-lived ones, and wait until all orphans are deleted.
+
+    Then wait until the nodes were sampled at enough equal log indexes to compare their states, and check that there are
+    no dead letters.
+    """
     await cluster.leader()
     await survey(context, seed)
     await asyncio.gather(*(client.let_go() for client in clients))
-    stays = context.history.foreign | kept_keys(context.history)  # nobody keeps anything from now on
-    rest_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
-    await within(rest_s, lambda: stays.issuperset(object_folder.keys), poll_s=POLL_S)
-    await within(REST_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S)
+    # The clients have stopped, so this set cannot grow any more.
+    permanent_keys = context.history.foreign | kept_keys(context.history)
+    cleanup_timeout_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
+    await within(cleanup_timeout_s, lambda: permanent_keys.issuperset(object_folder.keys), poll_s=POLL_S)
+    await within(COMPARISON_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S)
     status = await cluster.status(await cluster.leader())
     dead = status.cleanup.dead_letter if status is not None else -1
     context.history.add(Finding(what=f"I4: no dead letters; there are {dead}", holds=dead == 0, at_ns=boottime_ns()))
 
 
-def _survivors(cluster: Cluster) -> Finding:
-    """Check for nodes that exited after the last fault. No other check notices that, because the rest keep serving."""
+def _check_no_node_exited(cluster: Cluster) -> Finding:
+    """Check that no node exited unexpectedly after the last fault.
+
+    No other check would notice such an exit, because the remaining nodes keep serving.
+    """
     gone = [node_id for node_id in cluster.ids if cluster.nodes[node_id].ended_by_itself]
     return Finding(
         what=f"no node ended by itself; gone: {', '.join(gone) or 'none'}", holds=not gone, at_ns=boottime_ns()

@@ -1,7 +1,7 @@
-"""What a scenario acts on: a cluster under load, faults that are recorded with their proof, and its own checks.
+"""The `Stage`, through which a scenario injects faults into a loaded cluster and records its checks.
 
-`under` always heals its fault. If the cluster does not recover within `RECOVERY_S_MAX`, that is a finding, not an
-error. Everything runs on one loop.
+Every injected fault is healed again, and is recorded with the proof of its effect. If the cluster does not recover
+within `RECOVERY_S_MAX`, that is recorded as a failed check. Everything runs on one event loop.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2, namespace_pb2
 
 RECOVERY_S_MAX = 60.0
-"""Until when all nodes must serve again after a fault is healed. They take a second or two on an idle machine."""
+"""The timeout for all nodes to serve again after a fault is healed. They need 1 to 2 s on an idle machine."""
 PROGRESS_S_MAX = 30.0
 POLL_S = 0.05
 GRACE_MS = 200
@@ -32,28 +32,31 @@ SETUP_TIMEOUT_S = 60.0
 
 
 class FaultUnavailable(Exception):
-    """The fault cannot be injected here; the message says why. It is in the history, without a proof."""
+    """Raised to end a run as undecided, for example because a fault cannot be injected on this machine.
+
+    The reason is already in the history, as a fault that had no effect.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How a scenario is played."""
+    """The parameters of one run of a scenario."""
 
     seed: int
     duration_s: float
-    """The length of a scenario that ends by time."""
+    """The duration of a scenario that runs for a fixed time."""
     outage_s: float
-    """How long one fault lasts, where a scenario does not say it itself."""
+    """How long each fault lasts, unless the scenario sets a duration of its own."""
     times: int
-    """How often a scenario repeats itself, where it ends by number."""
+    """The number of rounds in a scenario that repeats its faults."""
     nodes: int
     clients: int
     size: int
-    """The number that the scenario's summary marks with --size."""
+    """The scale of the scenario, such as its number of leases. The scenario's summary marks it with `--size`."""
 
 
 class Stage:
-    """Everything a scenario may use."""
+    """The interface through which a scenario injects faults, waits for the cluster and records checks."""
 
     def __init__(
         self,
@@ -75,20 +78,23 @@ class Stage:
         self._say = say
         self._timed_from_ns = 0
         self._starts_timing = True
-        """The next fault begins the time that `check_timing` judges."""
+        """True if the next fault starts a new period in which `check_timing` looks for stalls of the host."""
 
     @asynccontextmanager
     async def under(
         self, fault: Fault, *, recovers: bool = True, recovery_s_max: float = RECOVERY_S_MAX
     ) -> AsyncIterator[None]:
-        """Run the body under a fault; then heal it, and wait until the cluster is whole again if it `recovers`.
+        """Inject a fault for the duration of the block, then heal it and record it in the history.
 
-        When the run is ended meanwhile, nothing is waited for.
+        If `recovers` is true, also wait until all nodes serve again, unless the run was cancelled. Raises
+        `FaultUnavailable` if the fault cannot be injected on this machine.
         """
-        why_not = fault.unavailable(self.cluster)
-        if why_not:
-            self._record(f"{fault.name} (cannot be had here: {why_not})", self._now_ns(), self._now_ns(), fault)
-            raise FaultUnavailable(f"{fault.name}: {why_not}")
+        reason = fault.unavailable(self.cluster)
+        if reason:
+            self._record_disturbance(
+                f"{fault.name} (cannot be injected here: {reason})", self._now_ns(), self._now_ns(), fault
+            )
+            raise FaultUnavailable(f"{fault.name}: {reason}")
         began_ns = self._now_ns()
         if self._starts_timing:
             self._timed_from_ns = began_ns
@@ -98,24 +104,24 @@ class Stage:
             await fault.inject(self.cluster)
             yield
         except asyncio.CancelledError:
-            recovers = False  # who ends the run wants to see no more of it
+            recovers = False  # A cancelled run should end without waiting for the cluster.
             raise
         finally:
             healed_ns = self._now_ns()
             await fault.heal(self.cluster)
             try:
                 if recovers:
-                    await self._recover(fault, recovery_s_max)
+                    await self._wait_for_recovery(fault, recovery_s_max)
             finally:
-                self._record(fault.name, began_ns, healed_ns, fault)
+                self._record_disturbance(fault.name, began_ns, healed_ns, fault)
 
     async def during(self, fault: Fault, seconds: float, *, recovers: bool = True) -> None:
-        """Let a fault last that long."""
+        """Inject a fault, wait for `seconds`, and heal the fault."""
         async with self.under(fault, recovers=recovers):
             await asyncio.sleep(seconds)
 
     async def load(self, seconds: float) -> None:
-        """Let the clients work that long, and require some progress."""
+        """Let the clients work for `seconds`, and then check that their calls still succeed."""
         await asyncio.sleep(seconds)
         await self.progress()
 
@@ -125,25 +131,28 @@ class Stage:
         return sum(1 for _ in self._history.of(Gone))
 
     async def measured(self, seconds: float) -> Latency:
-        """Let the clients work that long, and return the latency of their acquires."""
+        """Let the clients work for `seconds`, and return the latency of their acquires during that time."""
         since_ns = self._now_ns()
         await asyncio.sleep(seconds)
         return latency_of(self._history, since_ns, self._now_ns())
 
     async def progress(self) -> None:
-        """Wait until a call succeeds that was sent after this one. Within `PROGRESS_S_MAX`, or it is a finding."""
+        """Wait until a newly sent client call succeeds. Record a failed check after `PROGRESS_S_MAX` without one."""
         since_ns = self._now_ns()
-        seen = len(self._history.records)
+        records_before = len(self._history.records)
 
         def has_progressed() -> bool:
-            fresh = self._history.records[seen:]
+            fresh = self._history.records[records_before:]
             return any(isinstance(each, Attempt) and each.ok and each.sent_ns >= since_ns for each in fresh)
 
         if not await self.within(PROGRESS_S_MAX, has_progressed):
             self.check(f"some call succeeds within {PROGRESS_S_MAX:g} s", holds=False)
 
     async def acquire(self, key: str, *, ttl_ms: int, handler: str, parameters: dict[str, str]) -> Attempt:
-        """A lease that the scenario itself holds. Asked for until it is granted, or it is a failure."""
+        """Acquire a lease for the scenario itself, and retry until it is granted.
+
+        After `PROGRESS_S_MAX`, record a failed check and raise `ClusterFailed`.
+        """
         cleanup = cleanup_spec_pb2.CleanupSpec(handler=handler, parameters=parameters)
         async with self.in_time(f"{key} can be leased", PROGRESS_S_MAX):
             request_id = self.caller.fresh_request_id()
@@ -155,7 +164,7 @@ class Stage:
 
     @asynccontextmanager
     async def in_time(self, what: str, seconds: float) -> AsyncIterator[None]:
-        """The scenario cannot continue unless the body ends in time. Raises `ClusterFailed`."""
+        """Limit the block to `seconds`. On timeout, record `what` as a failed check and raise `ClusterFailed`."""
         try:
             async with asyncio.timeout(seconds):
                 yield
@@ -163,55 +172,59 @@ class Stage:
             self.fail(f"{what} within {seconds:g} s")
 
     async def within(self, seconds: float, holds: Callable[[], bool]) -> bool:
-        """Poll for a condition, and return whether it held in time."""
+        """Poll until `holds` returns True or `seconds` have passed. Return False on timeout."""
         return await within(seconds, holds, poll_s=POLL_S)
 
     async def until(self, what: str, seconds: float, holds: Callable[[], bool]) -> None:
-        """Poll for a condition without which the scenario cannot continue. Raises `ClusterFailed`."""
+        """Poll until `holds` returns True. On timeout, record `what` as a failed check and raise `ClusterFailed`."""
         if not await self.within(seconds, holds):
             self.fail(f"{what} within {seconds:g} s")
 
     def doubt(self, why: str) -> None:
-        """Mark the run as undecided, and continue. Violations still count."""
+        """Mark the run as undecided, and continue. Violations still count.
+
+        `why` is recorded as the name of a fault without an effect, so the report uses it as the subject of a sentence.
+        """
         now_ns = self._now_ns()
         self._history.add(Disturbance(fault=why, began_ns=now_ns, healed_ns=now_ns, recovered_ns=now_ns, proof=""))
         self._say(f"  {why}")
 
     def cannot_tell(self, why: str) -> Never:
-        """End the run as undecided, because its result would not be due to the fault. Raises `FaultUnavailable`."""
+        """End the run as undecided, because the run could not show the fault's effect. Raises `FaultUnavailable`."""
         self.doubt(why)
         raise FaultUnavailable(why)
 
     def fail(self, what: str) -> Never:
-        """Record a failed check without which the scenario cannot continue. Raises `ClusterFailed`."""
+        """Record `what` as a failed check, and end the scenario by raising `ClusterFailed`."""
         self.check(what, holds=False)
-        raise ClusterFailed(f"it does not hold that {what}")
+        raise ClusterFailed(f"a required check failed: {what}")
 
     def check(self, what: str, *, holds: bool) -> None:
         """Record a check and its result."""
-        self._find(Finding(what=what, holds=holds, at_ns=self._now_ns()))
+        self._record_finding(Finding(what=what, holds=holds, at_ns=self._now_ns()))
 
     def check_timing(self, what: str, *, holds: bool, stalled_ms: int | None = None) -> None:
-        """Like `check`, for what a stall of the host breaks too. After such a stall, a failure is undecided.
+        """Record a check that a stall of the host could also make fail. After a stall, a failure is undecided.
 
-        Only a stall during the faults since the previous such checks counts. A scenario whose load stalls this process
-        passes in `stalled_ms`, as another process saw it.
+        A stall counts only if it ended after the first fault since the previous timing checks began. If the scenario's
+        load stalls this process, pass `stalled_ms` as measured by another process.
         """
         now_ns = self._now_ns()
         self._starts_timing = True
         if stalled_ms is None:
             stalled_ms = self._history.longest_standstill_ms(self._timed_from_ns, now_ns)
-        self._find(Finding(what=what, holds=holds, at_ns=now_ns, stalled_ms=stalled_ms))
+        self._record_finding(Finding(what=what, holds=holds, at_ns=now_ns, stalled_ms=stalled_ms))
 
-    def _find(self, finding: Finding) -> None:
+    def _record_finding(self, finding: Finding) -> None:
         self._history.add(finding)
-        self._say(f"  {'holds' if finding.holds else 'DOES NOT HOLD'}: {finding.what}")
+        result = "holds" if finding.holds else "DOES NOT HOLD"
+        self._say(f"  {result}: {finding.what}")
 
     def report(self, **figures: int) -> None:
-        """Add measurements to the run's report."""
+        """Add named measurements to the run's report."""
         self._history.figures.update(figures)
 
-    def _record(self, name: str, began_ns: int, healed_ns: int, fault: Fault) -> None:
+    def _record_disturbance(self, name: str, began_ns: int, healed_ns: int, fault: Fault) -> None:
         self._history.add(
             Disturbance(
                 fault=name,
@@ -222,7 +235,7 @@ class Stage:
                 cut_off=fault.cut_off,
             )
         )
-        self._say(f"  {fault.proof or 'it did not bite'}")
+        self._say(f"  {fault.proof or 'the fault had no visible effect'}")
 
     # -- roles ---------------------------------------------------------------------------------------------------------
 
@@ -230,15 +243,15 @@ class Stage:
         return await self.cluster.leader()
 
     async def follower(self) -> str:
-        """Any node that does not lead now."""
+        """Return the id of a random member that is not the current leader."""
         leader = await self.leader()
         return self.random.choice([node_id for node_id in self.cluster.ids if node_id != leader])
 
     async def term(self) -> int:
-        """The term of a cluster in which all nodes serve."""
+        """Wait until all nodes serve, and return the current Raft term."""
         return (await self.cluster.until_healthy(timeout_s=RECOVERY_S_MAX)).term
 
-    async def _recover(self, fault: Fault, recovery_s_max: float) -> None:
+    async def _wait_for_recovery(self, fault: Fault, recovery_s_max: float) -> None:
         try:
             await self.cluster.until_healthy(timeout_s=recovery_s_max)
         except ClusterFailed as error:
@@ -247,7 +260,7 @@ class Stage:
 
 
 async def set_up_namespace(cluster: Cluster, namespace: str, *, attempts_max: int | None = None) -> None:
-    """Set a short grace and disable the brake, because many holders end at once here on purpose."""
+    """Give a namespace a short grace and disable its brake, because chaos runs lose many holders on purpose."""
     request = namespace_pb2.NamespaceServiceSetRequest(
         namespace=namespace,
         request_id=f"chaos-set-up-{namespace}",

@@ -1,4 +1,4 @@
-"""The steps of one attempt as a worker goes through them, and how to recognise them in its calls."""
+"""The steps that a worker goes through in one cleanup attempt, and how to detect them from its gRPC calls."""
 
 from collections.abc import Iterator
 from enum import StrEnum
@@ -7,26 +7,29 @@ from garbagetruck.v1 import worker_pb2
 
 
 class Step(StrEnum):
-    """Where a fault meets a worker."""
+    """A point in a cleanup attempt at which a fault can hit the worker."""
 
     IDLE = "idle"
-    """It waits in a Poll, and holds no task."""
+    """The worker is waiting in a Poll call, and has no task."""
     OBSERVING = "observing"
-    """The OBSERVE task has arrived."""
+    """The worker has received the OBSERVE task."""
     OBSERVED = "observed"
-    """The leader has the answer to it."""
+    """The leader has received the worker's answer to the OBSERVE task."""
     OFFERED = "offered"
-    """The CLEAN task has arrived, and Begin is not sent yet."""
+    """The worker has received the CLEAN task, but has not sent its Begin request yet."""
     BEGUN = "begun"
-    """Begin has granted it."""
+    """The leader has granted the worker's Begin request, so the worker may delete."""
     DELETING = "deleting"
-    """The worker has checked its deadline for the last time, and has not deleted yet. No call shows this step."""
+    """The worker has checked its deadline for the last time, and is about to delete.
+
+    This step cannot be detected from the worker's gRPC calls.
+    """
     DELETED = "deleted"
-    """The target is gone, and the answer is not sent yet."""
+    """The worker has deleted the target, but has not reported that yet."""
 
 
 class Mishap(StrEnum):
-    """What happens to a worker."""
+    """The kind of fault that hits a worker."""
 
     KILLED = "killed"
     FROZEN = "frozen"
@@ -36,10 +39,14 @@ class Mishap(StrEnum):
 BEFORE_BEGIN = (Step.IDLE, Step.OBSERVING, Step.OBSERVED, Step.OFFERED)
 
 Reached = Iterator[tuple[Step, worker_pb2.Task]]
+"""The steps that a worker has just reached, each with the task in which it reached the step."""
 
 
 class StepReader:
-    """Reads the calls of one worker. It remembers every task, so it suits short runs only."""
+    """Detects from one worker's requests and responses which steps the worker has reached.
+
+    The reader keeps every task in memory, so it is only suitable for short runs.
+    """
 
     def __init__(self) -> None:
         self._tasks: dict[str, worker_pb2.Task] = {}
@@ -50,17 +57,21 @@ class StepReader:
         return not self._held
 
     def sending(self, request: object) -> Reached:
+        """Yield the steps that the worker has reached when it is about to send `request`."""
         if isinstance(request, worker_pb2.BeginRequest):
             yield from ((Step.OFFERED, self._tasks[each]) for each in request.task_ids)
         elif isinstance(request, worker_pb2.AnswerRequest):
-            yield from self._answered(request, worker_pb2.TASK_OUTCOME_DONE, Step.DELETED)
+            yield from self._steps_for_outcome(request, worker_pb2.TASK_OUTCOME_DONE, Step.DELETED)
 
     def received(self, request: object, response: object) -> Reached:
+        """Yield the steps that the worker has reached when it receives `response`."""
         if isinstance(response, worker_pb2.PollResponse):
             self._tasks.update((task.id, task) for task in response.tasks)
             self._held.update(task.id for task in response.tasks)
-            for task in response.tasks:  # CLEAN can overtake the response to the answer that caused it
-                yield Step.OBSERVING if task.kind == worker_pb2.TASK_KIND_OBSERVE else Step.OBSERVED, task
+            for task in response.tasks:
+                # A CLEAN task implies OBSERVED, and can arrive before the response to the worker's Answer call.
+                step = Step.OBSERVING if task.kind == worker_pb2.TASK_KIND_OBSERVE else Step.OBSERVED
+                yield step, task
         elif isinstance(request, worker_pb2.BeginRequest) and isinstance(response, worker_pb2.BeginResponse):
             for task_id, remaining_ms in zip(request.task_ids, response.remaining_ms, strict=True):
                 if remaining_ms:
@@ -69,7 +80,8 @@ class StepReader:
                     self._held.discard(task_id)
         elif isinstance(request, worker_pb2.AnswerRequest):
             self._held -= {each.task_id for each in request.answers}
-            yield from self._answered(request, worker_pb2.TASK_OUTCOME_OBSERVED, Step.OBSERVED)
+            yield from self._steps_for_outcome(request, worker_pb2.TASK_OUTCOME_OBSERVED, Step.OBSERVED)
 
-    def _answered(self, request: worker_pb2.AnswerRequest, outcome: int, step: Step) -> Reached:
+    def _steps_for_outcome(self, request: worker_pb2.AnswerRequest, outcome: int, step: Step) -> Reached:
+        """Yield `step` for each task that the request reports with the given outcome."""
         return ((step, self._tasks[each.task_id]) for each in request.answers if each.outcome == outcome)

@@ -1,1 +1,1 @@
-"""Faults of real processes and their network. Each must prove that it had an effect, or the run is undecided."""
+"""Faults for real processes and their network. Each fault must prove its effect, or the run is undecided."""

@@ -1,4 +1,7 @@
-"""Faults of the grants file and of certificates. The proof is what every node says in its own status."""
+"""Faults that break the grants file or replace certificates.
+
+A fault is proven when every node reports the change in its own status.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -15,12 +18,16 @@ NOTICED_S_MAX = 30.0
 
 
 def access_of(cluster: Cluster) -> Access:
-    assert cluster.access is not None, "the scenario says enforce=True"
+    """Return the grants and certificates of a cluster that enforces access control."""
+    assert cluster.access is not None, "the scenario must set enforce=True"
     return cluster.access
 
 
-async def _all_report(cluster: Cluster, holds: Callable[[AccessStatus], bool]) -> AccessStatus | None:
-    """Wait until each node has said so of itself. Return the last one's status, or None after a timeout."""
+async def _wait_until_all_nodes_report(cluster: Cluster, holds: Callable[[AccessStatus], bool]) -> AccessStatus | None:
+    """Wait until the access status of every node satisfies `holds`.
+
+    Return the access status of the last node that was polled, or None on timeout.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(NOTICED_S_MAX):
             waiting = list(cluster.ids)
@@ -36,7 +43,10 @@ async def _all_report(cluster: Cluster, holds: Callable[[AccessStatus], bool]) -
 
 
 class GrantsUnusable(Fault):
-    """The file is empty, or a folder has its name: root could read a file of any mode."""
+    """Makes the grants file empty or unreadable.
+
+    To make the file unreadable, it is replaced by a folder, because root could read a file with any permissions.
+    """
 
     def __init__(self, *, readable: bool) -> None:
         self.name = f"the grants file is {'empty' if readable else 'unreadable'}"
@@ -50,7 +60,7 @@ class GrantsUnusable(Fault):
         else:
             grants.unlink()
             grants.mkdir()
-        if seen := await _all_report(cluster, lambda each: bool(each.grants_problem)):
+        if seen := await _wait_until_all_nodes_report(cluster, lambda each: bool(each.grants_problem)):
             self.proof = f"every node reported it: {seen.grants_problem}"
 
     @override
@@ -58,11 +68,11 @@ class GrantsUnusable(Fault):
         if not self._readable:
             access_of(cluster).grants.rmdir()
         access_of(cluster).write_grants()
-        await _all_report(cluster, lambda each: not each.grants_problem)
+        await _wait_until_all_nodes_report(cluster, lambda each: not each.grants_problem)
 
 
 class GrantsWrong(Fault):
-    """The file is valid, and one key of the service's grant is wrong."""
+    """Writes a valid grants file in which one setting of the test service's grant is wrong."""
 
     def __init__(self, key: str, value: str | Sequence[str]) -> None:
         self.name = f"the grants file has wrong {key}"
@@ -71,28 +81,34 @@ class GrantsWrong(Fault):
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        if before := await _all_report(cluster, lambda each: bool(each.grants_digest)):
+        if before := await _wait_until_all_nodes_report(cluster, lambda each: bool(each.grants_digest)):
             self._digest = before.grants_digest
             access_of(cluster).write_grants(**self._mistake)
-            if seen := await _all_report(cluster, lambda each: each.grants_digest != self._digest):
-                self.proof = f"every node went from the grants {self._digest} to {seen.grants_digest}"
+            if seen := await _wait_until_all_nodes_report(cluster, lambda each: each.grants_digest != self._digest):
+                self.proof = f"every node's grants digest changed from {self._digest} to {seen.grants_digest}"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         access_of(cluster).write_grants()
-        await _all_report(cluster, lambda each: each.grants_digest == self._digest)
+        await _wait_until_all_nodes_report(cluster, lambda each: each.grants_digest == self._digest)
 
 
 class CertificatesReplaced(Fault):
-    """The API and the service get new keys, and certificates that last for `valid_s`. The new ones stay."""
+    """Gives the API and the test service new keys and certificates that are valid for `valid_s`.
+
+    Healing does not restore the old certificates.
+    """
 
     def __init__(self, valid_s: float) -> None:
-        self.name = f"certificates are replaced by ones for {valid_s:g} s"
+        self.name = f"the certificates are replaced by ones that are valid for {valid_s:g} s"
         self._valid_s = valid_s
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        access_of(cluster).issue(SERVICE, self._valid_s - 2)  # so that the status tells the two apart
+        # The expiry times differ, so that the two certificates can be distinguished in the status.
+        access_of(cluster).issue(SERVICE, self._valid_s - 2)
         end_ms = access_of(cluster).issue(API, self._valid_s).timestamp() * 1_000
-        if await _all_report(cluster, lambda each: any(one.expires_wall_ms == end_ms for one in each.expiries)):
-            self.proof = "every node reported the end of the new one"
+        if await _wait_until_all_nodes_report(
+            cluster, lambda each: any(one.expires_wall_ms == end_ms for one in each.expiries)
+        ):
+            self.proof = "every node reported the expiry time of the new certificate"

@@ -1,6 +1,7 @@
-"""Clock faults: wall clocks that jump, and oscillators that drift.
+"""Clock faults: wall clocks that jump, and monotonic clocks that drift.
 
-Healing sets a wall clock right, which is another jump. A node keeps the time that its oscillator gained.
+Healing resets a wall clock to the correct time, which is a second jump. A drifting clock returns to its normal rate,
+but keeps the time that it has gained or lost.
 """
 
 from abc import ABC
@@ -19,8 +20,12 @@ CALL_S = 10.0
 
 
 class _ClockFault(Fault, ABC):
-    _TOLD: str
-    """The proof of one node: its id, how many `times` its clock was read, and the `last` reading."""
+    """The base class for faults that make the clocks of some nodes wrong."""
+
+    _PROOF_FORMAT: str
+    """The format string for one node's proof. It gets the node id, the number of wrong readings (`times`), and the
+    `last` wrong reading.
+    """
 
     def __init__(self, nodes: Sequence[str], order: str, name: str) -> None:
         self.name = name
@@ -34,53 +39,57 @@ class _ClockFault(Fault, ABC):
             node.clocks.give(self._order)
         for node in nodes:
             if not await within(FOLLOWED_S_MAX, node.clocks.effects):
-                raise ClusterFailed(f"{node.id} reads no clock within {FOLLOWED_S_MAX:g} s")
+                raise ClusterFailed(f"{node.id} did not apply the clock fault within {FOLLOWED_S_MAX:g} s")
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         effects = {node_id: cluster.nodes[node_id].clocks.take_back() for node_id in self._nodes}
-        bites = {node_id: [each for each in own if each != FOLLOWED] for node_id, own in effects.items()}
-        if all(bites.values()):
-            told = (self._TOLD.format(node_id, times=len(own), last=own[-1]) for node_id, own in bites.items())
-            self.proof = "; ".join(told)
+        readings = {node_id: [each for each in own if each != FOLLOWED] for node_id, own in effects.items()}
+        if all(readings.values()):
+            proofs = (
+                self._PROOF_FORMAT.format(node_id, times=len(own), last=own[-1]) for node_id, own in readings.items()
+            )
+            self.proof = "; ".join(proofs)
 
 
 class WallClock(_ClockFault):
-    """The wall clocks of some nodes jump by so much."""
+    """Makes the wall clocks of the given nodes jump by `seconds`."""
 
-    _TOLD = "{0} read it {times} times: {last}"
+    _PROOF_FORMAT = "{0} read the wrong clock {times} times: {last}"
 
     def __init__(self, nodes: Sequence[str], seconds: float) -> None:
         super().__init__(nodes, f"{WALL} {seconds}", f"the wall clock of {', '.join(nodes)} jumps by {seconds:+g} s")
-        self._dated: dict[str, str] = {}
+        self._http_dates: dict[str, str] = {}
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         await super().inject(cluster)
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=CALL_S)) as http:
             for node_id in self._nodes:
-                self._dated[node_id] = await _date_of(http, cluster.nodes[node_id])
+                self._http_dates[node_id] = await _fetch_http_date(http, cluster.nodes[node_id])
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         await super().heal(cluster)
         if self.proof:
-            self.proof += "; " + ", ".join(f"{node_id} dated an answer {date}" for node_id, date in self._dated.items())
+            self.proof += "; " + ", ".join(
+                f"{node_id} sent the HTTP date {date}" for node_id, date in self._http_dates.items()
+            )
 
 
 class ClockRate(_ClockFault):
-    """The oscillator of a node is fast, or slow."""
+    """Makes the monotonic clocks of one node run fast or slow, by `ppm` parts per million."""
 
-    _TOLD = "{0}, in the end: {last}"
+    _PROOF_FORMAT = "{0}, in the end: {last}"
 
     def __init__(self, node_id: str, ppm: int) -> None:
-        super().__init__([node_id], f"{RATE} {ppm}", f"the clock of {node_id} goes wrong by {ppm:+d} ppm")
+        super().__init__([node_id], f"{RATE} {ppm}", f"the clock of {node_id} drifts by {ppm:+d} ppm")
 
 
-async def _date_of(http: aiohttp.ClientSession, node: Node) -> str:
-    """Read a node's date. No other answer of a node carries its wall clock."""
+async def _fetch_http_date(http: aiohttp.ClientSession, node: Node) -> str:
+    """Return the `Date` header of an HTTP response from the node. No other response shows a node's wall clock."""
     try:
         async with http.get(f"http://{node.places.http}/livez") as answer:
-            return answer.headers.get("Date", "not at all")
+            return answer.headers.get("Date", "(missing)")
     except (aiohttp.ClientError, TimeoutError) as error:
-        raise ClusterFailed(f"{node.id} answers no HTTP request: {error}") from error
+        raise ClusterFailed(f"{node.id} does not respond to HTTP requests: {error}") from error

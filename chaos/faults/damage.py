@@ -16,17 +16,21 @@ REFUSES_S_MAX = 20.0
 FLIPPED = 0xFF
 
 Choice = Callable[[Path], Sequence[Path]]
-"""Files of a data folder."""
+"""A function that selects the files to corrupt from a node's data folder."""
 
 
 class Damage(Fault):
-    """Flips one byte in the middle of each chosen file. A disk does not heal."""
+    """Kills a node, flips one byte in the middle of each chosen file, and restarts the node.
+
+    Healing does not repair the files.
+    """
 
     def __init__(self, node_id: str, what: str, choose: Choice, *, refuses: bool) -> None:
-        """With `refuses`, the node must not serve, and the fault waits for it to exit."""
+        """If `refuses` is true, the node is expected to refuse to start, and `inject` waits for it to exit."""
         self.name = f"{what} of {node_id} is damaged"
         self.code: int | None = None
-        self.said = ""
+        self.log_line = ""
+        """The log line in which the node explained why it refused to start."""
         self._node_id = node_id
         self._choose = choose
         self._refuses = refuses
@@ -37,7 +41,7 @@ class Damage(Fault):
         await cluster.kill([self._node_id])
         damaged = [f"byte {await asyncio.to_thread(flip, path)} of {path.name}" for path in self._choose(node.data_dir)]
         if damaged:
-            self.proof = f"{', '.join(damaged)} turned over"
+            self.proof = f"{', '.join(damaged)} flipped"
         await cluster.start(self._node_id)
         if not self._refuses:
             return
@@ -45,11 +49,11 @@ class Damage(Fault):
             self.code = await node.ended(REFUSES_S_MAX)
         except ClusterFailed:
             return
-        self.said = node.said("storage_refused")
+        self.log_line = node.said("storage_refused")
 
 
 def flip(path: Path) -> int:
-    """Flip the byte in the middle of a file's written part, and return its offset."""
+    """Invert the middle byte of a file, ignoring the file's zero padding at the end. Return that byte's offset."""
     content = path.read_bytes()
     offset = len(content.rstrip(b"\0")) // 2
     with path.open("r+b") as stream:
@@ -63,12 +67,12 @@ def newest_segment(data_dir: Path) -> Sequence[Path]:
 
 
 def snapshots(data_dir: Path) -> Sequence[Path]:
-    """List the snapshots, the newest last."""
+    """Return the node's snapshot files, from the oldest to the newest."""
     return sorted((data_dir / "raft/snapshots").glob("*.snap"))
 
 
 def log_begins_late(data_dir: Path) -> bool:
-    """Whether the journal's first file is gone, so that the node needs a snapshot."""
+    """Return True if the journal's first segment has been deleted, so that the node needs a snapshot to start."""
     return not any((data_dir / "raft/journal").glob("0000000001-*.seg"))
 
 

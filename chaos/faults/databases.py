@@ -1,4 +1,4 @@
-"""PostgreSQL faults: killed, stopped, slow, cut off, refusing, full, or with another schema version.
+"""PostgreSQL faults: the server is killed, stopped, slow, cut off, refusing, full, or has another schema version.
 
 The nodes are not touched. `heal` undoes only what `inject` did, so the nodes have to recover by themselves.
 """
@@ -26,40 +26,45 @@ SPACE = "chaos_small"
 TABLES = ("archive_entries", "snapshot_chunks")
 SCHEMA = "garbagetruck"
 END_SESSIONS = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'garbagetruck%'"
-"""Ends sessions as a restart does. A node checks the schema when it reconnects."""
+"""The SQL that ends the nodes' database sessions, as a restart would.
+
+A node checks the schema version when it reconnects.
+"""
 
 
 class DatabaseFault(Fault, ABC):
-    """The base of these faults. `hurt` and `cure` get the server."""
+    """The base class for PostgreSQL faults. Subclasses implement `hurt` and `cure`."""
 
     _before = 0
-    """If a count proves the fault: its value when the fault began."""
+    """The value, at injection, of the counter whose increase proves the fault's effect."""
 
     @override
     def unavailable(self, cluster: Cluster) -> str:
-        return "" if cluster.database is not None else "the nodes keep no copies in PostgreSQL"
+        return "" if cluster.database is not None else "the cluster does not use PostgreSQL as its storage"
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        assert cluster.database is not None, "it is unavailable"
-        with _failing(self.name):
+        assert cluster.database is not None, "this fault needs a cluster with PostgreSQL"
+        with _fail_run_on_error(self.name):
             await self.hurt(cluster.database, cluster)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        assert cluster.database is not None, "it is unavailable"
-        with _failing(f"after {self.name}"):
+        assert cluster.database is not None, "this fault needs a cluster with PostgreSQL"
+        with _fail_run_on_error(f"after {self.name}"):
             await self.cure(cluster.database, cluster)
 
     @abstractmethod
-    async def hurt(self, database: Database, cluster: Cluster) -> None: ...
+    async def hurt(self, database: Database, cluster: Cluster) -> None:
+        """Apply the fault to the database."""
 
     @abstractmethod
-    async def cure(self, database: Database, cluster: Cluster) -> None: ...
+    async def cure(self, database: Database, cluster: Cluster) -> None:
+        """Undo the fault, and set `proof` if it had an effect."""
 
 
 class DatabaseKilled(DatabaseFault):
-    """`kill -9` of all of its processes; started again to heal."""
+    """Kills all PostgreSQL processes with SIGKILL. Healing restarts the server."""
 
     name = "PostgreSQL is killed"
     _killed: Sequence[int] = ()
@@ -76,7 +81,7 @@ class DatabaseKilled(DatabaseFault):
 
 
 class DatabaseStopped(DatabaseFault):
-    """SIGSTOP of all server processes, and SIGCONT to heal. Connections stay open without answers."""
+    """Suspends all PostgreSQL processes with SIGSTOP, so that connections stay open but get no responses."""
 
     name = "PostgreSQL is stopped"
     _stopped: Sequence[int] = ()
@@ -88,12 +93,12 @@ class DatabaseStopped(DatabaseFault):
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
         if {proc.state_of(pid) for pid in self._stopped if has_life(pid)} == {proc.STOPPED}:
-            self.proof = f"{len(self._stopped)} processes were stopped to the end"
+            self.proof = f"{len(self._stopped)} processes stayed stopped until the fault was healed"
         database.go_on()
 
 
 class DatabaseSlow(DatabaseFault):
-    """Delays every answer of the server."""
+    """Delays every round trip to PostgreSQL by `answer_s`."""
 
     def __init__(self, answer_s: float) -> None:
         self.name = f"every answer of PostgreSQL takes {answer_s * 1_000:g} ms longer"
@@ -101,21 +106,21 @@ class DatabaseSlow(DatabaseFault):
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._before = _delayed_bytes(database)
+        self._before = _count_delayed_bytes(database)
         database.wire.slow(self._delay_s)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        if (delayed := _delayed_bytes(database) - self._before) > 0:
-            self.proof = f"{delayed} bytes of questions and answers were delayed"
+        if (delayed := _count_delayed_bytes(database) - self._before) > 0:
+            self.proof = f"{delayed} bytes of queries and responses were delayed"
         database.wire.slow(0.0)
 
 
 class DatabaseCutOff(DatabaseFault):
-    """Blocks both directions. Connections stay open, and new ones never complete.
+    """Blocks all traffic between the nodes and PostgreSQL. Connections stay open, and new ones never complete.
 
-    With `noticed` the server drops its sessions, as after failed keep-alive probes. It would not do so by itself here,
-    because the proxy answers the probes.
+    If `noticed` is true, the server also drops its sessions, as it would after failed keep-alive probes. The server
+    would not do that by itself here, because the proxy answers the probes.
     """
 
     name = "PostgreSQL is cut off from the nodes"
@@ -125,37 +130,37 @@ class DatabaseCutOff(DatabaseFault):
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._before = _held(database)
+        self._before = _count_held_back(database)
         database.wire.block(*Direction)
         if self._noticed:
             await database.say(END_SESSIONS)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        if (held := _held(database) - self._before) > 0:
+        if (held := _count_held_back(database) - self._before) > 0:
             self.proof = f"{held} bytes and connections were held back"
         database.wire.unblock()
 
 
 class DatabaseRefuses(DatabaseFault):
-    """The server ends all sessions and refuses new ones."""
+    """Makes PostgreSQL end the nodes' sessions and refuse new connections."""
 
     name = "PostgreSQL refuses all connections"
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._before = _said(database, "not currently accepting connections")
+        self._before = _count_log_lines(database, "not currently accepting connections")
         await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS false", END_SESSIONS, elsewhere=True)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        if (refused := _said(database, "not currently accepting connections") - self._before) > 0:
-            self.proof = f"it refused {refused} connections"
+        if (refused := _count_log_lines(database, "not currently accepting connections") - self._before) > 0:
+            self.proof = f"PostgreSQL refused {refused} connections"
         await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS true", elsewhere=True)
 
 
 class DatabaseFull(DatabaseFault):
-    """Its tables are on a disk that has no room left."""
+    """Moves the tables of the archive and the snapshots to a small disk, and fills that disk."""
 
     name = "PostgreSQL is out of space"
 
@@ -170,11 +175,11 @@ class DatabaseFull(DatabaseFault):
         disk = database.small_disk()
         owner = account_for_server()
         disk.mount()
-        place = disk.path / SPACE
-        place.mkdir(mode=0o700)
-        owner.give(place)
-        await database.say(f"CREATE TABLESPACE {SPACE} LOCATION '{place}'", *_moved_to(SPACE))
-        self._before = _said(database, "No space left on device")
+        location = disk.path / SPACE
+        location.mkdir(mode=0o700)
+        owner.give(location)
+        await database.say(f"CREATE TABLESPACE {SPACE} LOCATION '{location}'", *_move_tables_statements(SPACE))
+        self._before = _count_log_lines(database, "No space left on device")
         await asyncio.to_thread(disk.fill)
 
     @override
@@ -182,15 +187,15 @@ class DatabaseFull(DatabaseFault):
         disk = database.small_disk()
         if not disk.mounted:
             return
-        if (failed := _said(database, "No space left on device") - self._before) > 0:
-            self.proof = f"{failed} statements found no space left"
+        if (failed := _count_log_lines(database, "No space left on device") - self._before) > 0:
+            self.proof = f"{failed} statements failed for lack of disk space"
         disk.relieve()
-        await database.say(*_moved_to("pg_default"), f"DROP TABLESPACE {SPACE}")
+        await database.say(*_move_tables_statements("pg_default"), f"DROP TABLESPACE {SPACE}")
         disk.unmount()
 
 
 class UnknownSchema(DatabaseFault):
-    """The schema has a version that the nodes do not know, until the fault is healed."""
+    """Changes the schema version in PostgreSQL to one that the nodes do not support."""
 
     _NAMES: ClassVar = {KNOWN_VERSION - 1: "an older", KNOWN_VERSION + 1: "a newer"}
 
@@ -200,49 +205,53 @@ class UnknownSchema(DatabaseFault):
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._before = self._said_by(cluster)
-        await database.say(*self._changes(back=False), END_SESSIONS)
+        self._before = self._count_version_errors(cluster)
+        await database.say(*self._version_statements(undo=False), END_SESSIONS)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        if (times := self._said_by(cluster) - self._before) > 0:
-            self.proof = f"nodes said {times} times that it is of version {self._version}"
-        await database.say(*self._changes(back=True))
+        if (times := self._count_version_errors(cluster) - self._before) > 0:
+            self.proof = f"the nodes logged {times} times that the schema has version {self._version}"
+        await database.say(*self._version_statements(undo=True))
 
-    def _changes(self, *, back: bool) -> list[str]:
+    def _version_statements(self, *, undo: bool) -> list[str]:
+        """Return the SQL that changes the recorded schema version, or that restores it if `undo` is true."""
         newest = max(self._version, KNOWN_VERSION)
-        gone = f"DELETE FROM {SCHEMA}.schema_migrations WHERE version = {newest}"  # noqa: S608  # a number of ours
-        there = f"INSERT INTO {SCHEMA}.schema_migrations (version, name) VALUES ({newest}, 'chaos')"  # noqa: S608
+        delete_row = f"DELETE FROM {SCHEMA}.schema_migrations WHERE version = {newest}"  # noqa: S608  # no user input
+        insert_row = f"INSERT INTO {SCHEMA}.schema_migrations (version, name) VALUES ({newest}, 'chaos')"  # noqa: S608
         is_newer = self._version > KNOWN_VERSION
-        return [there if is_newer != back else gone]
+        adds_row = not undo if is_newer else undo
+        return [insert_row if adds_row else delete_row]
 
-    def _said_by(self, cluster: Cluster) -> int:
-        told = f"the schema has version {self._version}"
+    def _count_version_errors(self, cluster: Cluster) -> int:
+        """Count how often the nodes have logged that the schema has the unsupported version."""
+        message = f"the schema has version {self._version}"
         return sum(
-            node.log.read_text(encoding="utf-8", errors="replace").count(told) for node in cluster.nodes.values()
+            node.log.read_text(encoding="utf-8", errors="replace").count(message) for node in cluster.nodes.values()
         )
 
 
 @contextmanager
-def _failing(doing: str) -> Iterator[None]:
-    """End the run if the server does not do what the fault asks."""
+def _fail_run_on_error(doing: str) -> Iterator[None]:
+    """Convert errors from the database or the operating system into `ClusterFailed`, which ends the run."""
     try:
         yield
     except (StorageError, DatabaseFailed, OSError, subprocess.SubprocessError) as error:
         raise ClusterFailed(f"{doing}: {error}") from error
 
 
-def _moved_to(space: str) -> list[str]:
+def _move_tables_statements(space: str) -> list[str]:
     return [f"ALTER TABLE {SCHEMA}.{table} SET TABLESPACE {space}" for table in TABLES]
 
 
-def _said(database: Database, what: str) -> int:
+def _count_log_lines(database: Database, what: str) -> int:
     return sum(what in line for line in database.logged())
 
 
-def _delayed_bytes(database: Database) -> int:
+def _count_delayed_bytes(database: Database) -> int:
     return sum(each.delayed_bytes for each in database.wire.conditions.values())
 
 
-def _held(database: Database) -> int:
+def _count_held_back(database: Database) -> int:
+    """Return the number of connections plus the number of bytes that the database's proxy has held back."""
     return database.wire.kept_out + sum(each.held_bytes for each in database.wire.conditions.values())

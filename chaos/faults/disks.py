@@ -1,4 +1,4 @@
-"""Disk faults of one node: full, read-only, failing, slow. If the node exits, `heal` restarts it on a working disk."""
+"""Disk faults of one node: a full, read-only, failing or slow disk."""
 
 from typing_extensions import override
 
@@ -7,7 +7,10 @@ from garbagetruck.chaos.processes.cluster import Cluster
 
 
 class DiskFault(Fault):
-    """`order` is one of `chaos.processes.disk`."""
+    """Makes one node's disk misbehave. `order` is one of the faults that `chaos.processes.disk` lists.
+
+    If the node exits as expected, `heal` restarts it on a working disk.
+    """
 
     def __init__(self, node_id: str, order: str) -> None:
         self.name = f"the disk of {node_id}: {order}"
@@ -21,7 +24,8 @@ class DiskFault(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        if bites := node.disk.take_back():
-            self.proof = f"{len(bites)} calls were hit, first {bites[0]}"
-        if not (node.alive or node.ended_by_itself):  # the scenario has waited for its exit
+        if effects := node.disk.take_back():
+            self.proof = f"{len(effects)} disk operations were affected; the first was {effects[0]}"
+        exited_as_expected = not node.alive and not node.ended_by_itself
+        if exited_as_expected:
             await cluster.start(node.id)

@@ -1,6 +1,7 @@
-"""The interface of a fault, which is used once: `unavailable`, `inject`, `heal`.
+"""The base class of all faults.
 
-`proof` is an observed effect, never the mere request. It is empty if no effect was seen.
+A fault object is used only once: the stage calls `unavailable`, then `inject`, then `heal`. The fault's `proof` must
+describe an effect that was observed, and not merely that the fault was requested.
 """
 
 from abc import ABC, abstractmethod
@@ -9,14 +10,14 @@ from garbagetruck.chaos.processes.cluster import Cluster
 
 
 class Fault(ABC):
-    """One disturbance of a cluster. Everything runs on the cluster's loop."""
+    """A fault that can be injected into a cluster and healed again. All methods run on the cluster's event loop."""
 
     name: str
     proof = ""
-    """The observed effect. Final after `heal`."""
+    """A description of the fault's observed effect, or an empty string if there was none. Final after `heal`."""
 
     def unavailable(self, cluster: Cluster) -> str:
-        """Why it cannot be injected here; empty when it can."""
+        """Return the reason why the fault cannot be injected here, or an empty string if it can."""
         del cluster
         return ""
 
@@ -24,10 +25,10 @@ class Fault(ABC):
     async def inject(self, cluster: Cluster) -> None: ...
 
     async def heal(self, cluster: Cluster) -> None:
-        """By default the effect stays."""
+        """Undo the fault. The default implementation does nothing, so the effect is permanent."""
         del cluster
 
     @property
     def cut_off(self) -> tuple[str, ...]:
-        """Nodes that run, and can reach no majority while it lasts."""
+        """The ids of the nodes that keep running, but cannot reach a majority while the fault lasts."""
         return ()

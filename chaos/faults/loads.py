@@ -1,7 +1,7 @@
-"""Loads as faults: many callers, watchers or connections at the run's own nodes.
+"""Faults that overload the run's nodes with many callers, watchers or connections.
 
-They are cheap for the sender: a batch is a copy of serialized bytes, and events are not decoded. Each caller begins at
-the leader, and moves to the next node after an error.
+The load is cheap to generate: each batch is a copy of a serialized request, and events are not decoded. Each caller
+starts at the leader, and moves to the next node after an error.
 """
 
 import asyncio
@@ -33,13 +33,17 @@ CALL_S = 60.0
 RETRY_S = 0.2
 RECONNECT_S = 5.0
 CONNECTIONS_MAX = 20
-"""Callers share this many connections to each node."""
+"""The number of connections to each node, which all callers of a load share."""
 SPARE_DESCRIPTORS = 1_000
 PLACEHOLDER = "#" * 16
+"""The text in the serialized batch request that is replaced by random characters for each call."""
 
 
 class Load(Fault):
-    """Concurrent callers, from `inject` until `heal`. `errors` counts their failures by reason."""
+    """The base class for faults that run concurrent callers from `inject` until `heal`.
+
+    `errors` counts the failed calls by reason.
+    """
 
     def __init__(self, name: str, callers: int) -> None:
         self.name = name
@@ -52,7 +56,7 @@ class Load(Fault):
         leader = await cluster.leader()
         self._nodes = [cluster.nodes[each] for each in sorted(cluster.ids, key=lambda each: each != leader)]
         self._channels = [[cluster.channel(node.api) for node in self._nodes] for _ in range(CONNECTIONS_MAX)]
-        self._tasks = [asyncio.create_task(self._run(number)) for number in range(self._callers)]
+        self._tasks = [asyncio.create_task(self._run_caller(number)) for number in range(self._callers)]
 
     @override
     async def heal(self, cluster: Cluster) -> None:
@@ -64,10 +68,10 @@ class Load(Fault):
         if effect := self.effect():
             self.proof = effect + "".join(f"; {reason}: {count}" for reason, count in self.errors.items())
 
-    async def _run(self, number: int) -> None:
+    async def _run_caller(self, number: int) -> None:
         for channel in itertools.cycle(self._channels[number % CONNECTIONS_MAX]):
             try:
-                await self._call(channel, number)
+                await self._generate_load(channel, number)
             except grpc.aio.AioRpcError as error:
                 self.errors[failed(error)[1]] += 1
                 await asyncio.sleep(RETRY_S)
@@ -75,16 +79,19 @@ class Load(Fault):
                 return
 
     @abstractmethod
-    async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
-        """Work as one of the callers, until it is done."""
+    async def _generate_load(self, channel: grpc.aio.Channel, number: int) -> None:
+        """Generate the load of the caller with this number.
+
+        After a gRPC error, it is called again for the next node.
+        """
 
     @abstractmethod
     def effect(self) -> str:
-        """Describe what the nodes did for the callers; empty while that is too little."""
+        """Describe the load that the nodes have handled, or return an empty string if that is not enough yet."""
 
 
 class Batches(Load):
-    """Callers that lease new resources in full batches, until they have `total` leases, or without end."""
+    """Callers that lease new resources in full batches until they have `total` leases, or forever if `total` is 0."""
 
     def __init__(self, callers: int, *, total: int = 0, label_bytes: int = 0) -> None:
         super().__init__(f"{callers} callers of BatchAcquire with {BATCH} items", callers)
@@ -104,9 +111,9 @@ class Batches(Load):
         self._template = lease_pb2.BatchAcquireRequest(namespace=NAMESPACE, items=items).SerializeToString()
 
     @override
-    async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
+    async def _generate_load(self, channel: grpc.aio.Channel, number: int) -> None:
         acquire: Any = channel.unary_unary("/garbagetruck.v1.LeaseService/BatchAcquire")
-        while not 0 < self._total <= self.granted:
+        while self._total <= 0 or self.granted < self._total:
             request = self._template.replace(PLACEHOLDER.encode(), secrets.token_hex(len(PLACEHOLDER) // 2).encode())
             began_s = time.monotonic()
             answer = lease_pb2.BatchAcquireResponse.FromString(await acquire(request, timeout=CALL_S))
@@ -119,15 +126,18 @@ class Batches(Load):
 
     @override
     def effect(self) -> str:
-        return f"{self.granted} leases were granted" if self.granted >= (self._total or self._callers * BATCH) else ""
+        required = self._total or self._callers * BATCH
+        return f"{self.granted} leases were granted" if self.granted >= required else ""
 
 
 class MemoryFill(Batches):
-    """Batches that count as a fault only once they are refused for lack of memory."""
+    """A load of batches that counts as effective only once a node has refused a lease for lack of memory."""
 
     @override
     def effect(self) -> str:
-        return f"{self.granted} leases were granted" if self.granted and self.errors["MEMORY_LOW"] else ""
+        if self.granted and self.errors["MEMORY_LOW"]:
+            return f"{self.granted} leases were granted"
+        return ""
 
 
 class EmptyLists(Load):
@@ -138,7 +148,7 @@ class EmptyLists(Load):
         self._pages: Counter[int] = Counter()
 
     @override
-    async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
+    async def _generate_load(self, channel: grpc.aio.Channel, number: int) -> None:
         stubs = Stubs(channel)
         labels = {"absent": "label"}
         lists: list[tuple[Any, Any]] = [
@@ -155,11 +165,13 @@ class EmptyLists(Load):
 
     @override
     def effect(self) -> str:
-        return f"all were served, {self._pages.total()} pages in all" if len(self._pages) == self._callers else ""
+        if len(self._pages) == self._callers:
+            return f"every caller was served, with {self._pages.total()} pages in total"
+        return ""
 
 
 class Watchers(Load):
-    """Watchers of every namespace. Each must receive at least `bytes_min`."""
+    """Callers that watch the events of all namespaces. Each watcher must receive at least `bytes_min` bytes."""
 
     def __init__(self, callers: int, *, bytes_min: int) -> None:
         super().__init__(f"{callers} watchers of everything", callers)
@@ -167,25 +179,26 @@ class Watchers(Load):
         self._bytes: Counter[int] = Counter()
 
     @property
-    def watching(self) -> bool:
+    def all_watching(self) -> bool:
+        """True once every watcher has received a response."""
         return len(self._bytes) == self._callers
 
     @override
-    async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
+    async def _generate_load(self, channel: grpc.aio.Channel, number: int) -> None:
         watch: Any = channel.unary_stream("/garbagetruck.v1.EventService/Watch")
         async for response in watch(event_pb2.WatchRequest(all_namespaces=True).SerializeToString()):
             self._bytes[number] += len(response)
 
     @override
     def effect(self) -> str:
-        least = min(self._bytes.values()) if self.watching else 0
-        return f"each received at least {least >> 10} KiB" if least >= self._bytes_min else ""
+        least = min(self._bytes.values()) if self.all_watching else 0
+        return f"each watcher received at least {least >> 10} KiB" if least >= self._bytes_min else ""
 
 
 class SilentConnections(Load):
-    """Connections to each port of the leader that send nothing. They are opened over `spread_s`.
+    """Opens connections to each port of the leader, and sends nothing on them.
 
-    One that the node closes is opened again.
+    The connections are opened gradually over `spread_s`. If the node closes a connection, it is opened again.
     """
 
     PORTS = ("api", "http", "raft", "peer")
@@ -199,21 +212,22 @@ class SilentConnections(Load):
 
     @override
     def unavailable(self, cluster: Cluster) -> str:
-        needed, (soft, hard) = self._callers + SPARE_DESCRIPTORS, resource.getrlimit(resource.RLIMIT_NOFILE)
+        needed = self._callers + SPARE_DESCRIPTORS
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, needed), hard))
         except ValueError:
-            return f"it needs {needed} file descriptors, and the hard limit is {hard}"
+            return f"the load needs {needed} file descriptors, and the hard limit is {hard}"
         return ""
 
     @override
-    async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
+    async def _generate_load(self, channel: grpc.aio.Channel, number: int) -> None:
         loop = asyncio.get_running_loop()
         node = self._nodes[0]
         kind = self.PORTS[number % len(self.PORTS)]
         address = split_address(getattr(node.places, kind))
         await asyncio.sleep(self._spread_s * number / self._callers)
-        while node.alive:  # afterwards the port may be somebody else's
+        while node.alive:  # Once the node has exited, another process may use its port.
             with socket.socket() as connection, suppress(ConnectionError, TimeoutError):
                 connection.settimeout(0)
                 await loop.sock_connect(connection, address)
@@ -226,4 +240,4 @@ class SilentConnections(Load):
     @override
     def effect(self) -> str:
         enough = min(self._opened.values()) >= self._each_port
-        return f"{self._opened.total()} were opened, and the node closed {self._closed}" if enough else ""
+        return f"{self._opened.total()} connections were opened, and the node closed {self._closed}" if enough else ""

@@ -10,7 +10,10 @@ from garbagetruck.chaos.processes.node_proxies import StorageLink, all_but, betw
 
 
 class Partition(Fault):
-    """Blocks some directions between nodes, or only their larger packets. `shape` computes them from all node ids."""
+    """Blocks some directed links between nodes, or only the packets larger than `above_bytes` on those links.
+
+    `shape` receives the ids of all nodes, and returns the links to block.
+    """
 
     def __init__(
         self, name: str, shape: Callable[[Sequence[str]], list[StorageLink]], above_bytes: int | None = None
@@ -24,18 +27,21 @@ class Partition(Fault):
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        self._nodes, self._ways = cluster.ids, self._shape(cluster.ids)
+        self._nodes = cluster.ids
+        self._ways = self._shape(cluster.ids)
         self._held_before = (await cluster.network.block(self._ways, self._above_bytes)).held_bytes
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        if (held := (await cluster.network.unblock()).held_bytes - self._held_before) > 0:
+        reply = await cluster.network.unblock()
+        held = reply.held_bytes - self._held_before
+        if held > 0:
             self.proof = f"{held} bytes were held back"
 
     @property
     @override
     def cut_off(self) -> tuple[str, ...]:
-        """The nodes that have a two-way link to fewer than half of the others."""
+        """The nodes that cannot form a majority with the nodes that they can still reach in both directions."""
         blocked = set() if self._above_bytes else set(self._ways)
         alone = []
         for node in self._nodes:
@@ -46,38 +52,40 @@ class Partition(Fault):
 
 
 def isolated(node: str) -> Partition:
-    """One node alone: nothing in, nothing out."""
+    """Return a partition that blocks all traffic between one node and the other nodes."""
     return Partition(f"{node} is cut off", lambda nodes: context(node, nodes))
 
 
 def deaf(node: str) -> Partition:
-    """The node can send, but receives nothing."""
-    return Partition(f"{node} hears nothing", lambda nodes: context(node, nodes, outbound=False))
+    """Return a partition in which the node can send to its peers, but receives nothing from them."""
+    return Partition(
+        f"{node} receives nothing from the other nodes", lambda nodes: context(node, nodes, outbound=False)
+    )
 
 
 def mute(node: str) -> Partition:
-    """The node receives, but nothing that it sends arrives."""
-    return Partition(f"{node} is not heard", lambda nodes: context(node, nodes, inbound=False))
+    """Return a partition in which the node receives from its peers, but nothing that it sends arrives."""
+    return Partition(f"{node} cannot send to the other nodes", lambda nodes: context(node, nodes, inbound=False))
 
 
 def bridged(node: str) -> Partition:
-    """Two halves cannot reach each other, and this node reaches both."""
+    """Return a partition that splits the other nodes into two halves, both of which can still reach `node`."""
     return Partition(f"only {node} connects two halves", lambda nodes: all_but(node, nodes))
 
 
 def split(minority: Sequence[str]) -> Partition:
-    """These on one side, all others on the other."""
+    """Return a partition that separates the `minority` nodes from all other nodes."""
     return Partition(
-        f"{', '.join(minority)} and the others do not hear each other",
+        f"{', '.join(minority)} and the others cannot reach each other",
         lambda nodes: between(minority, [node for node in nodes if node not in minority]),
     )
 
 
 class Slow(Fault):
-    """Everything between nodes takes longer, by `delay_s` in each direction."""
+    """Delays all traffic between nodes by `delay_s` in each direction."""
 
     def __init__(self, delay_s: float) -> None:
-        self.name = f"everything between nodes takes {delay_s * 1_000:g} ms longer"
+        self.name = f"all traffic between nodes is delayed by {delay_s * 1_000:g} ms"
         self._delay_s = delay_s
         self._delayed_before = 0
 
@@ -87,12 +95,14 @@ class Slow(Fault):
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        if (delayed := (await cluster.network.slow(0.0)).delayed_bytes - self._delayed_before) > 0:
+        reply = await cluster.network.slow(0.0)
+        delayed = reply.delayed_bytes - self._delayed_before
+        if delayed > 0:
             self.proof = f"{delayed} bytes were delayed"
 
 
 class Cut(Fault):
-    """Every connection between nodes ends at once, with what is under way on it. Nodes connect again by themselves."""
+    """Aborts every connection between nodes, and drops the data in flight. The nodes reconnect by themselves."""
 
     name = "all connections between nodes are cut"
 

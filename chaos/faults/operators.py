@@ -1,6 +1,6 @@
-"""Operator actions as faults: add, remove and upgrade members, and transfer leadership.
+"""Operator actions that are run as faults: adding, removing and upgrading members, and transferring leadership.
 
-New members and leaders stay, and removed members stay removed. `heal` leaves nothing half done.
+These changes are permanent. `heal` does not undo them, but finishes any change that is only half done.
 """
 
 from typing_extensions import override
@@ -14,10 +14,10 @@ from garbagetruck.v1.cluster_pb2 import MEMBER_ROLE_VOTER
 
 
 class AddNode(Fault):
-    """A new node is added, started, and votes."""
+    """Adds a new member, starts its node, and waits until it is a voter."""
 
     def __init__(self, node_id: str) -> None:
-        self.name = f"{node_id} is let in"
+        self.name = f"{node_id} is added to the cluster"
         self._node_id = node_id
 
     @override
@@ -26,7 +26,7 @@ class AddNode(Fault):
         cluster.introduce(self._node_id)
         await cluster.start(self._node_id, "--join")
         voter = await operating.until_member(
-            cluster, self._node_id, "has no vote", lambda it: it.role == MEMBER_ROLE_VOTER
+            cluster, self._node_id, "did not become a voter", lambda it: it.role == MEMBER_ROLE_VOTER
         )
         if voter.disk_id:
             self.proof = f"{self._node_id} votes, with disk {voter.disk_id}"
@@ -34,7 +34,7 @@ class AddNode(Fault):
 
 
 class Remove(Fault):
-    """A member is removed: it drains and ends by itself."""
+    """Removes a member, and waits for its node to drain and exit by itself."""
 
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is removed"
@@ -45,15 +45,18 @@ class Remove(Fault):
         node = cluster.nodes[self._node_id]
         await operating.remove_member(cluster, self._node_id)
         if await node.ended() == EXIT_REMOVED and node.said("removed"):
-            self.proof = f"{self._node_id} ended with {EXIT_REMOVED}, and said that it was removed"
+            self.proof = f"{self._node_id} ended with {EXIT_REMOVED}, and logged that it was removed"
         cluster.dismiss(self._node_id)
 
 
 class Replace(Fault):
-    """Removes a dead member, empties its folder, and adds a new one with the same name and addresses."""
+    """Replaces a member by a new one with the same id and addresses, but an empty data folder.
+
+    If the old node is still running, it is killed first.
+    """
 
     def __init__(self, node_id: str) -> None:
-        self.name = f"{node_id} is replaced by a node without its disk"
+        self.name = f"{node_id} is replaced by a node with an empty disk"
         self._node_id = node_id
 
     @override
@@ -66,8 +69,8 @@ class Replace(Fault):
         cluster.dismiss(self._node_id)
         await operating.remove_member(cluster, self._node_id)
         await node.wipe()
-        let_in = AddNode(self._node_id)
-        await let_in.inject(cluster)
+        add_node = AddNode(self._node_id)
+        await add_node.inject(cluster)
         record = await operating.member(cluster, self._node_id)
         after = record.disk_id if record is not None else ""
         if before and after and before != after:
@@ -86,22 +89,24 @@ class Upgrade(Drain):
     async def heal(self, cluster: Cluster) -> None:
         cluster.nodes[self._node_id].feature_level = self._level
         await super().heal(cluster)
-        otherwise = f"does not tell of level {self._level}"
-        await operating.until_member(cluster, self._node_id, otherwise, lambda it: it.feature_level == self._level)
+        timeout_message = f"did not report feature level {self._level}"
+        await operating.until_member(
+            cluster, self._node_id, timeout_message, lambda it: it.feature_level == self._level
+        )
         if self.proof:
-            self.proof += f"; now it tells of level {self._level}"
+            self.proof += f"; it then reported feature level {self._level}"
 
 
 class Transfer(Fault):
-    """Leadership is handed over through the API."""
+    """Transfers leadership to the given node through the API."""
 
     def __init__(self, node_id: str) -> None:
-        self.name = f"{node_id} is to lead"
+        self.name = f"leadership is transferred to {node_id}"
         self._node_id = node_id
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        led_before = await cluster.leader()
-        leads = await operating.transfer_leadership(cluster, self._node_id)
-        if leads == self._node_id != led_before:
-            self.proof = f"{led_before} led, and {leads} took over"
+        old_leader = await cluster.leader()
+        new_leader = await operating.transfer_leadership(cluster, self._node_id)
+        if new_leader == self._node_id and new_leader != old_leader:
+            self.proof = f"{old_leader} led, and {new_leader} took over"

@@ -15,10 +15,12 @@ STATE_TIMEOUT_S = 5.0
 
 
 class Kill(Fault):
-    """`kill -9`, one after the other with `stagger_s` between."""
+    """Kills nodes with SIGKILL, either together or `stagger_s` apart. Healing restarts them."""
 
     def __init__(self, nodes: Sequence[str], *, stagger_s: float = 0.0) -> None:
-        self.name = f"kill -9 of {', '.join(nodes)}{f', {stagger_s:g} s apart' if stagger_s else ''}"
+        self.name = f"kill -9 of {', '.join(nodes)}"
+        if stagger_s:
+            self.name += f", {stagger_s:g} s apart"
         self._nodes = tuple(nodes)
         self._stagger_s = stagger_s
 
@@ -41,32 +43,32 @@ class Kill(Fault):
 
 
 class Stop(Fault):
-    """SIGSTOP, and SIGCONT to heal. The connections stay open."""
+    """Suspends a node with SIGSTOP, which leaves its connections open. Healing resumes it with SIGCONT."""
 
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is stopped"
         self._node_id = node_id
-        self._seen = ""
+        self._state_at_injection = ""
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         node.signal(signal.SIGSTOP)
         async with asyncio.timeout(STATE_TIMEOUT_S):
-            while proc.state_of(node.pid) != proc.STOPPED:  # noqa: ASYNC110  # nobody tells us
+            while proc.state_of(node.pid) != proc.STOPPED:  # noqa: ASYNC110  # There is no event to wait for.
                 await asyncio.sleep(0.01)
-        self._seen = proc.state_of(node.pid)
+        self._state_at_injection = proc.state_of(node.pid)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        stood = self._seen == proc.state_of(node.pid) == proc.STOPPED
-        self.proof = f"{self._node_id} was stopped at the beginning and at the end" if stood else ""
+        stayed_stopped = self._state_at_injection == proc.state_of(node.pid) == proc.STOPPED
+        self.proof = f"{self._node_id} was stopped at both the start and the end of the fault" if stayed_stopped else ""
         node.signal(signal.SIGCONT)
 
 
 class Starve(Stop):
-    """The node runs for only a twentieth of each second."""
+    """Starves a node of CPU time, by letting it run for only 50 ms of each second."""
 
     def __init__(self, node_id: str) -> None:
         super().__init__(node_id)
@@ -91,7 +93,7 @@ class Starve(Stop):
 
 
 class Drain(Fault):
-    """SIGTERM: the node hands over leadership and exits. `heal` restarts it."""
+    """Shuts a node down gracefully with SIGTERM, so that it hands over leadership first. Healing restarts it."""
 
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is drained"
@@ -107,12 +109,15 @@ class Drain(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         if cluster.nodes[self._node_id].alive:
-            await cluster.kill([self._node_id])  # it did not heed the signal
+            await cluster.kill([self._node_id])  # The node did not exit after SIGTERM.
         await cluster.start(self._node_id)
 
 
 class Wipe(Fault):
-    """Kills nodes and deletes their data folders for good. They must refuse to start again, and stay down."""
+    """Kills nodes, permanently deletes their data folders, and starts them again.
+
+    The nodes are expected to refuse to start, and healing leaves them down.
+    """
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self.name = f"{', '.join(nodes)} killed and wiped"
@@ -134,10 +139,10 @@ class Wipe(Fault):
             except ClusterFailed:
                 self.codes[node_id] = None
         ends = ", ".join(f"{node_id} ended with {code}" for node_id, code in self.codes.items())
-        self.proof = f"the folders are gone; started again, {ends}"
+        self.proof = f"the data folders were deleted; after a restart, {ends}"
 
     @property
     @override
     def cut_off(self) -> tuple[str, ...]:
-        """The remaining nodes, if they are no majority."""
+        """The nodes that were not wiped, if they are too few to form a majority."""
         return self._others if len(self._others) <= len(self._nodes) else ()

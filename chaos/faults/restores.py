@@ -1,6 +1,6 @@
-"""A cluster is mistaken for dead, and a new incarnation is restored beside it.
+"""A fault in which a running cluster is mistaken for dead, and is restored from its backup on another node.
 
-The old cluster is not touched. `heal` stops only the new incarnation.
+The old cluster is not touched. `heal` stops only the restored cluster.
 """
 
 from typing_extensions import override
@@ -10,13 +10,14 @@ from garbagetruck.chaos.processes.cluster import Cluster, status_at
 from garbagetruck.chaos.processes.database import Database
 from garbagetruck.chaos.processes.restored_node import RestoredCluster
 
-FOLLOWED = "it was restored elsewhere"
+RESTORED_PAUSE_REASON = "it was restored elsewhere"
+"""Part of the reason that a cluster gives for pausing its cleanups once it detects the restored cluster."""
 
 
 class RestoredElsewhere(DatabaseFault):
-    """An operator says that the cluster is dead, and restores it."""
+    """Restores the cluster on a new node, as an operator would who wrongly believes that it is dead."""
 
-    name = "the cluster is taken for dead, and restored elsewhere"
+    name = "the cluster is mistaken for dead, and restored elsewhere"
 
     def __init__(self) -> None:
         self.elsewhere: RestoredCluster | None = None
@@ -29,10 +30,12 @@ class RestoredElsewhere(DatabaseFault):
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
         if self.elsewhere is None or not self.elsewhere.report:
-            return  # it did not come to that
+            return  # The restore did not finish.
         restored = await status_at(self.elsewhere.stubs)
         await self.elsewhere.close()
         old = await cluster.status(await cluster.leader())
         reason = old.cleanup.pause_reason if old is not None else ""
-        if restored is not None and restored.incarnation > 1 and FOLLOWED in reason:
-            self.proof = f"incarnation {restored.incarnation} serves, and the old one knows: {reason}"
+        if restored is not None and restored.incarnation > 1 and RESTORED_PAUSE_REASON in reason:
+            self.proof = (
+                f"incarnation {restored.incarnation} serves, and the old cluster has paused its cleanups: {reason}"
+            )

@@ -7,15 +7,15 @@ from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, Node
 from garbagetruck.chaos.processes.threads import HELD
 from garbagetruck.chaos.processes.waiting import within
 
-TOLD_S_MAX = 20.0
+REPORT_TIMEOUT_S = 20.0
 """How long a node may take to report that its thread has stalled or resumed."""
 
 
 class Stall(Fault):
-    """The main loop of a node, or its Raft thread, as `chaos.processes.threads` names them."""
+    """Stalls a node's main loop or its Raft thread. `thread` is a name from `chaos.processes.threads`."""
 
     def __init__(self, node_id: str, thread: str) -> None:
-        self.name = f"the {thread} of {node_id} stands still"
+        self.name = f"the {thread} of {node_id} stalls"
         self._node_id = node_id
         self._thread = thread
 
@@ -23,15 +23,16 @@ class Stall(Fault):
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         node.threads.give(self._thread)
-        await self._tells(node, 1)
+        await self._wait_for_effects(node, 1)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         if node.threads.take_back():
-            await self._tells(node, 2)
+            await self._wait_for_effects(node, 2)
         self.proof = "; ".join(each for each in node.threads.effects() if each != HELD)
 
-    async def _tells(self, node: Node, lines: int) -> None:
-        if not await within(TOLD_S_MAX, lambda: len(node.threads.effects()) >= lines):
-            raise ClusterFailed(f"{node.id} does not follow an order to its threads within {TOLD_S_MAX:g} s")
+    async def _wait_for_effects(self, node: Node, lines: int) -> None:
+        """Wait until the node has recorded `lines` effects: one when the thread stalls, and one when it resumes."""
+        if not await within(REPORT_TIMEOUT_S, lambda: len(node.threads.effects()) >= lines):
+            raise ClusterFailed(f"{node.id} did not stall or resume its thread within {REPORT_TIMEOUT_S:g} s")

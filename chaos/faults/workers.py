@@ -1,4 +1,7 @@
-"""Faults that meet a worker at one step of an attempt. The worker stops itself there, which proves the step."""
+"""Faults that hit a worker at a chosen step of a cleanup attempt.
+
+The worker suspends itself when it reaches that step, which proves that the fault hit it there.
+"""
 
 import asyncio
 import signal
@@ -15,12 +18,15 @@ from garbagetruck.chaos.processes.workers import WorkerProcess
 from garbagetruck.chaos.worker_steps import Mishap, Step
 
 REACHED_S_MAX = 45.0
-"""A longer wait is given up, which leaves the fault without its proof."""
+"""The timeout for a worker to reach the step or show the fault's effect. After it, the fault has no proof."""
 
 
 @dataclass(slots=True)
 class Victim:
-    """A worker, and the path of the attempt in which it is hit. `release` makes that path an orphan."""
+    """A worker to hit with a fault, and the path of the file during whose cleanup it is hit.
+
+    `release` releases the file's lease, which starts the cleanup.
+    """
 
     worker: WorkerProcess
     mishap: Mishap
@@ -31,18 +37,22 @@ class Victim:
 
     @property
     def proof(self) -> str:
+        """A description of the fault's observed effect on the worker, or an empty string if there was none."""
         match self.mishap:
             case Mishap.KILLED:
-                return "ended by SIGKILL" * (self.worker.exit_code == -signal.SIGKILL)
+                return "ended by SIGKILL" if self.worker.exit_code == -signal.SIGKILL else ""
             case Mishap.FROZEN:
-                return "was in state T to the end" * self.was_stopped_to_the_end
+                return "stayed suspended until it was resumed" if self.was_stopped_to_the_end else ""
             case Mishap.CUT_OFF:
                 held = sum(each.held_bytes for wire in self.worker.wires for each in wire.conditions.values())
                 return f"had {held} bytes held back" if held else ""
 
 
 class HitWorkers(Fault):
-    """Hits several workers at the same step. A freeze ends after `freeze_s_max`, even before `heal`."""
+    """Kills, freezes or cuts off several workers when each reaches the given step.
+
+    A frozen worker is resumed after `freeze_s_max`, even if `heal` has not been called yet.
+    """
 
     def __init__(self, step: Step, victims: Sequence[Victim], *, freeze_s_max: float) -> None:
         self.name = f"workers are {', '.join(each.mishap for each in victims)} at the step {step}"
@@ -53,9 +63,9 @@ class HitWorkers(Fault):
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        await asyncio.gather(*map(self._hit, self._victims))
+        await asyncio.gather(*map(self._hit_worker, self._victims))
 
-    async def _hit(self, victim: Victim) -> None:
+    async def _hit_worker(self, victim: Victim) -> None:
         worker = victim.worker
         is_idle = self._step is Step.IDLE
         worker.orders.give(self._step if is_idle else f"{self._step} {victim.path}")
@@ -67,7 +77,9 @@ class HitWorkers(Fault):
             case Mishap.KILLED:
                 await worker.kill()
             case Mishap.FROZEN:
-                self._timers.append(asyncio.get_running_loop().call_later(self._freeze_s_max, self._thaw, victim))
+                self._timers.append(
+                    asyncio.get_running_loop().call_later(self._freeze_s_max, self._resume_worker, victim)
+                )
             case Mishap.CUT_OFF:
                 for wire in worker.wires:
                     wire.block(*Direction)
@@ -75,20 +87,20 @@ class HitWorkers(Fault):
         if is_idle:
             await victim.release()
 
-    def _thaw(self, victim: Victim) -> None:
+    def _resume_worker(self, victim: Victim) -> None:
         victim.was_stopped_to_the_end |= victim.worker.is_stopped
         victim.worker.signal(signal.SIGCONT)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        # An idle worker whose node has died sends nothing for a while.
+        # Wait for proof of each network cut, because an idle worker whose node has died sends nothing for a while.
         await within(REACHED_S_MAX, lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF))
         for timer in self._timers:
             timer.cancel()
         for victim in self._victims:
-            self._thaw(victim)
+            self._resume_worker(victim)
             for wire in victim.worker.wires:
                 wire.unblock()
         if all(each.has_reached and each.proof for each in self._victims):
-            told = ", ".join(f"{each.worker.name} {each.proof}" for each in self._victims)
-            self.proof = f"each stopped itself at that step; then {told}"
+            proofs = ", ".join(f"{each.worker.name} {each.proof}" for each in self._victims)
+            self.proof = f"each worker suspended itself at that step; then {proofs}"

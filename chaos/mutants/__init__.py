@@ -1,1 +1,1 @@
-"""Mutants switch off one guard of the product each, to prove that the simulators find the resulting bug."""
+"""Mutants: deliberate bugs that each disable one guard of the product, to prove that the simulators find them."""

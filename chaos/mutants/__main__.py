@@ -1,6 +1,7 @@
-"""`python -m garbagetruck.chaos.mutants NAME` runs one trial for `run`, and prints one line of JSON.
+"""The child process that tests one mutant: `python -m garbagetruck.chaos.mutants NAME`.
 
-`--control NAME...` runs the simulators without any mutant.
+It prints the result as one line of JSON, which the `run` module reads. With `--control NAME...`, it runs the
+simulations for those mutants without planting any bug.
 """
 
 import json
@@ -15,13 +16,16 @@ CONTROL = "--control"
 
 def main(arguments: list[str]) -> None:
     silence_logs()
-    trial = _control(arguments[1:]) if arguments[0] == CONTROL else simulated_trial(MUTANTS[arguments[0]])
+    trial = _run_control_trial(arguments[1:]) if arguments[0] == CONTROL else simulated_trial(MUTANTS[arguments[0]])
     sys.stdout.write(json.dumps({"fate": trial.fate.value, "said": trial.said}) + "\n")
 
 
-def _control(names: list[str]) -> Trial:
+def _run_control_trial(names: list[str]) -> Trial:
+    """Run the mutants' simulations without any mutant. The outcome is SURVIVED if they pass, and else UNDECIDED."""
     violated = control(MUTANTS[name].catcher for name in names)
-    return Trial(TrialOutcome.SURVIVED, "") if violated is None else Trial(TrialOutcome.UNDECIDED, violated)
+    if violated is None:
+        return Trial(TrialOutcome.SURVIVED, "")
+    return Trial(TrialOutcome.UNDECIDED, violated)
 
 
 if __name__ == "__main__":

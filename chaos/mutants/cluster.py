@@ -1,4 +1,4 @@
-"""Mutants of the nodes, which break a promise about leases, time or the log."""
+"""Mutants of the nodes' code. Each breaks a guarantee about leases, cluster time or the log."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -25,12 +25,16 @@ from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import Leadership, Ticker
 from garbagetruck.cluster.replication.peers.mesh import PeerRuns
 
-TOKEN_STEPS_LOST = 3
+LEASES_PER_TOKEN = 3
 
 
-@mutant(guard="clock: a credit grants one step", breaks="I7", catcher=in_cluster("stall_main", names="I7"))
+@mutant(
+    guard="clock: each confirmation allows only one step of cluster time",
+    breaks="I7",
+    catcher=in_cluster("stall_main", names="I7"),
+)
 def stall_counts_as_cluster_time(patch: Patch) -> None:
-    """A stalled leader counts the whole stall, although it could accept no renewal."""
+    """A stalled leader counts the whole stall as cluster time, although it could not accept renewals meanwhile."""
 
     def now_ns(self: ClusterClock, now_ns: int) -> int:
         return self._credited_ns + (now_ns - self._credited_at_ns) * self._rate_ppm // PPM
@@ -38,9 +42,9 @@ def stall_counts_as_cluster_time(patch: Patch) -> None:
     patch.setattr(ClusterClock, "_now_ns", now_ns)
 
 
-@mutant(guard="clock: the drift assumed", breaks="I7", catcher=in_cluster(names="I7"))
+@mutant(guard="clock: the maximum drift is subtracted", breaks="I7", catcher=in_cluster(names="I7"))
 def the_drift_is_not_subtracted(patch: Patch) -> None:
-    """Cluster time runs as fast as the leader's oscillator, which may be too fast."""
+    """Cluster time runs at the full rate of the leader's clock, with no allowance for that clock being fast."""
     original = ClusterClock.lead
 
     def lead(self: ClusterClock, clock_ms: int) -> None:
@@ -50,7 +54,9 @@ def the_drift_is_not_subtracted(patch: Patch) -> None:
     patch.setattr(ClusterClock, "lead", lead)
 
 
-@mutant(guard="clock: it goes on from the log's", breaks="I7", catcher=in_cluster("kill", names="I7"))
+@mutant(
+    guard="clock: a new leader continues from the time in the log", breaks="I7", catcher=in_cluster("kill", names="I7")
+)
 def election_adds_cluster_time(patch: Patch) -> None:
     """A new leader adds two seconds to cluster time for the election."""
     original = ClusterClock.lead
@@ -58,12 +64,12 @@ def election_adds_cluster_time(patch: Patch) -> None:
 
 
 @mutant(
-    guard="clock: the probe goes the way of a renewal",
+    guard="clock: the probe passes through the commit queue, like a renewal",
     breaks="I7",
     catcher=in_cluster("slow_disks", names="I7"),
 )
 def clock_probe_skips_commit_queue(patch: Patch) -> None:
-    """Cluster time advances although the commit queue could accept no renewal."""
+    """Cluster time advances even while the commit queue is too blocked to accept renewals."""
 
     async def probe(self: CommitQueue) -> None: ...
 
@@ -72,32 +78,36 @@ def clock_probe_skips_commit_queue(patch: Patch) -> None:
 
 @mutant(guard="timers: nothing ends before its deadline", breaks="I7", catcher=in_cluster(names="I7"))
 def leases_end_before_their_deadline(patch: Patch) -> None:
-    """Leases and sessions are swept 40 ms early."""
+    """Leases and sessions expire 40 ms too early."""
     deadline_of = State.deadline_of
     schedule_all = Timers.schedule_all
 
-    def early(kind: TimerKind) -> int:
+    def early_by_ms(kind: TimerKind) -> int:
         return 40 if kind in (TimerKind.LEASE, TimerKind.SESSION) else 0
 
     def early_deadline_of(self: State, kind: TimerKind, key: Any) -> int | None:
         deadline_ms = deadline_of(self, kind, key)
-        return None if deadline_ms is None else deadline_ms - early(kind)
+        return None if deadline_ms is None else deadline_ms - early_by_ms(kind)
 
     patch.setattr(State, "deadline_of", early_deadline_of)
     patch.setattr(
-        Timers, "schedule_all", lambda self, at_ms, kind, *of: schedule_all(self, at_ms - early(kind), kind, *of)
+        Timers, "schedule_all", lambda self, at_ms, kind, *of: schedule_all(self, at_ms - early_by_ms(kind), kind, *of)
     )
 
 
-@mutant(guard="ticker", breaks="I4", catcher=in_cluster("timer", "slow", names="I4"))
+@mutant(
+    guard="ticker: an idle leader logs the cluster time", breaks="I4", catcher=in_cluster("timer", "slow", names="I4")
+)
 def idle_leader_logs_no_time(patch: Patch) -> None:
-    """An idle leader logs no time, so nothing expires until a client writes."""
+    """An idle leader does not write the cluster time to the log, so nothing expires until a client writes."""
     patch.setattr(Ticker, "plan", lambda self: None)
 
 
-@mutant(guard="hazard 15: lead when one's own entry is applied", breaks="I3", catcher=in_cluster("kill"))
+@mutant(
+    guard="hazard 15: a leader serves only after its first entry is applied", breaks="I3", catcher=in_cluster("kill")
+)
 def leader_serves_before_catching_up(patch: Patch) -> None:
-    """An elected node leads before it has applied its predecessors' entries."""
+    """A newly elected leader serves requests before it has applied the entries of earlier leaders."""
 
     def enter(self: Leadership, term: int) -> None:
         operations = (EnterEpoch(self._node_id), *self._opening())
@@ -110,7 +120,11 @@ def leader_serves_before_catching_up(patch: Patch) -> None:
     patch.setattr(Leadership, "_enter", enter)
 
 
-@mutant(guard="apply: a batch counts in its own epoch", breaks="I8", catcher=in_cluster("stall", names="I7"))
+@mutant(
+    guard="apply: a batch is valid only in the epoch in which it was proposed",
+    breaks="I8",
+    catcher=in_cluster("stall", names="I7"),
+)
 def deposed_leader_batch_is_applied(patch: Patch) -> None:
     """A deposed leader's last batches are applied after its successor's entries."""
     let_proposals_stray(patch)
@@ -118,7 +132,7 @@ def deposed_leader_batch_is_applied(patch: Patch) -> None:
 
 
 @mutant(
-    guard="commit queue: an unknown outcome is called so",
+    guard="commit queue: an unknown outcome is reported as unknown",
     breaks="I11",
     catcher=in_cluster("slow_disks", names="I11"),
 )
@@ -132,12 +146,12 @@ def retried_request_applies_twice(patch: Patch) -> None:
     """A retried request is applied again."""
     original = requests.store_result
 
-    def remember(state: State, key: RequestKey, payload: int, subject: str) -> None:
+    def store_result_once(state: State, key: RequestKey, payload: int, subject: str) -> None:
         if key not in state.requests:
             original(state, key, payload, subject)
 
     patch.setattr(requests, "find_first_attempt", lambda *_, **__: None)
-    patch.setattr(requests, "store_result", remember)
+    patch.setattr(requests, "store_result", store_result_once)
 
 
 @mutant(guard="fencing: one counter for all tokens", breaks="I5", catcher=in_cluster(names="I5"))
@@ -147,13 +161,13 @@ def fencing_tokens_repeat(patch: Patch) -> None:
 
     def view_lease(*arguments: Any) -> LeaseView:
         view = original(*arguments)
-        return replace(view, fencing_token=view.fencing_token - view.fencing_token % TOKEN_STEPS_LOST)
+        return replace(view, fencing_token=view.fencing_token - view.fencing_token % LEASES_PER_TOKEN)
 
     patch.setattr(leases, "view_lease", view_lease)
 
 
 @mutant(
-    guard="targets: none contains another",
+    guard="targets: no target may contain another",
     breaks="I1",
     catcher=in_cluster("photo", "folder", "slow", names="I1: |I15: "),
 )
@@ -163,7 +177,7 @@ def targets_may_overlap(patch: Patch) -> None:
 
 
 @mutant(
-    guard="resources: a claimed generation is not adopted",
+    guard="resources: a claimed resource cannot be leased",
     breaks="I1",
     catcher=in_cluster("rerun", "renew", "slow", names="I1|EntryNotApplied"),
 )
@@ -172,44 +186,51 @@ def acquire_granted_during_cleanup(patch: Patch) -> None:
     patch.setattr(resources, "being_cleaned_refusal", lambda state, resource: None)
 
 
-@mutant(guard="claims: as the leader saw it", breaks="I1", catcher=in_cluster("rerun", "slow"))
+@mutant(
+    guard="claims: the resource must be unchanged since the leader chose it",
+    breaks="I1",
+    catcher=in_cluster("rerun", "slow"),
+)
 def claim_ignores_resource_revision(patch: Patch) -> None:
     """A claim is granted even if the resource changed after the leader chose it."""
     patch.setattr(cleanups, "_check_claim", lambda *_, **__: None)
-    # The table of transitions would stop the node first, and the oracle would go untested.
+    # Also allow a claim in every state. Otherwise the transition check would stop the node before the simulator's
+    # oracle could detect the bug.
     lenient = {state: {**row, "claim": CLAIMED} for state, row in transitions.TRANSITIONS.items()}
     patch.setattr(transitions, "TRANSITIONS", lenient)
 
 
 @mutant(guard="brake", breaks="I1", catcher=in_cluster("fleet", names="cut off with all others"))
 def the_brake_never_engages(patch: Patch) -> None:
-    """When all holders are cut off at once, all their resources are cleaned."""
+    """A namespace's brake never engages, so if all its holders are cut off, all their resources are cleaned."""
     patch.setattr(brakes, "evaluate_namespace_brake", lambda state, namespace_name: None)
 
 
 @mutant(guard="fleet brake", breaks="I1", catcher=in_cluster("fleet", names="cut off with all others"))
 def the_fleet_has_no_brake(patch: Patch) -> None:
-    """When a network is cut, many small namespaces lose everything."""
+    """The cluster-wide brake never engages, so after a network cut, many small namespaces lose all their resources."""
     patch.setattr(brakes, "evaluate_fleet_brake", lambda state, alarmed: None)
 
 
 @mutant(
-    guard="brake: late holders get its window",
+    guard="brake: late holders get the brake's window to return",
     breaks="I1",
     catcher=in_cluster("fleet", "clock_rate", names="cut off with all others"),
 )
 def brake_releases_before_late_holders(patch: Patch) -> None:
-    """When the first holders release a brake, those that return a little later lose their resources."""
+    """When the first holders return and the brake is released, holders that return later lose their resources."""
     release = brakes.release
     patch.setattr(brakes, "release", lambda *given, waits=True, returning=False: release(*given, waits=waits))
 
 
-@mutant(guard="lists: in order", breaks="I1", catcher=in_cluster("lists", "slow", names="out of order"))
+@mutant(
+    guard="cleanups: the steps run in order", breaks="I1", catcher=in_cluster("lists", "slow", names="out of order")
+)
 def a_list_runs_out_of_order(patch: Patch) -> None:
-    """After the first cleanup of a list, the others run from the last one backwards."""
+    """After the first step of a multi-step cleanup, the remaining steps run in reverse order."""
     complete = cleanups._complete_current_cleanup
 
-    def reordered(state: State, *given: Any, **options: Any) -> Any:
+    def complete_and_reorder(state: State, *given: Any, **options: Any) -> Any:
         rest = complete(state, *given, **options)
         if rest is None or rest.steps is None or rest.steps.done > 1:
             return rest
@@ -218,7 +239,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
             state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes, rest.trash
         )
 
-    patch.setattr(cleanups, "_complete_current_cleanup", reordered)
+    patch.setattr(cleanups, "_complete_current_cleanup", complete_and_reorder)
 
 
 @mutant(
@@ -227,7 +248,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
     catcher=in_cluster("refuse", "renew", "scratch", names="I12"),
 )
 def a_denied_holder_counts_as_dead(patch: Patch) -> None:
-    """When the lease of a holder that may not renew expires, its resource is cleaned."""
+    """A running holder's renewals are denied, and its resource is cleaned as soon as the lease expires."""
     patch.setattr(lockouts, "hold_if_locked_out", lambda state, lease: None)
 
 
@@ -235,13 +256,13 @@ def a_denied_holder_counts_as_dead(patch: Patch) -> None:
     guard="breaker: opens", breaks="I4", catcher=in_cluster("store_outage", "clock_rate", "timer", names="I4: a store")
 )
 def breaker_never_opens(patch: Patch) -> None:
-    """While the service behind a handler is down, all due cleanups keep calling it."""
+    """The circuit breaker never opens, so all due cleanups keep calling a store that is down."""
     patch.setattr(FailureWatch, "get_reason_to_open", lambda self, handler: None)
 
 
 @mutant(guard="fencing at the object store", breaks="I5", catcher=in_cluster("rerun", "renew", "pause", "kill"))
 def the_store_does_not_fence(patch: Patch) -> None:
-    """A store deletes an object whose token is higher than the claim's."""
+    """The store ignores fencing tokens, and deletes an object whose token is higher than the claim's."""
 
     def delete(self: ObjectStore, key: str, token: int, asked_ns: int) -> str:
         found = [each for each in self.objects if each == key or each.startswith(f"{key}/")]
@@ -253,28 +274,28 @@ def the_store_does_not_fence(patch: Patch) -> None:
 
 
 @mutant(
-    guard="only a superseded incarnation holds its cleanups",
+    guard="storage: only a cluster that was restored elsewhere pauses its cleanups",
     breaks="I4",
     catcher=in_cluster("storage", names="I4"),
 )
 def storage_check_blocks_all_cleanups(patch: Patch) -> None:
-    """A cluster that has a storage never cleans anything."""
+    """A cluster that has a backup storage never runs any cleanup."""
     patch.setattr(StorageService, "holds_cleanups", True)
 
 
 @mutant(
-    guard="who asks again is no copy",
+    guard="peers: a node that reconnects is not a clone",
     breaks="I4",
     catcher=in_cluster(names="CopyServed"),
 )
 def reconnect_is_mistaken_for_a_clone(patch: Patch) -> None:
     """Healthy nodes conclude that they are copies of other nodes, and exit."""
-    heard = set[str]()
+    seen_runs = set[str]()
 
     def is_second(_: PeerRuns, disk_id: str, run: str) -> bool:
         del disk_id
-        known = run in heard
-        heard.add(run)
+        known = run in seen_runs
+        seen_runs.add(run)
         return bool(run) and known
 
     patch.setattr(PeerRuns, "is_second", is_second)

@@ -1,4 +1,4 @@
-"""A mutant: the guard that it switches off, the invariant that then breaks, and the simulation that must notice."""
+"""Defines a mutant: a deliberate bug that disables one guard, and the simulation that must detect it."""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -8,20 +8,28 @@ from dataclasses import dataclass
 from garbagetruck.chaos.mutants.patch import Patch, patching
 
 Plant = Callable[[Patch], None]
+"""A function that plants a mutant's bug by patching the product's code."""
 
-CLUSTER, RAFT, PROGRAMS = "cluster", "raft", "programs"
-"""The simulated worlds, as `chaos simulate --world` names them."""
+# The names of the simulators, as given to `chaos simulate --world`.
+CLUSTER = "cluster"
+RAFT = "raft"
+PROGRAMS = "programs"
 ANY_INVARIANT = r"\bI\d+: "
-"""A crash does not match, because it may come from a mutant that no longer fits the product."""
+"""A pattern that matches the violation of any invariant.
+
+It does not match a crash, because a crash may only mean that the mutant's patch is out of date.
+"""
 SEEDS_MAX = 150
-"""A mutant that passes this many seeds has survived."""
+"""The default number of seeds to try. A mutant that passes all of them has survived."""
 
 
 @dataclass(frozen=True, slots=True)
 class Catcher:
-    """A world must show a violation that matches the pattern `names`, within `seeds` seeds.
+    """The simulation that must detect a mutant.
 
-    `faults` are the kinds to draw from; empty means all. Choose them so that most seeds reach the bug.
+    Within `seeds` seeds, the simulator named by `world` must report a violation that matches the regular expression
+    `names`. `faults` lists the kinds of faults to inject, and an empty tuple means all kinds. Choose the faults so that
+    most seeds trigger the bug.
     """
 
     world: str
@@ -31,13 +39,18 @@ class Catcher:
 
     @property
     def told(self) -> str:
+        """A description of the simulation, for reports."""
         under = f" under {', '.join(self.faults)}" if self.faults else ""
         return f"{self.world} simulator, up to {self.seeds} seeds{under}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mutant:
-    """`guard` is a hazard of cluster/raft/README.md or the check that is switched off. `breaks` is the invariant."""
+    """A deliberate bug, which disables one guard of the product.
+
+    `guard` names the disabled check, or a hazard from cluster/raft/README.md. `breaks` names the invariant that the bug
+    violates.
+    """
 
     name: str
     summary: str
@@ -48,7 +61,7 @@ class Mutant:
 
     @property
     def seams(self) -> tuple[str, ...]:
-        """The patched attributes. Reading this plants the mutant for a moment."""
+        """The dotted names of the attributes that the mutant patches. Reading this property briefly plants the bug."""
         with self.planted() as patch:
             return tuple(patch.seams)
 
@@ -61,19 +74,23 @@ class Mutant:
 
     @property
     def repeat(self) -> str:
+        """The command that tests this mutant again."""
         return f"garbagetruck chaos mutants {self.name}"
 
 
 def mutant(*, guard: str, breaks: str, catcher: Catcher) -> Callable[[Plant], Mutant]:
-    """Make a mutant of a function that plants it; its name is the function's, its docstring the summary."""
+    """Return a decorator that turns a function which plants a bug into a `Mutant`.
 
-    def made(plant: Plant) -> Mutant:
+    The function's name becomes the mutant's name, and its docstring becomes the summary.
+    """
+
+    def decorate(plant: Plant) -> Mutant:
         summary = " ".join((inspect.getdoc(plant) or "").split())
         name = getattr(plant, "__name__", "").replace("_", "-")
-        assert summary, f"{name} says nothing of itself"
+        assert summary, f"{name} needs a docstring, which is used as its summary"
         return Mutant(name=name, summary=summary, guard=guard, breaks=breaks, plant=plant, catcher=catcher)
 
-    return made
+    return decorate
 
 
 def in_cluster(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:

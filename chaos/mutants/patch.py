@@ -1,4 +1,4 @@
-"""Replaces attributes in this process, and restores them. No file is changed."""
+"""Temporarily replaces attributes of modules and classes in this process. No file is changed."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,17 +14,21 @@ class Patch:
     def __init__(self) -> None:
         self._former: list[tuple[object, str, object]] = []
         self.seams: list[str] = []
-        """Their dotted names, without the package's name."""
+        """The dotted names of the replaced attributes, without the `garbagetruck.` prefix."""
 
     def setattr(self, target: object, name: str, value: object) -> None:
-        """Raises AttributeError if the attribute does not exist, so that a guard that moved is noticed."""
+        """Replace an existing attribute.
+
+        Raises AttributeError if the attribute does not exist, so that a mutant fails when its guard is moved or
+        renamed.
+        """
         getattr(target, name)
         self.add(target, name, value)
 
     def add(self, target: object, name: str, value: object) -> None:
-        """Set an attribute that need not exist."""
+        """Set an attribute, whether or not it already exists."""
         self._former.append((target, name, vars(target).get(name, _ABSENT)))
-        self.seams.append(f"{_name_of(target)}.{name}")
+        self.seams.append(f"{_dotted_name(target)}.{name}")
         setattr(target, name, value)
 
     def undo(self) -> None:
@@ -47,8 +51,8 @@ def patching() -> Iterator[Patch]:
         patch.undo()
 
 
-def _name_of(target: object) -> str:
+def _dotted_name(target: object) -> str:
     if isinstance(target, ModuleType):
         return target.__name__.removeprefix(PACKAGE)
-    assert isinstance(target, type), "seams are in modules and classes"
+    assert isinstance(target, type), "only modules and classes can be patched"
     return f"{target.__module__.removeprefix(PACKAGE)}.{target.__qualname__}"

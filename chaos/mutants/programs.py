@@ -1,4 +1,4 @@
-"""Mutants that break a promise to programs."""
+"""Mutants that break a guarantee that the client library gives to application programs."""
 
 import asyncio
 from dataclasses import replace
@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.standings import Ownership, find_ownership
 
 DELETED_IN_USE = "I15: .* under a running block|I1: .* while lease"
 DELETED_THOUGH_KEPT = "I14: .* then deleted"
-LEFT = "I4: .* gone"
+LEFT_BEHIND = "I4: .* gone"
 
 
 @mutant(
@@ -29,12 +29,12 @@ LEFT = "I4: .* gone"
     catcher=in_programs("upload", "scratch", "slow", names=DELETED_THOUGH_KEPT),
 )
 def keeps_are_not_remembered(patch: Patch) -> None:
-    """A retried job that fails deletes what its first run confirmed."""
+    """The cluster forgets keeps, so a retried job that fails deletes the file that its first run kept."""
     patch.setattr(keeps, "remember", lambda state, resource: None)
 
 
 @mutant(
-    guard="keeps: a folder around one",
+    guard="keeps: a folder that contains a kept file is not cleaned",
     breaks="I14",
     catcher=in_programs("photo", "folder", "slow", names=DELETED_THOUGH_KEPT),
 )
@@ -43,7 +43,7 @@ def a_folder_around_a_keep_is_cleaned(patch: Patch) -> None:
     patch.setattr(keeps, "contains_kept", lambda *_, **__: False)
 
 
-@mutant(guard="keeps: unkeep", breaks="I4", catcher=in_programs("upload", "erase", "crash", names=LEFT))
+@mutant(guard="keeps: unkeep", breaks="I4", catcher=in_programs("upload", "erase", "crash", names=LEFT_BEHIND))
 def a_keep_cannot_be_taken_back(patch: Patch) -> None:
     """A kept file stays although it was erased with `unkeep`."""
     patch.setattr(keeps, "unkeep", lambda state, resource: None)
@@ -53,7 +53,7 @@ def a_keep_cannot_be_taken_back(patch: Patch) -> None:
     guard="keeps: readers", breaks="I15", catcher=in_programs("photo", "view", "erase", "slow", names=DELETED_IN_USE)
 )
 def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
-    """An album is erased while a block reads one of its photos."""
+    """A kept folder is deleted while a `with` block reads one of its files under another resource name."""
     patch.setattr(keeps, "record_reader", lambda state, key: None)
 
 
@@ -63,13 +63,15 @@ def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
     catcher=in_programs("scratch", "no_majority", names=DELETED_IN_USE),
 )
 def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
-    """After an outage of the cluster, the files of running blocks are deleted."""
+    """The client stops its heartbeats during a cluster outage, so the files of running blocks are deleted
+    afterwards.
+    """
     patch.setattr(SessionState, "needs_heartbeat", lambda self: not self.check_loss())
 
 
 @mutant(guard="the silence wait", breaks="I18", catcher=in_programs("temp", "silence", names=DELETED_IN_USE))
 def silence_counts_as_an_exit(patch: Patch) -> None:
-    """The files of a program that is stopped for longer than TTL and grace are deleted."""
+    """A program that is suspended for longer than its TTL and grace is treated as exited, and its files are deleted."""
     patch.setattr(overdue, "extend_for_silence_wait", lambda state, session: False)
 
 
@@ -83,47 +85,49 @@ def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
     patch.setattr(TrackedLease, "is_dropped", property(lambda self: self.lease.lost.is_set()))
 
 
-@mutant(guard="client: abandoned acquires", breaks="I4", catcher=in_programs("preview", "cancel", names=LEFT))
+@mutant(guard="client: abandoned acquires", breaks="I4", catcher=in_programs("preview", "cancel", names=LEFT_BEHIND))
 def a_cancelled_acquire_leaves_its_lease(patch: Patch) -> None:
-    """The session renews a lease that its program never got."""
+    """A cancelled acquire leaves a lease that the program never received, and the session keeps renewing it."""
     patch.setattr(Holdings, "abandon", lambda self, tracked: None)
 
 
-@mutant(guard="client: unknown acquires", breaks="I4", catcher=in_programs("preview", "cut_off", names=LEFT))
+@mutant(guard="client: unknown acquires", breaks="I4", catcher=in_programs("preview", "cut_off", names=LEFT_BEHIND))
 def a_failed_acquire_leaves_its_lease(patch: Patch) -> None:
-    """An acquire whose answer was lost leaves a lease for as long as its session lives."""
+    """An acquire whose response was lost leaves a lease behind for as long as its session lives."""
     patch.setattr(LeakedLeases, "add_acquires", lambda self, *request_ids: None)
 
 
 @mutant(
-    guard="client: closing under blocks", breaks="I15", catcher=in_programs("scratch", "close", names=DELETED_IN_USE)
+    guard="client: closing a session while blocks are running",
+    breaks="I15",
+    catcher=in_programs("scratch", "close", names=DELETED_IN_USE),
 )
 def closing_releases_open_blocks_at_once(patch: Patch) -> None:
-    """A close on SIGTERM deletes the files of running blocks, and tells them nothing."""
+    """Closing the session on SIGTERM deletes the files of running blocks, without notifying those blocks."""
     close = Session._close
 
-    async def without_blocks(self: Session) -> None:
+    async def close_ignoring_blocks(self: Session) -> None:
         for tracked in self._state.tracked.values():
             tracked.in_block = False
         await close(self)
 
-    patch.setattr(Session, "_close", without_blocks)
+    patch.setattr(Session, "_close", close_ignoring_blocks)
 
 
 @mutant(
-    guard="client: taking back names the generation",
+    guard="client: a lost lease is acquired again only for the same generation",
     breaks="I14",
     catcher=in_programs("duplicate", "reset_client", names="I14: .* then confirmed"),
 )
 def taking_back_ignores_the_generation(patch: Patch) -> None:
-    """A program that was cut off leases its resource anew, and confirms a file that was deleted meanwhile."""
+    """A program that was cut off leases its resource again, and keeps a file that was deleted in the meantime."""
     replacement = recovery.build_replacement_request
 
-    def anew(lease: Any, asked: Any, *more: Any) -> Any:
+    def build_request_for_any_generation(lease: Any, asked: Any, *more: Any) -> Any:
         request = replacement(lease, asked, *more)
         return replace(asked, unkeep=False) if request and request.existing else request
 
-    patch.setattr(recovery, "build_replacement_request", anew)
+    patch.setattr(recovery, "build_replacement_request", build_request_for_any_generation)
 
 
 @mutant(
@@ -139,20 +143,20 @@ def a_refused_program_counts_as_dead(patch: Patch) -> None:
 
 @mutant(guard="comebacks", breaks="I12", catcher=in_programs("disk_alarm", "scratch", names=DELETED_IN_USE))
 def a_comeback_is_a_new_request(patch: Patch) -> None:
-    """An alarm refuses a holder that comes back within the grace."""
+    """An active alarm rejects a holder that returns within the grace, as if it were asking for a new lease."""
     patch.setattr(comebacks, "is_comeback", lambda state, operation: False)
 
 
 @mutant(guard="the record of stores", breaks="I16", catcher=in_programs("reconfigure", "scratch", names="I16: "))
 def stores_are_not_compared(patch: Patch) -> None:
-    """A node that starts with another place cleans there."""
+    """A node that restarts with a handler that points to the wrong store deletes things in that store."""
     compare = vars(store_watch)["compare_with_record"]
     patch.setattr(store_watch, "compare_with_record", lambda *given: replace(compare(*given), problem=""))
 
 
 @mutant(guard="keeps: other names", breaks="I14", catcher=in_programs("retract", "slow", names=DELETED_THOUGH_KEPT))
 def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
-    """One name erases a file that another name keeps, too."""
+    """An `unkeep` under one resource name deletes a file that is also kept under another name."""
     patch.setattr(keeps, "_check_keeps_of_other_names", lambda *_: None)
 
 
@@ -160,52 +164,55 @@ def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
     guard="keeps: embargoes", breaks="I14", catcher=in_programs("workers", "record", "slow", names="cannot be read")
 )
 def a_keep_leaves_its_embargo(patch: Patch) -> None:
-    """Nobody can read a thing that a worker has kept."""
+    """The embargo is not lifted when a worker keeps a thing, so no program can read that thing."""
     patch.setattr(resources, "lift_embargo", lambda *_: None)
 
 
 @mutant(guard="lost answers", breaks="I13", catcher=in_programs("restarts", "scratch", names="called already gone"))
 def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
-    """A file whose deletion lost its report goes into the history as "nothing was there"."""
+    """If the report of a deletion is lost, the history wrongly records that the file was already gone."""
     patch.setattr(cleanups, "_record_possible_deletion", lambda state, resource, *_, **__: resource)
 
 
 @mutant(guard="tickets: failed blocks", breaks="I1", catcher=in_programs("temp", "take_over", "slow", names="a ticket"))
 def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
-    """A job fails, and its thing is gone when the queue delivers the ticket again."""
+    """A failed job ends its ticket, so its file is gone when the queue delivers the ticket again."""
     leave = Temporary._exit
     patch.setattr(Temporary, "_exit", lambda self, error: leave(self, None))
 
 
-@mutant(guard="tickets: their end", breaks="I4", catcher=in_programs("temp", "take_over", "slow", names=LEFT))
+@mutant(guard="tickets: their end", breaks="I4", catcher=in_programs("temp", "take_over", "slow", names=LEFT_BEHIND))
 def a_completed_block_leaves_its_ticket(patch: Patch) -> None:
-    """A thing that was taken over stays until its ticket expires."""
+    """A successful job does not end its ticket, so its file stays until the ticket expires."""
     patch.setattr(Leasing, "end_ticket", lambda *_: asyncio.sleep(0))
 
 
 @mutant(guard="tickets: timers", breaks="I4", catcher=in_programs("temp", "slow", names="towards the brake"))
 def tickets_count_for_the_brake(patch: Patch) -> None:
-    """A ticket that expires looks like a holder that was cut off."""
+    """An expired ticket counts towards the brake, as if it were a holder that was cut off."""
     patch.setattr(brakes, "is_timer", lambda state, lease: False)
 
 
 @mutant(guard="owners by target", breaks="I15", catcher=in_programs("temp", "use", "slow", names=DELETED_IN_USE))
 def use_takes_no_lease_for_a_part(patch: Patch) -> None:
     """A folder is deleted while a block uses a file in it."""
-    patch.setattr(
-        queries, "find_ownership", lambda *asked: Ownership() if (found := find_ownership(*asked)).is_part else found
-    )
+
+    def find_ownership_except_parts(*arguments: Any) -> Ownership:
+        found = find_ownership(*arguments)
+        return Ownership() if found.is_part else found
+
+    patch.setattr(queries, "find_ownership", find_ownership_except_parts)
 
 
 @mutant(guard="tickets: limits", breaks="I12", catcher=in_programs("disk_alarm", "temp", "take_over", names="I12: "))
 def an_alarm_refuses_a_ticket(patch: Patch) -> None:
-    """An alarm keeps consumers from their uploads, until the tickets have expired."""
+    """An active alarm stops consumers from taking over their uploads, until the tickets have expired."""
     patch.setattr(comebacks, "ticket_admits", lambda *_: False)
 
 
-@mutant(guard="tickets: lost answers", breaks="I15", catcher=in_programs("temp", "cancel", names=LEFT))
+@mutant(guard="tickets: lost answers", breaks="I15", catcher=in_programs("temp", "cancel", names=LEFT_BEHIND))
 def a_failed_hand_over_leaves_its_ticket(patch: Patch) -> None:
-    """A ticket that nobody got holds its thing until it expires."""
+    """A ticket that was never delivered protects its file until the ticket expires."""
     patch.setattr(Leasing, "end_undelivered_ticket", lambda *_: asyncio.sleep(0))
 
 
@@ -215,29 +222,31 @@ def a_failed_hand_over_leaves_its_ticket(patch: Patch) -> None:
     catcher=in_programs("keep_found", "folder", "slow", names=DELETED_THOUGH_KEPT),
 )
 def a_keep_without_a_lease_is_not_recorded(patch: Patch) -> None:
-    """`keep` returns for a file that nobody tracks, and the cleanup of the folder around it deletes the file."""
+    """`keep` records nothing for an untracked file, so the cleanup of the enclosing folder deletes the file."""
     patch.setattr(Leasing, "keep", lambda self, place, *_, **__: asyncio.sleep(0, place))
 
 
 @mutant(
-    guard="keys of a lacking handler",
+    guard="a node rejects keys for which it has no handler",
     breaks="I17",
     catcher=in_programs("no_handler", "hand_over", "temp", "use", names="I15: "),
 )
 def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
-    """At a node without the bucket's handler, `use` takes no lease."""
+    """A node that lacks the bucket's handler treats its objects as permanent, so `use` takes no lease."""
     patch.setattr(places, "_refuse_unknown_key", lambda call, place: None)
     patch.setattr(places, "require_bucket_known", lambda call, place, **_: asyncio.sleep(0))
 
 
-@mutant(guard="a new thing is where its cleanup points", breaks="I4", catcher=in_programs("temp", "slow", names=LEFT))
+@mutant(
+    guard="a new thing is where its cleanup points", breaks="I4", catcher=in_programs("temp", "slow", names=LEFT_BEHIND)
+)
 def a_place_is_derived_twice(patch: Patch) -> None:
-    """The client takes a new key from the folder as it was typed, and its cleanup from the node's spelling."""
+    """A new key uses the folder as typed, but its cleanup uses the node's spelling, so the cleanup misses it."""
     begin = New._begin
 
-    async def as_typed(self: New) -> None:
+    async def begin_with_folder_as_typed(self: New) -> None:
         await begin(self)
         place = self._entered_place()
         place.path = str(self._folder).removeprefix(f"{place.root}/") + place.path.partition("/")[2]
 
-    patch.setattr(New, "_begin", as_typed)
+    patch.setattr(New, "_begin", begin_with_folder_as_typed)

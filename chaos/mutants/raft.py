@@ -1,7 +1,7 @@
 """Mutants that the Raft simulator must catch. The hazards are numbered in cluster/raft/README.md.
 
-Two guards have tests in tests/unit/raft instead, because no seed reaches them: against acknowledgements of a former
-term (hazard 8), and against a vote from the wrong disk.
+Two guards have no mutant, because no seed triggers them: the guard against acknowledgements from an earlier term
+(hazard 8), and the guard against a vote from the wrong disk. They are tested in tests/unit/raft instead.
 """
 
 from operator import itemgetter
@@ -25,12 +25,12 @@ FEW_BYTES = 512
 
 
 @mutant(
-    guard="hazard 1: nothing is repeated, and nothing cut that matches",
+    guard="hazard 1: entries are not sent twice, and matching entries are not truncated",
     breaks="I2",
     catcher=in_raft("slow", "reset", "lossy", "power_of_many", names="I2|I3|LogDiverged"),
 )
 def repeated_append_truncates_log(patch: Patch) -> None:
-    """A follower drops the entries that a repeated message lacks."""
+    """A follower that receives a repeated append message truncates the later entries from its log."""
     patch.setattr(transport, "fit", lambda message, _log: Fitted(message))
     patch.setattr(SentEntries, "strip", lambda _self, message: message)
 
@@ -65,9 +65,9 @@ def votes_do_not_wait_for_the_disk(patch: Patch) -> None:
     patch.setattr(GuardedTransport, "send_when_durable", GuardedTransport.say)
 
 
-@mutant(guard="hazard 11: entries are never cut up", breaks="I4", catcher=in_raft(names="I4"))
+@mutant(guard="hazard 11: an entry is never split across messages", breaks="I4", catcher=in_raft(names="I4"))
 def proposal_exceeds_message_size(patch: Patch) -> None:
-    """A proposal is larger than one message of pysyncobj, so the log stalls."""
+    """A proposal does not fit into one pysyncobj message, so replication stalls."""
     original = pysyncobj.from_stock
     patch.setattr(pysyncobj, "from_stock", lambda sent, term: None if "transmission" in sent else original(sent, term))
     patch.add(pysyncobj._Commands, "dumps", itemgetter(0))
@@ -105,7 +105,7 @@ def election_skips_prevote(patch: Patch) -> None:
     catcher=in_raft("members", "slow", names="I3"),
 )
 def voter_changes_overlap(patch: Patch) -> None:
-    """Two changes of the voters run at once, and their majorities are disjoint."""
+    """Two membership changes run concurrently, so two majorities can exist that have no voter in common."""
     patch.setattr(membership, "_is_under_way", lambda _consensus: False)
     patch.setattr(membership, "_has_applied_its_own", lambda _consensus: True)
 
@@ -116,7 +116,7 @@ def voter_changes_overlap(patch: Patch) -> None:
     catcher=in_raft("members", "kill_many", "split", "power_of_many"),
 )
 def restart_uses_outdated_voters(patch: Patch) -> None:
-    """A restarted node counts votes by an outdated configuration."""
+    """A restarted node counts votes using an outdated list of voters."""
     patch.setattr(Metadata, "with_proven_commit", lambda found, _changes: found)
     patch.setattr(Journal, "store_commit_index", lambda _self: None)
 
@@ -138,7 +138,7 @@ def the_journal_does_not_sync(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 4: what is read is written again",
+    guard="hazard 4: recovered entries are written to disk again",
     breaks="I2",
     catcher=in_raft("disk_error", "power", "power_of_many", names="damaged"),
 )
@@ -168,12 +168,12 @@ def returning_node_never_dials(patch: Patch) -> None:
 
 
 @mutant(
-    guard="disks at the door: a founder that was never met",
+    guard="disk identity: a node that joined later does not count as a founder",
     breaks="I2",
     catcher=in_raft("latecomer", names="I3"),
 )
 def empty_node_counts_as_founder(patch: Patch) -> None:
-    """A node that joined with an empty folder counts as a founder, and forms a majority with one that starts late."""
+    """A node that joined with an empty disk counts as a founder, and forms a majority with a late-starting founder."""
     original = VoterDisks.is_known_or_new
 
     def is_known_or_new(self: VoterDisks, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
@@ -184,18 +184,22 @@ def empty_node_counts_as_founder(patch: Patch) -> None:
 
 
 @mutant(
-    guard="origin: a founder founds once",
+    guard="origin: a founder bootstraps only once",
     breaks="I2",
     catcher=in_raft("refounded"),
 )
 def founder_bootstraps_twice(patch: Patch) -> None:
-    """A founder that was bootstrapped again on a new disk runs until it meets a node that never knew it."""
+    """A founder that was bootstrapped again on a new disk keeps running, although a peer knows its old disk."""
     patch.setattr(Origin, "refute", lambda self, by: None)
 
 
-@mutant(guard="reads and credits: a majority's echo", breaks="I8", catcher=in_raft("stall_leader", names="I8"))
+@mutant(
+    guard="reads and cluster time: a majority confirms the leader",
+    breaks="I8",
+    catcher=in_raft("stall_leader", names="I8"),
+)
 def leader_skips_quorum_check(patch: Patch) -> None:
-    """A leader assumes that it still leads, without asking a majority."""
+    """A leader assumes that it is still the leader, without confirming that with a majority."""
 
     async def confirm(self: SimulatedReplica) -> Confirmation:
         return Confirmation(self.status.term, self.status.commit_index)

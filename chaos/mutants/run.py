@@ -1,6 +1,6 @@
-"""Runs the control, and each mutant in its own process.
+"""Tests each mutant in a child process, and runs the control: the same simulations without any mutant.
 
-A process is killed after `TRIAL_S_MAX`, or when the run is cancelled.
+A child process is killed after `TRIAL_S_MAX`, or when the run is cancelled.
 """
 
 import asyncio
@@ -16,12 +16,12 @@ from garbagetruck.chaos.mutants.mutant import Mutant
 from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome
 
 TRIAL_S_MAX = 900.0
-"""Twice what a mutant takes that survives all seeds, on an idle machine."""
+"""The timeout for one trial: twice the time that a mutant needs to survive all seeds on an idle machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """A mutant, what became of it, and how long that took."""
+    """A mutant, the result of its trial, and the duration of the trial."""
 
     mutant: Mutant
     trial: Trial
@@ -29,37 +29,41 @@ class Judged:
 
 
 class ProcessPool:
-    """Runs at most `jobs` processes at once."""
+    """Runs trials in at most `jobs` concurrent child processes."""
 
     def __init__(self, jobs: int) -> None:
-        self._room = asyncio.Semaphore(jobs)
+        self._slots = asyncio.Semaphore(jobs)
         self._jobs = jobs
 
     async def control(self, mutants: Sequence[Mutant]) -> str | None:
-        """Return a failure that occurs without any mutant, or None."""
+        """Run the mutants' simulations without any mutant. Return the first failure, or None if all pass."""
         names = [each.name for each in mutants]
         shares = [names[at :: self._jobs] for at in range(self._jobs)]
         async with asyncio.TaskGroup() as group:
-            asked = [group.create_task(_simulate([CONTROL, *share])) for share in shares if share]
-        return next((each.result().said for each in asked if each.result().fate is not TrialOutcome.SURVIVED), None)
+            tasks = [group.create_task(_run_trial_process([CONTROL, *share])) for share in shares if share]
+        return next((each.result().said for each in tasks if each.result().fate is not TrialOutcome.SURVIVED), None)
 
     async def judge(self, mutants: Sequence[Mutant], on_judged: Callable[[Judged], None]) -> list[Judged]:
-        """Return the results in the mutants' order. `on_judged` gets each as soon as it is known."""
+        """Run a trial for each mutant, and return the results in the order of `mutants`.
 
-        async def one(mutant: Mutant) -> Judged:
-            async with self._room:
+        `on_judged` is called with each result as soon as its trial has finished.
+        """
+
+        async def run_trial(mutant: Mutant) -> Judged:
+            async with self._slots:
                 began_s = time.monotonic()
-                judged = Judged(mutant, await _simulate([mutant.name]), time.monotonic() - began_s)
+                judged = Judged(mutant, await _run_trial_process([mutant.name]), time.monotonic() - began_s)
             on_judged(judged)
             return judged
 
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one(each)) for each in mutants]
+            tasks = [group.create_task(run_trial(each)) for each in mutants]
         return [task.result() for task in tasks]
 
 
-async def _simulate(arguments: Sequence[str]) -> Trial:
-    code, output = await _run([*python(), "-m", "garbagetruck.chaos.mutants", *arguments])
+async def _run_trial_process(arguments: Sequence[str]) -> Trial:
+    """Run a trial in a child process and parse its result. If the output cannot be parsed, the trial is undecided."""
+    code, output = await _run_command([*python(), "-m", "garbagetruck.chaos.mutants", *arguments])
     try:
         result = json.loads(output.splitlines()[-1])
         return Trial(TrialOutcome(result["fate"]), result["said"])
@@ -68,8 +72,8 @@ async def _simulate(arguments: Sequence[str]) -> Trial:
         return Trial(TrialOutcome.UNDECIDED, f"the simulator ended with {code}: {' / '.join(lines[-3:])}")
 
 
-async def _run(command: Sequence[str]) -> tuple[int, str]:
-    """Return the exit code and the output. A process that takes too long is killed."""
+async def _run_command(command: Sequence[str]) -> tuple[int, str]:
+    """Run a command, and return its exit code and output. The process is killed after `TRIAL_S_MAX`."""
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.DEVNULL,
@@ -78,11 +82,11 @@ async def _run(command: Sequence[str]) -> tuple[int, str]:
     )
     try:
         async with asyncio.timeout(TRIAL_S_MAX):
-            said, _ = await process.communicate()
+            output, _ = await process.communicate()
     except TimeoutError:
-        return -signal.SIGKILL, f"it did not end within {TRIAL_S_MAX:.0f} s"
+        return -signal.SIGKILL, f"the trial did not finish within {TRIAL_S_MAX:.0f} s"
     finally:
         if process.returncode is None:
             process.kill()
             await process.communicate()
-    return process.returncode or 0, said.decode(errors="replace")
+    return process.returncode or 0, output.decode(errors="replace")

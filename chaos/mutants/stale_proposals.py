@@ -1,4 +1,4 @@
-"""A bug of stock pysyncobj: the next leader appends the proposals that a deposed leader could not append."""
+"""Reproduces a bug of unmodified pysyncobj: a new leader appends proposals that a deposed leader had dropped."""
 
 from typing import Protocol
 
@@ -8,36 +8,39 @@ from garbagetruck.cluster.raft.log import Role
 
 
 class Patcher(Protocol):
-    """A `Patch`, or pytest's `monkeypatch`."""
+    """An object that can replace attributes, such as a `Patch` or pytest's `monkeypatch`."""
 
     def setattr(self, target: object, name: str, value: object) -> None: ...
 
 
 def let_proposals_stray(patch: Patcher) -> list[bytes]:
-    """Plant the bug in all simulated nodes. The returned list collects the payloads that strayed."""
+    """Plant the bug in all simulated nodes.
+
+    Return a list that collects the payloads of the wrongly appended proposals.
+    """
     dropped: list[bytes] = []
     strayed: list[bytes] = []
     run = Simulation.run
     take = Exchange._take
     between = Exchange.between
 
-    def run_afresh(self: Simulation) -> object:
+    def reset_and_run(self: Simulation) -> object:
         dropped.clear()
         return run(self)
 
-    def take_or_keep(self: Exchange, request: Request, *log: object) -> None:
+    def take_and_remember_dropped(self: Exchange, request: Request, *log: object) -> None:
         before = self.dropped_proposals
-        take(self, request, *log)  # type: ignore[arg-type]  # whatever it is handed
+        take(self, request, *log)  # type: ignore[arg-type]  # The arguments are passed on unchanged.
         if isinstance(request, Propose) and self.dropped_proposals > before:
             dropped.append(request.payload)
 
-    def append_strays(self: Exchange, consensus: object, transport: object) -> None:
+    def append_dropped_proposals(self: Exchange, consensus: object, transport: object) -> None:
         while dropped and consensus.role is Role.LEADER:  # type: ignore[attr-defined]  # pysyncobj has no types
             strayed.append(dropped.pop(0))
-            consensus.propose(strayed[-1])  # type: ignore[attr-defined]  # likewise
-        between(self, consensus, transport)  # type: ignore[arg-type]  # likewise
+            consensus.propose(strayed[-1])  # type: ignore[attr-defined]  # pysyncobj has no types
+        between(self, consensus, transport)  # type: ignore[arg-type]  # pysyncobj has no types
 
-    patch.setattr(Simulation, "run", run_afresh)
-    patch.setattr(Exchange, "_take", take_or_keep)
-    patch.setattr(Exchange, "between", append_strays)
+    patch.setattr(Simulation, "run", reset_and_run)
+    patch.setattr(Exchange, "_take", take_and_remember_dropped)
+    patch.setattr(Exchange, "between", append_dropped_proposals)
     return strayed

@@ -43,4 +43,4 @@ FORMER_NAMES = {
     "nobody-confirms-leadership": "leader-skips-quorum-check",
     "functions-need-no-embargo": "worker-cleanup-skips-embargo",
 }
-"""The names of version 0.3, which the command still takes."""
+"""Maps the mutant names of version 0.3, which the command still accepts, to the current names."""

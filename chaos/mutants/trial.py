@@ -1,4 +1,4 @@
-"""A trial checks that a simulator finds a violation with a mutant, and none without it."""
+"""Runs a trial, which checks that a simulator finds a violation with a mutant, and none without it."""
 
 import re
 from collections.abc import Container, Iterable
@@ -10,7 +10,7 @@ from garbagetruck.chaos.simulator.worlds import WORLDS
 
 
 class TrialOutcome(Enum):
-    """What became of a mutant."""
+    """Whether the simulator caught a mutant."""
 
     CAUGHT = "caught"
     SURVIVED = "survived"
@@ -19,39 +19,44 @@ class TrialOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """`said` is the violation that caught the mutant, or the reason why none did."""
+    """The result of a trial. `said` is the violation that caught the mutant, or the reason why it was not caught."""
 
     fate: TrialOutcome
     said: str
 
 
 def simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
-    """Run seeds until one shows the expected violation. That seed must pass without the mutant.
+    """Run the mutant with one seed after another, until a seed shows the expected violation.
 
-    `passing` are seeds that the caller already checks under all faults. They are not run a second time.
+    The mutant counts as caught only if the same seed passes without it. `passing` lists the seeds that the caller
+    already checks without a mutant under all kinds of faults, so that they need not be run again.
     """
     catcher = mutant.catcher
     world = WORLDS[catcher.world]
-    otherwise = ""
+    unexpected_violation = ""
     for seed in range(1, catcher.seeds + 1):
         with mutant.planted():
             violations = world(seed, catcher.faults).violations
         if not violations:
             continue
         if not re.search(catcher.names, violations[0]):
-            otherwise = f"seed {seed} shows another violation than {catcher.names}: {violations[0]}"
+            unexpected_violation = f"seed {seed} shows a violation that does not match {catcher.names}: {violations[0]}"
             continue
-        alone = () if seed in passing and not catcher.faults else world(seed, catcher.faults).violations
-        if alone:
-            return Trial(TrialOutcome.UNDECIDED, f"seed {seed} is violated without the mutant, too: {alone[0]}")
+        is_known_to_pass = seed in passing and not catcher.faults
+        violations_without_mutant = () if is_known_to_pass else world(seed, catcher.faults).violations
+        if violations_without_mutant:
+            return Trial(
+                TrialOutcome.UNDECIDED,
+                f"seed {seed} is violated without the mutant, too: {violations_without_mutant[0]}",
+            )
         return Trial(TrialOutcome.CAUGHT, f"seed {seed}: {violations[0]}")
-    if otherwise:
-        return Trial(TrialOutcome.UNDECIDED, otherwise)
+    if unexpected_violation:
+        return Trial(TrialOutcome.UNDECIDED, unexpected_violation)
     return Trial(TrialOutcome.SURVIVED, f"not noticed by the {catcher.told}")
 
 
 def control(catchers: Iterable[Catcher]) -> str | None:
-    """Return a violation that a first seed shows without any mutant, or None."""
+    """Run seed 1 of each simulation without any mutant. Return the first violation, or None if there is none."""
     for catcher in dict.fromkeys(Catcher(each.world, each.faults) for each in catchers):
         violations = WORLDS[catcher.world](1, catcher.faults).violations
         if violations:

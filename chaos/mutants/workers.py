@@ -1,4 +1,4 @@
-"""Mutants of workers and of their dispatch."""
+"""Mutants of workers, and of the leader's code that assigns tasks to workers."""
 
 from typing import Any
 
@@ -17,36 +17,36 @@ SECOND_NS = 1_000_000_000
 
 @mutant(guard="worker: Begin", breaks="I5", catcher=AFTER_ITS_CLAIM)
 def a_worker_deletes_without_permission(patch: Patch) -> None:
-    """A worker that comes back runs a task that Begin has refused, although the name may be in use again."""
+    """A worker runs a task although the leader refused its Begin request, and the name may be in use again."""
     begin = vars(protocol)["_Worker"]._send_begins
 
-    async def granted(self: Any, ids: list[str]) -> list[int]:
+    async def grant_all_begins(self: Any, ids: list[str]) -> list[int]:
         return [each or self._connection.world.boottime_ns() + SECOND_NS for each in await begin(self, ids)]
 
-    patch.setattr(vars(protocol)["_Worker"], "_send_begins", granted)
+    patch.setattr(vars(protocol)["_Worker"], "_send_begins", grant_all_begins)
 
 
 @mutant(guard="worker: the deadline", breaks="I5", catcher=AFTER_ITS_CLAIM)
 def a_worker_ignores_its_deadline(patch: Patch) -> None:
-    """A worker that was frozen after Begin starts its function, however late it is."""
+    """A worker that was frozen after its Begin request runs its delete function even after the deadline."""
     patch.setattr(Task, "may_proceed", lambda self: True)
 
 
 @mutant(guard="workers: silence", breaks="I13", catcher=in_programs("workers", "scratch", "slow", names="I13"))
 def a_missing_answer_counts_as_done(patch: Patch) -> None:
-    """A cleanup that a worker began and never answered is recorded as deleted."""
+    """A cleanup that a worker began, but never reported on, is recorded as done."""
     clean = Assignment.clean
 
-    async def done_if_silent(self: Assignment, call: Any) -> CleanupResult:
+    async def clean_or_assume_done(self: Assignment, call: Any) -> CleanupResult:
         try:
             return await clean(self, call)
         except Unanswered:
             return CleanupResult.done()
 
-    patch.setattr(Assignment, "clean", done_if_silent)
+    patch.setattr(Assignment, "clean", clean_or_assume_done)
 
 
 @mutant(guard="workers: the embargo", breaks="I1", catcher=in_programs("workers", "rerun", "slow", names="I1: "))
 def worker_cleanup_skips_embargo(patch: Patch) -> None:
-    """A name is leased again at once, and the late delete of an earlier attempt removes the new thing."""
+    """Without an embargo, a name is leased again immediately, and a delayed delete request removes the new file."""
     patch.setattr(Registered, "embargo_ms", lambda self, parameters, identity="": 0)

@@ -1,1 +1,1 @@
-"""A cluster of child processes behind proxies of our own, on one machine and without root."""
+"""Runs a cluster as child processes on one machine, with proxies between the nodes. This needs no root access."""

@@ -1,4 +1,4 @@
-"""The grants, tokens and certificates of a cluster that enforces access. All its nodes read the same files."""
+"""The grants, tokens and certificates of a cluster that enforces access control. All nodes read the same files."""
 
 import datetime as dt
 from collections.abc import Sequence
@@ -17,12 +17,17 @@ from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.local.ports import TLS_PORT_OFFSETS
 
-SERVICE, API = "service", "api"
-"""The names of the two certificates. `SERVICE` is also the grant that scenarios disturb."""
+SERVICE = "service"
+"""The name of the test service's client certificate, and of the grant that scenarios break."""
+API = "api"
+"""The name of the nodes' server certificate."""
 
 
 class Access:
-    """The run itself calls with `admin_token`. `SERVICE` has `service_token` and a certificate."""
+    """Creates and replaces the grants file and the certificates of a chaos cluster.
+
+    The run's own calls use `admin_token`. The test service authenticates with `service_token` or its certificate.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -31,13 +36,14 @@ class Access:
         self.service_token = new_token()
 
     def prepare(self) -> None:
+        """Create the CA, both certificates and the grants file."""
         self._authority = issuing.ensure_authority(self.folder, issuing.API_AUTHORITY, "chaos", dt.datetime.now(dt.UTC))
         for name in (API, SERVICE):
             self.issue(name, DAY_S)
         self.write_grants()
 
     def settings(self, api: str) -> Settings:
-        """Return the settings of the node with this plaintext address."""
+        """Return the access and TLS settings for the node whose plaintext API address is `api`."""
         files = self.files(API)
         files["client_authority"] = files.pop("authority")
         return {
@@ -46,11 +52,15 @@ class Access:
         }
 
     def files(self, name: str) -> dict[str, str]:
+        """Return the paths of the CA certificate, and of the certificate and key with this name."""
         names = {"authority": f"{issuing.API_AUTHORITY}.pem", "certificate": f"{name}.pem", "key": f"{name}.key"}
         return {kind: str(self.folder / file) for kind, file in names.items()}
 
     def issue(self, name: str, valid_s: float) -> dt.datetime:
-        """Replace a certificate and its key, one after the other. Return when it expires."""
+        """Issue a certificate that expires in `valid_s`, and return its expiry time.
+
+        The key file and the certificate file are replaced one after the other, not atomically.
+        """
         since = dt.datetime.now(dt.UTC) - dt.timedelta(seconds=DAY_S - valid_s)
         if name == API:
             signed = issuing.make_api(self._authority, ["localhost"], now=since, days=1)
@@ -62,7 +72,7 @@ class Access:
         return signed.certificate.not_valid_after_utc
 
     def write_grants(self, **mistakes: str | Sequence[str]) -> None:
-        """Replace the grants file. `mistakes` override keys of the service's grant."""
+        """Replace the grants file. Each keyword argument overrides one setting of the test service's grant."""
         everything = {"namespaces": ["*"], "cleanups": ["*"]}
         proofs = [token_proof(self.service_token), issuing.client_proof(SERVICE)]
         grants = {
@@ -75,16 +85,18 @@ class Access:
 
 
 def tls_address(api: str) -> str:
-    """The address for client certificates of the node whose plaintext API is at `api`."""
+    """Return the address at which a node accepts client certificates, given its plaintext API address."""
     host, port = split_address(api)
     return join_address(host, port + TLS_PORT_OFFSETS["api_certificates"])
 
 
 def with_token(channel: grpc.aio.Channel, token: str) -> grpc.aio.Channel:
-    """Return enough of a channel to make stubs, whose calls all carry the token."""
+    """Wrap a channel so that every call carries the token. The wrapper supports only the creation of stubs."""
 
-    def method(kind: str, *arguments: Any, **options: Any) -> Any:
+    def create_method_with_token(kind: str, *arguments: Any, **options: Any) -> Any:
         return partial(getattr(channel, kind)(*arguments, **options), metadata=(("authorization", f"Bearer {token}"),))
 
     kinds = ("unary_unary", "unary_stream", "stream_stream")
-    return cast("grpc.aio.Channel", SimpleNamespace(**{kind: partial(method, kind) for kind in kinds}))
+    return cast(
+        "grpc.aio.Channel", SimpleNamespace(**{kind: partial(create_method_with_token, kind) for kind in kinds})
+    )

@@ -1,4 +1,7 @@
-"""Memory cgroups for single nodes, v1 or v2. Each is a new child of this process's cgroup, whose settings stay."""
+"""Creates cgroups (v1 or v2) that limit the memory of single nodes.
+
+Each cgroup is a new child of this process's cgroup, whose own settings are not changed.
+"""
 
 import asyncio
 import tempfile
@@ -36,13 +39,18 @@ def make_cgroup(limit_bytes: int) -> Path:
 
 
 def oom_kills(cgroup: Path) -> int:
-    """Count the processes that the kernel has killed in it, also a node's children."""
+    """Return how many processes in the cgroup, including a node's children, the kernel's OOM killer has killed."""
     events = next(filter(Path.exists, (cgroup / "memory.events", cgroup / "memory.oom_control")))
-    return int(dict(map(str.split, events.read_text(encoding="utf-8").splitlines())).get("oom_kill", 0))
+    lines = events.read_text(encoding="utf-8").splitlines()
+    counters = dict(map(str.split, lines))
+    return int(counters.get("oom_kill", 0))
 
 
 async def remove_cgroup(cgroup: Path) -> None:
-    """Remove a dead node's cgroup. A child of the node may stay in it for a moment. Raises `OSError`."""
+    """Remove the cgroup of a node that has exited. Raises `OSError`.
+
+    The removal is retried, because a child process of the node may stay in the cgroup for a moment.
+    """
     for _ in range(REMOVE_TRIES_MAX):
         with suppress(OSError):
             return await asyncio.to_thread(cgroup.rmdir)

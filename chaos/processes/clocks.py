@@ -1,10 +1,11 @@
-"""Clocks that go wrong on order: `wall SECONDS` shifts the wall clock, and `rate PPM` makes the oscillator drift.
+"""Clocks for a chaos node that can be made wrong through an order file (see the `orders` module).
 
-Without an order they are the system's clocks. Wrong readings are recorded as proof. As on a real machine, only the wall
-clock jumps; monotonic clocks change their rate and keep what they gained. Any thread may read them.
+The order `wall SECONDS` shifts the wall clock, and `rate PPM` makes the monotonic clocks drift. Without an order, the
+clocks are the system's. Wrong readings are recorded as proof of the fault. As on a real machine, only the wall clock
+jumps. The monotonic clocks only change their rate, and keep the time that they gained. Any thread may read the clocks.
 
-`install` makes all our modules read this wall clock. It does not reach the timers of loops and the kernel, which only
-wait, nor pysyncobj's clock, which decides nothing (cluster/raft/README.md).
+`install` makes all GarbageTruck modules read this wall clock. It does not affect the timers of event loops and the
+kernel, which are only used for waiting, or pysyncobj's clock, on which no decision depends (cluster/raft/README.md).
 """
 
 import sys
@@ -20,36 +21,37 @@ from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks
 WALL = "wall"
 RATE = "rate"
 FOLLOWED = "followed"
-"""The first effect, recorded when the order has been read."""
+"""The first effect that a node records, as soon as it has read a new order."""
 PPM = 1_000_000
 LOOK_NS = 20 * NS_PER_MS
-"""How often the order is read. Clocks are read too often to do it each time."""
+"""The minimum interval between reads of the order file. Reading it on every clock access would be too slow."""
 
 
 class Oscillator:
-    """One monotonic clock, at a rate of its own."""
+    """A monotonic clock whose rate can be changed."""
 
     def __init__(self, real_ns: Callable[[], int]) -> None:
         self._real_ns = real_ns
         self._rate_ppm = PPM
-        self._since_ns = self._then_ns = real_ns()
+        self._since_ns = self._reading_ns = real_ns()
 
     def read_ns(self) -> int:
-        return self._then_ns + (self._real_ns() - self._since_ns) * self._rate_ppm // PPM
+        return self._reading_ns + (self._real_ns() - self._since_ns) * self._rate_ppm // PPM
 
     def gained_ns(self) -> int:
-        """By how much it is ahead of the system's."""
+        """Return how far this clock is ahead of the real clock."""
         return self.read_ns() - self._real_ns()
 
-    def turn(self, off_ppm: int) -> None:
-        """Change the rate from now on."""
+    def set_drift(self, off_ppm: int) -> None:
+        """Make the clock run `off_ppm` parts per million faster than the real clock from now on."""
         real_ns = self._real_ns()
-        self._then_ns += (real_ns - self._since_ns) * self._rate_ppm // PPM
-        self._since_ns, self._rate_ppm = real_ns, PPM + off_ppm
+        self._reading_ns += (real_ns - self._since_ns) * self._rate_ppm // PPM
+        self._since_ns = real_ns
+        self._rate_ppm = PPM + off_ppm
 
 
 class UnreliableClocks:
-    """The clocks of the system, under orders."""
+    """Wraps the system's clocks, and shifts them or changes their rate according to the current order."""
 
     def __init__(self, orders: Orders, system: Clocks = SYSTEM_CLOCKS) -> None:
         self._orders = orders
@@ -57,19 +59,19 @@ class UnreliableClocks:
         self._monotonic = Oscillator(system.monotonic_ns)
         self._boottime = Oscillator(system.boottime_ns)
         self._lock = threading.Lock()
-        self._looked_ns = system.monotonic_ns() - LOOK_NS
+        self._order_read_ns = system.monotonic_ns() - LOOK_NS
         self._off_ppm = 0
         self._off_ns = 0
 
     def clocks(self) -> Clocks:
-        """The clocks to give to the node."""
+        """Return the `Clocks` object that the node should use."""
         return Clocks(monotonic_ns=self._monotonic_ns, boottime_ns=self._boottime_ns, wall_ns=self._wall_ns)
 
     def install(self) -> None:
-        """Replace the module `time` for good: in our modules, and in all that are imported later.
+        """Permanently replace the `time` module, in GarbageTruck's modules and in all modules that are imported later.
 
-        Import gRPC before. It computes a call's remaining time from both the system's wall clock and Python's, and a
-        real jump moves both.
+        Import gRPC before calling this. gRPC computes a call's remaining time from both the system's wall clock and
+        Python's, so the two must agree, as they would after a real jump.
         """
         real = time
         shifted = ModuleType(time.__name__)
@@ -81,26 +83,27 @@ class UnreliableClocks:
 
     def _monotonic_ns(self) -> int:
         with self._lock:
-            self._follow()
+            self._apply_current_order()
             return self._monotonic.read_ns()
 
     def _boottime_ns(self) -> int:
         with self._lock:
-            self._follow()
+            self._apply_current_order()
             return self._boottime.read_ns()
 
     def _wall_ns(self) -> int:
         with self._lock:
-            self._follow()
+            self._apply_current_order()
             if self._off_ns:
                 self._orders.bit(f"{WALL}: it was read {self._off_ns / NS_PER_S:g} s off")
             return self._system.wall_ns() + self._off_ns
 
-    def _follow(self) -> None:
+    def _apply_current_order(self) -> None:
+        """Read the order file, unless it was read very recently, and apply the ordered offset or drift."""
         now_ns = self._system.monotonic_ns()
-        if now_ns - self._looked_ns < LOOK_NS:
+        if now_ns - self._order_read_ns < LOOK_NS:
             return
-        self._looked_ns = now_ns
+        self._order_read_ns = now_ns
         off_ppm = off_ns = 0
         match self._orders.words():
             case [order, seconds] if order == WALL:
@@ -109,12 +112,13 @@ class UnreliableClocks:
                 off_ppm = int(ppm)
             case _:
                 pass
-        if (off_ppm, off_ns) != (self._off_ppm, self._off_ns) and (off_ppm or off_ns):
+        has_changed = (off_ppm, off_ns) != (self._off_ppm, self._off_ns)
+        if has_changed and (off_ppm or off_ns):
             self._orders.bit(FOLLOWED)
         elif off_ppm:
             self._orders.bit(f"{RATE}: {self._monotonic.gained_ns() / NS_PER_MS:+.3f} ms")
         if off_ppm != self._off_ppm:
-            self._monotonic.turn(off_ppm)
-            self._boottime.turn(off_ppm)
+            self._monotonic.set_drift(off_ppm)
+            self._boottime.set_drift(off_ppm)
         self._off_ppm = off_ppm
         self._off_ns = off_ns

@@ -1,8 +1,8 @@
-"""A cluster of child processes behind proxies: folders, configuration, signals and status.
+"""Runs a cluster as child processes behind proxies, and manages their folders, configuration, signals and status.
 
-Only processes that were started here are signalled, and only until their exit was seen. None is left after `close`, or
-after this process is killed. Nodes reach each other only through the proxies. Everything runs on the loop that opened
-the cluster.
+Signals are sent only to processes that this module started, and only until they have exited. No process is left after
+`close`, or after this process is killed. The nodes reach each other only through the proxies. Everything runs on the
+event loop that opened the cluster.
 """
 
 import asyncio
@@ -40,30 +40,30 @@ CLUSTER_ID = "chaos"
 LEVEL_VARIABLE = "GARBAGETRUCK_NODE_FEATURE_LEVEL"
 READY_TIMEOUT_S = 90.0
 UPGRADING = ("can do more", "keeps are not remembered")
-"""Parts of the harmless warnings of a cluster that is below the newest feature level, or was upgraded to it."""
+"""Substrings of the harmless warnings that a cluster shows before or just after a feature level upgrade."""
 STATUS_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 60.0
 POLL_S = 0.1
 LOG_LINES = 3
-"""Lines of a node's log."""
+"""How many lines from the end of a log are searched or quoted."""
 
 
 class ClusterFailed(Exception):
-    """The cluster did not come up, or a node did not exit. The message quotes the log."""
+    """Raised when the run cannot continue, for example because the cluster did not start or a node did not exit."""
 
 
 @contextlib.asynccontextmanager
-async def in_time(otherwise: str, timeout_s: float) -> AsyncIterator[None]:
-    """A timeout that raises `ClusterFailed`."""
+async def in_time(timeout_message: str, timeout_s: float) -> AsyncIterator[None]:
+    """Limit the block to `timeout_s`. On timeout, raise `ClusterFailed` with the given message."""
     try:
         async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError as error:
-        raise ClusterFailed(f"{otherwise} within {timeout_s:g} s") from error
+        raise ClusterFailed(f"{timeout_message} within {timeout_s:g} s") from error
 
 
 async def status_at(stubs: Stubs, timeout_s: float = STATUS_TIMEOUT_S) -> cluster_pb2.ClusterStatus | None:
-    """The cluster as one node sees it; None when it does not answer."""
+    """Return the cluster status as reported by one node, or None if that node does not respond."""
     try:
         return (await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=timeout_s)).status
     except grpc.aio.AioRpcError:
@@ -72,7 +72,7 @@ async def status_at(stubs: Stubs, timeout_s: float = STATUS_TIMEOUT_S) -> cluste
 
 @dataclass(slots=True)
 class Node:
-    """One node and its present process."""
+    """One node of the cluster, and its current process."""
 
     id: str
     api: str
@@ -82,19 +82,19 @@ class Node:
     disk: Orders
     clocks: Orders
     threads: Orders
-    """The orders for its disk, clocks and threads; see the modules of those names."""
+    """The order files that inject thread stalls. `disk` and `clocks` do the same for disk and clock faults."""
     places: cluster_pb2.Member
-    """The record with which an operator adds this member."""
+    """The node's id and addresses, in the form that `AddMember` takes."""
     stubs: Stubs
     feature_level: int | None = None
-    """What it is started with, when that is not the newest."""
+    """The feature level to start the node with, or None for the newest level."""
     process: asyncio.subprocess.Process | None = None
-    seen_off: asyncio.subprocess.Process | None = None
-    """The last process whose exit was awaited."""
+    awaited_process: asyncio.subprocess.Process | None = None
+    """The last process whose exit was expected and waited for."""
     prelude: str = ""
-    """A shell command that sets the limits of each new process."""
+    """A shell command to run before each start of the node, for example to set resource limits."""
     cgroup: Path | None = None
-    """Its own cgroup, which is removed with the cluster."""
+    """The node's memory cgroup, if it has one. It is removed when the cluster is closed."""
 
     @property
     def pid(self) -> int:
@@ -107,39 +107,42 @@ class Node:
 
     @property
     def ended_by_itself(self) -> bool:
-        """Whether its process exited unexpectedly."""
-        return not self.alive and self.process is not self.seen_off
+        """True if the node's process has exited unexpectedly."""
+        return not self.alive and self.process is not self.awaited_process
 
     @property
     def running(self) -> bool:
-        """Alive, and not stopped."""
+        """True if the node's process is alive and not suspended."""
         return self.alive and proc.state_of(self.pid) != proc.STOPPED
 
     def signal(self, number: signal.Signals) -> None:
-        """Signal the process, unless it has exited."""
+        """Send a signal to the node's process, unless it has exited."""
         if self.alive:
             proc.send(self.pid, number)
 
     def said(self, event: str) -> str:
-        """Return the latest matching line at the end of the log, or an empty string."""
+        """Return the latest of the last `LOG_LINES` log lines that has this event, or an empty string if none has."""
         return next((line for line in reversed(tail_of(self.log, LOG_LINES)) if f'"{event}"' in line), "")
 
     async def wipe(self) -> None:
-        """Remove its folder; it must have ended."""
-        assert not self.alive, f"{self.id} runs"
+        """Delete the node's data folder. The node's process must have exited."""
+        assert not self.alive, f"{self.id} is still running"
         await asyncio.to_thread(shutil.rmtree, self.data_dir)
 
     async def ended(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
-        """Wait for the process, and return its exit code (negative for a signal). Raises `ClusterFailed`."""
+        """Wait for the node's process to exit, and return its exit code, which is negative after a signal.
+
+        Raises `ClusterFailed` on timeout.
+        """
         assert self.process is not None, "never started"
         async with in_time(f"{self.id} has not ended", timeout_s):
             code = await self.process.wait()
-        self.seen_off = self.process
+        self.awaited_process = self.process
         return code
 
 
 class Cluster:
-    """`async with`: its nodes serve inside, and are gone afterwards."""
+    """A local cluster of child processes. Use it with `async with`, which starts the nodes and finally kills them."""
 
     def __init__(
         self,
@@ -152,19 +155,20 @@ class Cluster:
         enforce: bool = False,
         settings: Settings = MappingProxyType({}),
     ) -> None:
-        """Plan the cluster.
+        """Store the cluster's parameters without starting anything.
 
-        `spare` nodes are wired but not yet members. `postgres` gives the cluster its own server as storage. `settings`
-        are added to the nodes' configuration.
+        `spare` is the number of extra nodes that get a configuration and proxies, but are not members yet. If
+        `postgres` is true, the cluster gets a PostgreSQL server as its storage. `settings` are added to each node's
+        configuration.
         """
-        self.folder = folder = folder.resolve()  # the file handler takes no root with `..`
+        self.folder = folder = folder.resolve()  # The file handler rejects a root that contains `..`.
         self.database = Database(folder, CLUSTER_ID) if postgres else None
         self.access = Access(folder / "access") if enforce else None
         self.expected_warnings = [*UPGRADING, "expire"] if enforce else [*UPGRADING]
-        """Parts of the warnings that do not make the cluster count as unhealthy."""
+        """Substrings of the status warnings that do not make the cluster count as unhealthy."""
         self.nodes: dict[str, Node] = {}
         self.apis: dict[str, Stubs] = {}
-        """The API stubs of the members."""
+        """The gRPC stubs of the current members, by node id."""
         self._size = nodes
         self._spare = spare
         self._feature_level = feature_level
@@ -174,7 +178,7 @@ class Cluster:
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The members."""
+        """The node ids of the current members."""
         return tuple(self.apis)
 
     @property
@@ -183,16 +187,17 @@ class Cluster:
 
     @property
     def spares(self) -> tuple[str, ...]:
+        """The ids of the nodes that are configured, but are not members."""
         return tuple(node_id for node_id in self.nodes if node_id not in self.apis)
 
     @property
     def files(self) -> Path:
-        """The root of its handler `file`."""
+        """The root folder of the cluster's `file` handler."""
         return self.folder / "files"
 
     @property
     def vault(self) -> Path:
-        """The folder of its handler `vault`."""
+        """The folder in which the cluster's `vault` handler deletes objects."""
         return self.folder / "vault"
 
     @property
@@ -230,26 +235,36 @@ class Cluster:
         if self.access is not None:
             self.access.prepare()
         for node in planned.nodes:
-            own = {**self._settings, "storage": storage, **(self.access.settings(node.api) if self.access else {})}
+            access = self.access.settings(node.api) if self.access else {}
+            own = {**self._settings, "storage": storage, **access}
             others = [each.id for each in planned.nodes if each.id != node.id]
             reconfigure(node, self.network, others=others, founders=self._size, vault=self.vault, settings=own)
-            self.nodes[node.id] = self._node(node)
+            self.nodes[node.id] = self._build_node(node)
         for node_id in list(self.nodes)[: self._size]:
             self.admit(node_id)
             await self.start(node_id, "--bootstrap")
-        await self._until(self._is_founded, f"it was not healthy within {READY_TIMEOUT_S:g} s", READY_TIMEOUT_S)
+        await self._wait_for_status(
+            self._is_bootstrapped, f"the cluster was not healthy within {READY_TIMEOUT_S:g} s", READY_TIMEOUT_S
+        )
 
-    def _is_founded(self, status: cluster_pb2.ClusterStatus) -> bool:
-        """Until its last founder has registered, a cluster is at level 1, and warns only as during an upgrade."""
-        return self._all_serve(status) and status.feature_level == (self._feature_level or LEVEL_NEWEST)
+    def _is_bootstrapped(self, status: cluster_pb2.ClusterStatus) -> bool:
+        """Return True if all nodes serve, and the cluster has reached its intended feature level.
+
+        The level must be checked too: until all founding members have registered, a cluster is at level 1, and shows
+        only the upgrade warnings, which are ignored here.
+        """
+        return self._are_all_serving(status) and status.feature_level == (self._feature_level or LEVEL_NEWEST)
 
     def channel(self, address: str, token: str = "") -> grpc.aio.Channel:
-        """Make a channel that is closed with the cluster. Where grants count, the default token is the admin's."""
+        """Open a gRPC channel that is closed with the cluster.
+
+        If the cluster enforces access control, calls carry `token`, or the admin token by default.
+        """
         channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
         self._channels.append(channel)
         return channel if self.access is None else with_token(channel, token or self.access.admin_token)
 
-    def _node(self, node: layout.LocalNode) -> Node:
+    def _build_node(self, node: layout.LocalNode) -> Node:
         disk, clocks, threads = orders_of(self.folder, node.id)
         return Node(
             id=node.id,
@@ -266,11 +281,11 @@ class Cluster:
         )
 
     def admit(self, node_id: str) -> None:
-        """Count the node as a member that clients may call."""
+        """Add the node to the members that clients may call. This does not change the Raft membership."""
         self.apis[node_id] = self.nodes[node_id].stubs
 
     def introduce(self, node_id: str) -> None:
-        """Write the current members and the node itself into its configuration, so that it can join."""
+        """Write the current members and the node itself into the node's configuration file, so that it can join."""
         node = self.nodes[node_id]
         content = tomlkit.parse(node.config.read_text(encoding="utf-8")).unwrap()
         known = [self.nodes[each].places for each in {**self.apis, node_id: None}]
@@ -280,11 +295,11 @@ class Cluster:
         node.config.write_text(tomlkit.dumps(content), encoding="utf-8")
 
     def dismiss(self, node_id: str) -> None:
-        """Stop counting the node as a member."""
+        """Remove the node from the members that clients may call. This does not change the Raft membership."""
         del self.apis[node_id]
 
     async def close(self) -> None:
-        """End every process. Stopped ones are resumed first, and those that do not exit are killed."""
+        """Kill all nodes, including suspended ones, and clean up the channels, proxies, database and cgroups."""
         for node in self.nodes.values():
             node.signal(signal.SIGCONT)
             node.signal(signal.SIGKILL)
@@ -303,16 +318,16 @@ class Cluster:
     # -- processes ----------------------------------------------------------------------------------------------
 
     async def start(self, node_id: str, *flags: str) -> None:
-        """Start a node that has ended, or never ran."""
+        """Start a node that is not currently running."""
         node = self.nodes[node_id]
-        assert not node.alive, f"{node_id} runs already"
+        assert not node.alive, f"{node_id} is already running"
         level = {} if node.feature_level is None else {LEVEL_VARIABLE: str(node.feature_level)}
         shell = ("sh", "-c", f'{node.prelude} && exec "$@"', "sh") if node.prelude else ()
         command = (*shell, *command_of(self.folder, node_id, self.plug_ins, node.config), *flags)
         node.process = await start_logged(command, node.log, node_environment(os.environ) | level)
 
     async def kill(self, node_ids: Iterable[str]) -> None:
-        """End nodes as `kill -9` does, all before any is waited for."""
+        """Send SIGKILL to all the given nodes, and then wait until they have exited."""
         nodes = [self.nodes[node_id] for node_id in node_ids]
         for node in nodes:
             node.signal(signal.SIGKILL)
@@ -320,7 +335,7 @@ class Cluster:
             await node.ended()
 
     def node_of(self, pid: int) -> str:
-        """Find the node that a process belongs to."""
+        """Return the id of the node whose process has this pid."""
         return next(node.id for node in self.nodes.values() if node.alive and node.pid == pid)
 
     # -- status --------------------------------------------------------------------------------------------------------
@@ -329,29 +344,45 @@ class Cluster:
         return await status_at(self.nodes[node_id].stubs, timeout_s)
 
     async def leader(self, *, timeout_s: float = READY_TIMEOUT_S) -> str:
-        """The node that a healthy majority says leads. Raises `ClusterFailed`."""
-        return (await self._until(_knows_leader, "no node knows a leader", timeout_s)).leader_id
+        """Wait until some node reports a reachable leader, and return the leader's id. Raises `ClusterFailed`."""
+        return (await self._wait_for_status(_has_reachable_leader, "no node knows a leader", timeout_s)).leader_id
 
     async def until_healthy(self, *, timeout_s: float) -> cluster_pb2.ClusterStatus:
-        """Wait until all nodes serve. One may still have some hundred entries to apply. Raises `ClusterFailed`."""
-        return await self._until(self._all_serve, f"it was not healthy within {timeout_s:g} s", timeout_s)
+        """Wait until all nodes serve, and return the status. Raises `ClusterFailed` on timeout.
+
+        A node may still have a few hundred log entries to apply.
+        """
+        return await self._wait_for_status(
+            self._are_all_serving, f"the cluster was not healthy within {timeout_s:g} s", timeout_s
+        )
 
     async def until_caught_up(self, *, timeout_s: float) -> None:
-        """Wait until all nodes serve, and have applied what any of them has now. Raises `ClusterFailed`."""
+        """Wait until all nodes serve, and have caught up with the highest applied index at that time.
+
+        Raises `ClusterFailed` on timeout.
+        """
         index = max(each.applied_index for each in (await self.until_healthy(timeout_s=timeout_s)).nodes)
 
-        def all_have_it(status: cluster_pb2.ClusterStatus) -> bool:
-            return self._all_serve(status) and all(each.applied_index >= index for each in status.nodes)
+        def have_all_applied(status: cluster_pb2.ClusterStatus) -> bool:
+            return self._are_all_serving(status) and all(each.applied_index >= index for each in status.nodes)
 
-        await self._until(all_have_it, f"not all nodes had applied entry {index} within {timeout_s:g} s", timeout_s)
+        await self._wait_for_status(
+            have_all_applied, f"not all nodes had applied entry {index} within {timeout_s:g} s", timeout_s
+        )
 
-    def _all_serve(self, status: cluster_pb2.ClusterStatus) -> bool:
+    def _are_all_serving(self, status: cluster_pb2.ClusterStatus) -> bool:
+        """Return True if the status shows all members in the same term, and has no unexpected warning."""
         expected = [any(part in each for part in self.expected_warnings) for each in status.warnings]
-        whole = status.healthy or (expected and all(expected))
-        in_step = {each.term for each in status.nodes} == {status.term}  # else who tells this may lead no longer
-        return bool(whole) and in_step and {each.id for each in status.nodes} == set(self.apis)
+        is_healthy = status.healthy or (expected and all(expected))
+        # If the terms differ, this status may come from a deposed leader.
+        terms_agree = {each.term for each in status.nodes} == {status.term}
+        return bool(is_healthy) and terms_agree and {each.id for each in status.nodes} == set(self.apis)
 
-    async def _until(self, holds: Any, otherwise: str, timeout_s: float) -> cluster_pb2.ClusterStatus:
+    async def _wait_for_status(self, holds: Any, timeout_message: str, timeout_s: float) -> cluster_pb2.ClusterStatus:
+        """Poll the running nodes until one returns a status that satisfies `holds`, and return that status.
+
+        Raises `ClusterFailed` on timeout, or if every member has exited unexpectedly.
+        """
         last = cluster_pb2.ClusterStatus()
         try:
             async with asyncio.timeout(timeout_s):
@@ -366,14 +397,14 @@ class Cluster:
                         raise ClusterFailed(f"every node has exited\n{self.tails()}")
                     await asyncio.sleep(POLL_S)
         except TimeoutError as error:
-            said = "; ".join(last.warnings) or "nothing answers"
-            raise ClusterFailed(f"{otherwise}: {said}\n{self.tails()}") from error
+            warnings = "; ".join(last.warnings) or "nothing answers"
+            raise ClusterFailed(f"{timeout_message}: {warnings}\n{self.tails()}") from error
 
     def tails(self, lines: int = LOG_LINES) -> str:
-        """Return the ends of the nodes' logs, for diagnosis."""
+        """Return the last lines of every node's log, for error messages."""
         return "\n".join(f"{node.id}: {line}" for node in self.nodes.values() for line in tail_of(node.log, lines))
 
 
-def _knows_leader(status: cluster_pb2.ClusterStatus) -> bool:
+def _has_reachable_leader(status: cluster_pb2.ClusterStatus) -> bool:
     leading = [each.id for each in status.nodes if (each.role, each.reachable) == (cluster_pb2.NODE_ROLE_LEADER, True)]
     return leading == [status.leader_id]

@@ -1,6 +1,6 @@
-"""Reads and verifies the archive and the snapshots, and reads the lag that nodes report.
+"""Verifies the log archive and the snapshots in the backup storage, and reads the archive lag that nodes report.
 
-The storage is read directly, because the nodes may be wrong about it.
+The storage is read directly, because the nodes' reports about it could be wrong.
 """
 
 import asyncio
@@ -14,53 +14,55 @@ from garbagetruck.storage.protocol import Storage, verify_snapshot
 LAG = "garbagetruck_snapshot_archive_lag_seconds"
 WARNING = "nothing was archived for"
 TIMEOUT_S = 2.0
-LOOK_S = 0.25
-FIRST = 1
-"""The incarnation of a cluster that was never restored."""
+POLL_S = 0.25
+FIRST_INCARNATION = 1
+"""The incarnation number of a cluster that has never been restored."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copies:
-    """The contents of the storage."""
+    """A summary of the log archive and the snapshots in the backup storage."""
 
     spans: tuple[tuple[int, int], ...]
-    """First and last index of each part of the archive that has no gap."""
+    """The first and last log index of each contiguous range in the archive."""
     snapshot_index: int
-    """The highest index of a snapshot; 0 without one."""
+    """The log index of the newest snapshot, or 0 if there is no snapshot."""
     oldest_index: int
-    """The lowest index of a snapshot; 0 without one."""
+    """The log index of the oldest snapshot, or 0 if there is no snapshot."""
 
     @property
     def last_index(self) -> int:
-        """The index that a restore reaches."""
+        """The highest archived log index, which is how far a restore would get."""
         return max((last for _, last in self.spans), default=0)
 
     @property
     def in_one_piece(self) -> bool:
-        """Whether the archive has no gap from the oldest snapshot on. Earlier entries may have been trimmed."""
+        """True if the archive has no gap from the oldest snapshot onwards. Earlier entries may have been trimmed."""
         return len(self.spans) == 1 and self.spans[0][0] <= self.oldest_index + 1
 
 
 @dataclass(slots=True)
 class Lag:
-    """The worst lag that nodes reported."""
+    """The highest archive lag that the leader reported, and its latest warning about that lag."""
 
     lag_s: float = 0.0
     warning: str = ""
 
 
 async def copies_in(storage: Storage) -> Copies:
-    """List the storage without reading the contents. Raises StorageError."""
-    spans = tuple((each.first_index, each.last_index) for each in await storage.archive.spans(FIRST))
+    """List the archived ranges and the snapshots without reading their contents. Raises `StorageError`."""
+    spans = tuple((each.first_index, each.last_index) for each in await storage.archive.spans(FIRST_INCARNATION))
     whole = await storage.snapshots.whole()
-    return Copies(spans, whole[0].header.index if whole else 0, whole[-1].header.index if whole else 0)
+    if not whole:
+        return Copies(spans, snapshot_index=0, oldest_index=0)
+    return Copies(spans, snapshot_index=whole[0].header.index, oldest_index=whole[-1].header.index)
 
 
 async def read_all(storage: Storage) -> int:
     """Verify the whole archive and the latest snapshot, and return the number of entries. Raises StorageError."""
     entries = 0
-    for span in await storage.archive.spans(FIRST):
-        async for _ in storage.archive.read(FIRST, span.first_index):
+    for span in await storage.archive.spans(FIRST_INCARNATION):
+        async for _ in storage.archive.read(FIRST_INCARNATION, span.first_index):
             entries += 1
     for stored in (await storage.snapshots.whole())[:1]:
         await verify_snapshot(storage, stored.header.snapshot_id)
@@ -68,7 +70,7 @@ async def read_all(storage: Storage) -> int:
 
 
 async def lag_within(cluster: Cluster, seconds: float) -> Lag:
-    """Poll the leader for a while, and return the worst lag."""
+    """Poll the leader for `seconds`, and return the highest archive lag that it reported."""
     worst = Lag()
     loop = asyncio.get_running_loop()
     until_s = loop.time() + seconds
@@ -76,9 +78,10 @@ async def lag_within(cluster: Cluster, seconds: float) -> Lag:
         leader = await cluster.leader()
         worst.lag_s = max(worst.lag_s, await gauge(cluster, leader, LAG) or 0.0)
         status = await cluster.status(leader)
-        told = [each for each in status.warnings if WARNING in each] if status is not None else []
-        worst.warning = told[-1] if told else worst.warning
-        await asyncio.sleep(LOOK_S)
+        warnings = [each for each in status.warnings if WARNING in each] if status is not None else []
+        if warnings:
+            worst.warning = warnings[-1]
+        await asyncio.sleep(POLL_S)
     return worst
 
 
@@ -92,7 +95,7 @@ async def gauge(cluster: Cluster, node_id: str, name: str) -> float | None:
 
 
 async def page(cluster: Cluster, node_id: str, path: str) -> str:
-    """What a node's HTTP port answers; nothing when it does not."""
+    """Return the body that a node serves at an HTTP path, or an empty string if the node does not respond."""
     url = f"http://{cluster.nodes[node_id].places.http}{path}"
     try:
         async with (

@@ -1,7 +1,8 @@
-"""The PostgreSQL server of one run: start, stop, kill and query it.
+"""Starts, stops, kills and queries the PostgreSQL server of a chaos run.
 
-Nodes reach it only through a proxy, and only they write to the storage. This module connects directly, as the schema's
-owner. `keeper` removes the server when the run ends. Everything runs on the loop that opened it.
+The nodes reach the server only through a proxy, and only the nodes write to the storage. This module connects directly,
+as the owner of the schema. The server belongs to a helper process, the keeper (`database_process`), which removes it
+when the run ends. Everything runs on the event loop that opened the database.
 """
 
 import asyncio
@@ -29,10 +30,10 @@ STOP_TIMEOUT_S = 90.0
 ENDED_TIMEOUT_S = 20.0
 DATABASE = "/postgres?"
 OTHER_DATABASE = "/template1?"
-"""The database to use while the nodes' database refuses connections."""
+"""The part of a DSN that selects another database, for use while the nodes' database refuses connections."""
 SETTINGS: Mapping[str, Any] = {
     "kind": "postgres",
-    # The nodes' role may not change the schema.
+    # The nodes must not migrate the schema themselves.
     "migrate": False,
     # All timeouts keep their defaults.
     "archive_interval": "100ms",
@@ -41,18 +42,18 @@ SETTINGS: Mapping[str, Any] = {
 
 
 class DatabaseFailed(Exception):
-    """The server did not come up. The message quotes its output."""
+    """Raised when the PostgreSQL server does not start. The message gives the reason."""
 
 
 class Database:
-    """`async with`: it serves inside, its schema is up to date, and it is gone afterwards."""
+    """A temporary PostgreSQL server. `async with` starts it and migrates its schema, and finally removes it."""
 
     def __init__(self, run: Path, cluster_id: str) -> None:
-        """`run` is the run's own folder: the server's log is left there."""
+        """`run` is the folder of the chaos run, to which the server's log is copied at the end."""
         self._run = run
         self._cluster_id = cluster_id
         self._keeper: asyncio.subprocess.Process | None = None
-        self._told: dict[str, str] = {}
+        self._server_info: dict[str, str] = {}
         self._wire: Wire | None = None
 
     async def __aenter__(self) -> Self:
@@ -80,19 +81,21 @@ class Database:
             start_new_session=True,
         )
         await self.start()
-        self._wire = Wire((HOST, int(self._told["dsn"].partition(f"@{HOST}:")[2].partition("/")[0])))
+        after_host = self._server_info["dsn"].partition(f"@{HOST}:")[2]
+        port = int(after_host.partition("/")[0])
+        self._wire = Wire((HOST, port))
         await self._wire.open(HOST, 0)
         async with self.storage(migrate=True) as storage:
             await storage.cluster_ids()
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Close the proxy, save the server's log, and stop and remove the server. Idempotent."""
         if self._wire is not None:
             await self._wire.close()
         if self._keeper is None:
             return
         with suppress(OSError):
-            await asyncio.to_thread(self._keep_log)
+            await asyncio.to_thread(self._save_log)
         assert self._keeper.stdin is not None
         self._keeper.stdin.close()
         try:
@@ -102,30 +105,31 @@ class Database:
             self._keeper.kill()
             await self._keeper.wait()
 
-    def _keep_log(self) -> None:
-        if self._told:
+    def _save_log(self) -> None:
+        if self._server_info:
             (self._run / "postgres.log").write_bytes(self.log_file.read_bytes())
 
-    # -- where it is --------------------------------------------------------------------------------------------
+    # -- connections --------------------------------------------------------------------------------------------
 
     @property
     def wire(self) -> Wire:
+        """The proxy through which the nodes reach the server."""
         assert self._wire is not None, "not open"
         return self._wire
 
     @property
     def dsn(self) -> str:
         """The DSN that bypasses the proxy."""
-        return self._told["dsn"]
+        return self._server_info["dsn"]
 
     @property
     def password_file(self) -> Path:
-        return Path(self._told["password_file"])
+        return Path(self._server_info["password_file"])
 
     @property
     def folder(self) -> Path:
         """The folder with all of the server's files."""
-        return Path(self._told["folder"])
+        return Path(self._server_info["folder"])
 
     @property
     def log_file(self) -> Path:
@@ -133,16 +137,16 @@ class Database:
 
     @property
     def settings(self) -> Mapping[str, Any]:
-        """The nodes' storage settings."""
+        """The storage settings for the nodes, with a DSN that goes through the proxy."""
         address = self.dsn.partition("@")[0] + "@" + self.wire.address + DATABASE + self.dsn.partition(DATABASE)[2]
         return {**SETTINGS, "dsn": address, "password_file": str(self.password_file)}
 
     def small_disk(self) -> SmallDisk:
-        """A small file system to which tables can be moved."""
+        """Return a small file system to which tables can be moved. It is not mounted by this call."""
         return SmallDisk(self.folder)
 
     def storage(self, *, migrate: bool = False) -> Storage:
-        """The cluster's storage, not yet opened. It bypasses the proxy."""
+        """Return an unopened `Storage` for the cluster's backup, which bypasses the proxy."""
         from garbagetruck.storage.postgres.storage import PostgresStorage
 
         settings = PostgresSettings(
@@ -151,7 +155,10 @@ class Database:
         return PostgresStorage(settings, self._cluster_id)
 
     async def say(self, *statements: str, elsewhere: bool = False) -> None:
-        """Run SQL as the superuser; with `elsewhere`, outside the nodes' database. Raises StorageUnreachable."""
+        """Run SQL statements as the superuser. Raises `StorageUnreachable`.
+
+        If `elsewhere` is true, connect to `template1` instead of the nodes' database.
+        """
         from garbagetruck.storage.embedded import console
 
         dsn = self.dsn.replace(DATABASE, OTHER_DATABASE) if elsewhere else self.dsn
@@ -159,13 +166,13 @@ class Database:
         await console.execute(dsn, password, statements)
 
     def logged(self) -> Sequence[str]:
-        """The lines of the server's log."""
+        """Return the lines of the server's log."""
         return self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()
 
     # -- its processes ------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the server, unless it runs. Raises DatabaseFailed."""
+        """Start the server, unless it is already running. Raises `DatabaseFailed`."""
         keeper = self._keeper
         assert keeper is not None, "not open"
         assert keeper.stdin is not None
@@ -176,15 +183,15 @@ class Database:
                 line = await keeper.stdout.readline()
         except TimeoutError as error:
             raise DatabaseFailed(f"PostgreSQL did not start within {START_TIMEOUT_S:g} s") from error
-        told = json.loads(line or '{"failed": "its keeper has ended"}')
-        if "failed" in told:
-            raise DatabaseFailed(f"PostgreSQL did not start: {told['failed']}")
-        if self._told and told != self._told:
-            raise DatabaseFailed(f"PostgreSQL went from {self.dsn} to {told['dsn']}, where no node looks for it")
-        self._told = told
+        server_info = json.loads(line or '{"failed": "the helper process that manages it has exited"}')
+        if "failed" in server_info:
+            raise DatabaseFailed(f"PostgreSQL did not start: {server_info['failed']}")
+        if self._server_info and server_info != self._server_info:
+            raise DatabaseFailed(f"PostgreSQL moved from {self.dsn} to {server_info['dsn']}, so no node can reach it")
+        self._server_info = server_info
 
     def processes(self) -> list[int]:
-        """The server's first process, and its children. Empty when it does not run."""
+        """Return the pids of the server's main process and its children, or an empty list if it is not running."""
         try:
             lines = (self.folder / "server" / "data" / "postmaster.pid").read_text(encoding="utf-8").splitlines()
             pid = int(lines[0])
@@ -193,7 +200,7 @@ class Database:
         return [pid, *proc.children(pid)] if has_life(pid) else []
 
     async def kill(self) -> list[int]:
-        """Send SIGKILL to all server processes, and return those that died of it."""
+        """Send SIGKILL to all server processes, and return the pids of those that have exited."""
         pids = self.processes()
         for pid in pids:
             proc.send(pid, signal.SIGKILL)
@@ -201,11 +208,12 @@ class Database:
         return [pid for pid in pids if not has_life(pid)]
 
     async def stop(self) -> list[int]:
-        """Send SIGSTOP to all server processes, and return them once they have stopped."""
+        """Suspend all server processes with SIGSTOP, and return their pids once they are suspended."""
         stopped: list[int] = []
-        # The parent comes first, so that it starts no more children.
+        # The main process is suspended first, so that it cannot start more children.
         while fresh := [pid for pid in self.processes() if pid not in stopped]:
-            for pid in fresh if stopped else fresh[:1]:
+            to_stop = fresh if stopped else fresh[:1]
+            for pid in to_stop:
                 proc.send(pid, signal.SIGSTOP)
                 stopped.append(pid)
             await within(
@@ -214,9 +222,10 @@ class Database:
         return stopped
 
     def go_on(self) -> None:
+        """Resume the server's processes after `stop`."""
         resume(next(iter(self.processes()), None))
 
 
 def has_life(pid: int) -> bool:
-    """Whether it runs, or is stopped, and has not ended."""
+    """Return True if the process is running or suspended, and False if it has exited."""
     return proc.state_of(pid) not in {"", proc.ENDED}

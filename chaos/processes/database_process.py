@@ -1,8 +1,9 @@
 """The process that owns a run's PostgreSQL server: `python -m garbagetruck.chaos.processes.database_process RUN`.
 
-Each input line starts the server, in a folder that the server's account can enter, and is answered with a line of JSON.
-When the input ends, the keeper stops the server and removes the folder. That also happens after a `kill -9` of the
-parent, so no server outlives its run. `RUN` only labels it in process lists.
+For each line on stdin, this process starts the server and replies with a line of JSON. The server's files are in a
+folder that the server's account can access. When stdin is closed, this process stops the server and removes the folder.
+That also happens after a `kill -9` of the parent, so no server outlives its run. The argument `RUN` only serves to
+identify the process in process lists.
 """
 
 import json
@@ -19,11 +20,11 @@ from garbagetruck.storage.embedded.server import EmbeddedPostgres, EmbeddedPostg
 
 PREFIX = "garbagetruck-chaos-postgres-"
 OPTIONS = {"log_line_prefix": "%m [%p] ", "autovacuum": "off"}
-"""The server's background work must not be mistaken for the effect of a fault."""
+"""The server's settings. Autovacuum is off, so that its work is not mistaken for the effect of a fault."""
 
 
 def main() -> int:
-    """Return the exit code."""
+    """Start the server on request until stdin is closed, then remove it. Return the exit code."""
     folder = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{os.getppid()}-"))
     folder.chmod(0o711)
     server: EmbeddedPostgres | None = None
@@ -37,8 +38,8 @@ def main() -> int:
             except EmbeddedPostgresError as error:
                 print(json.dumps({"failed": str(error)}), flush=True)
                 return 1
-            told = {"folder": str(folder), "dsn": server.dsn, "password_file": str(server.password_file)}
-            print(json.dumps(told), flush=True)
+            server_info = {"folder": str(folder), "dsn": server.dsn, "password_file": str(server.password_file)}
+            print(json.dumps(server_info), flush=True)
     finally:
         SmallDisk(folder).relieve()
         if server is not None:
@@ -50,8 +51,10 @@ def main() -> int:
 
 
 def resume(pid: int | None) -> None:
-    """Resume a stopped server's processes, which would otherwise outlive it."""
-    for each in () if pid is None else (pid, *proc.children(pid)):
+    """Send SIGCONT to the server's main process and its children. Suspended processes would otherwise never exit."""
+    if pid is None:
+        return
+    for each in (pid, *proc.children(pid)):
         proc.send(each, signal.SIGCONT)
 
 

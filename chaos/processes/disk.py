@@ -1,7 +1,8 @@
-"""A disk that fails on order: `full`, `read-only`, `sync-fails`, `hung` or `slow SECONDS`.
+"""A disk for a chaos node that can be made to fail through an order file (see the `orders` module).
 
-Without an order it is the real disk, with the threading rules of `RealDisk`. A full disk refuses only what needs more
-space. A failed sync has synced nothing. Each refused or delayed call is recorded as proof.
+The orders are `full`, `read-only`, `sync-fails`, `hung` and `slow SECONDS`. Without an order, this is the real disk,
+with the threading rules of `RealDisk`. A full disk rejects only operations that need more space. A failed sync syncs
+nothing. Each rejected or delayed call is recorded as proof of the fault.
 """
 
 import errno
@@ -24,22 +25,22 @@ SYNC_ERRORS = {READ_ONLY: errno.EROFS, SYNC_FAILS: errno.EIO}
 
 
 class DiskOrders:
-    """Interprets orders for a disk."""
+    """Applies the currently ordered disk fault to the node's disk operations."""
 
     def __init__(self, orders: Orders) -> None:
         self._orders = orders
 
-    def room(self, path: Path) -> None:
-        """Called before an operation that needs space. Raises OSError (ENOSPC)."""
-        if self.full():
+    def raise_if_full(self, path: Path) -> None:
+        """Raise `OSError` (ENOSPC) if the disk is set to be full. Call this before an operation that needs space."""
+        if self.is_full():
             self._orders.bit(f"{FULL}: {path}")
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         return self._orders.words()[:1] == [FULL]
 
-    def sync(self, path: Path) -> None:
-        """Called before a sync. May sleep, or raise OSError (`SYNC_ERRORS`)."""
+    def apply_sync_fault(self, path: Path) -> None:
+        """Block, sleep or raise `OSError` if the current disk fault affects syncs. Call this before every sync."""
         match self._orders.words():
             case [order] if order in SYNC_ERRORS:
                 self._orders.bit(f"{order}: {path}")
@@ -56,44 +57,45 @@ class DiskOrders:
 
 
 class UnreliableFile:
-    """A `DiskFile` under orders."""
+    """A wrapper around a `DiskFile` that applies the currently ordered disk fault."""
 
     def __init__(self, file: DiskFile, orders: DiskOrders) -> None:
         self._file = file
         self._orders = orders
 
     def __getattr__(self, name: str) -> Any:
-        """No order concerns the other calls."""
+        """Delegate all other attributes to the real file, because no fault affects them."""
         return getattr(self._file, name)
 
     def write(self, data: bytes, offset: int) -> None:
-        self._grow(offset + len(data))
+        self._check_space_for(offset + len(data))
         self._file.write(data, offset)
 
     def write_durably(self, data: bytes, offset: int) -> None:
-        self._grow(offset + len(data))
-        self._orders.sync(self.path)
+        self._check_space_for(offset + len(data))
+        self._orders.apply_sync_fault(self.path)
         self._file.write_durably(data, offset)
 
     def allocate(self, size: int) -> None:
-        self._grow(size)
+        self._check_space_for(size)
         self._file.allocate(size)
 
     def sync(self) -> None:
-        self._orders.sync(self.path)
+        self._orders.apply_sync_fault(self.path)
         self._file.sync()
 
     def sync_all(self) -> None:
-        self._orders.sync(self.path)
+        self._orders.apply_sync_fault(self.path)
         self._file.sync_all()
 
-    def _grow(self, size: int) -> None:
-        if self._orders.full() and size > self._file.size():
-            self._orders.room(self.path)
+    def _check_space_for(self, size: int) -> None:
+        """Raise `OSError` (ENOSPC) if the disk is set to be full and the file would have to grow to `size`."""
+        if self._orders.is_full() and size > self._file.size():
+            self._orders.raise_if_full(self.path)
 
 
 class UnreliableDisk(RealDisk):
-    """The `Disk` of the operating system, under orders."""
+    """The operating system's disk, with the faults that the order file at `orders` requests."""
 
     def __init__(self, orders: Path) -> None:
         self._orders = DiskOrders(Orders(orders))
@@ -108,9 +110,9 @@ class UnreliableDisk(RealDisk):
 
     @override
     def sync_folder(self, folder: Path) -> None:
-        self._orders.sync(folder)
+        self._orders.apply_sync_fault(folder)
         super().sync_folder(folder)
 
     @override
     def free_bytes(self, folder: Path) -> int:
-        return 0 if self._orders.full() else super().free_bytes(folder)
+        return 0 if self._orders.is_full() else super().free_bytes(folder)

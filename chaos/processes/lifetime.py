@@ -1,4 +1,4 @@
-"""Keeps the processes of a throw-away cluster from outliving the chaos run or benchmark that started them."""
+"""Ensures that the processes of a temporary cluster do not outlive the chaos run or benchmark that started them."""
 
 import ctypes
 import os
@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from garbagetruck.base.children import python
 
 PR_SET_PDEATHSIG = 1
-"""See prctl(2)."""
+"""The prctl(2) option that sets the signal which a process receives when its parent exits."""
 LAUNCHER = (
     "import os, signal, sys; from garbagetruck.chaos.processes.lifetime import end_with_parent;"
     "end_with_parent(signal.SIGKILL); os.getppid() == int(sys.argv[1]) and os.execvpe('env', sys.argv[2:], {})"
@@ -23,6 +23,6 @@ def end_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
 
 
 def killed_with_parent(command: Sequence[str], variables: Mapping[str, object]) -> list[str]:
-    """Wrap another program's command, so that it has only these variables, and is killed when this process ends."""
+    """Wrap a command so that it runs with only these environment variables, and is killed when this process exits."""
     assignments = [f"{name}={value}" for name, value in variables.items()]
     return [*python(), "-c", LAUNCHER, str(os.getpid()), "env", *assignments, *command]

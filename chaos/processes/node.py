@@ -1,7 +1,7 @@
-"""The entry point of a chaos node, whose disk, clocks and threads fail on order. It dies with its parent.
+"""The entry point of a chaos node, whose disk, clocks and threads can be made to fail. It exits with its parent.
 
-The arguments are `DISK CLOCKS THREADS PLUG_INS [arguments of a node]`: three order files, and a folder of handler
-plug-ins. No configuration of a normal node can enable these faults.
+The arguments are `DISK CLOCKS THREADS PLUG_INS [arguments of a node]`: three order files (see the `orders` module), and
+a folder of handler plug-ins. A normal node has no setting that enables these faults.
 """
 
 import signal
@@ -18,7 +18,7 @@ from garbagetruck.cluster.node.__main__ import main as run_node
 
 def main() -> int:
     """Run the node, and return the exit code."""
-    # SIGKILL, because a stopped node would not react to SIGTERM.
+    # SIGKILL is needed because a suspended node would not react to SIGTERM.
     end_with_parent(signal.SIGKILL)
     disk = UnreliableDisk(Path(sys.argv.pop(1)))
     clocks = UnreliableClocks(Orders(Path(sys.argv.pop(1))))

@@ -1,6 +1,7 @@
-"""A proxy for each directed pair of nodes and kind of connection, and the shapes of partitions.
+"""The proxies between the nodes, and functions that compute which links a partition blocks.
 
-A block applies to a direction between two nodes, whichever node dialled and whatever the connection is for.
+There is one proxy for each ordered pair of nodes and each kind of connection. Blocking a link stops all data from one
+node to another, on every kind of connection, and no matter which node opened the connection.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,47 +14,47 @@ from garbagetruck.chaos.processes.proxy import Direction, Wire
 HOST = "127.0.0.1"
 
 StorageLink = tuple[str, str]
-"""From a node to another."""
+"""A directed link between two nodes, as (source id, destination id)."""
 
 
 class ConnectionKind(StrEnum):
-    """What a connection between nodes is for."""
+    """The purpose of a connection between two nodes."""
 
     RAFT = "raft"
     PEER = "peer"
 
 
 class NodeProxies:
-    """All proxies. They run in the `carrier` process."""
+    """All proxies between the nodes of a cluster. They run in the proxy process (`proxy_process`)."""
 
     def __init__(self, listening: Mapping[tuple[str, ConnectionKind], str]) -> None:
-        """`listening`: where each node really listens, by node and kind."""
+        """`listening` maps each node id and kind of connection to the node's real address."""
         self.pairs = tuple(permutations(dict.fromkeys(node for node, _ in listening), 2))
-        """(dialling node, listening node) pairs."""
+        """All ordered pairs of node ids, as (connecting node, listening node)."""
         self._wires: dict[tuple[str, str, ConnectionKind], Wire] = {}
         for (dialler, listener), kind in product(self.pairs, ConnectionKind):
             self._wires[dialler, listener, kind] = Wire(split_address(listening[listener, kind]))
 
     async def open(self) -> None:
-        """Listen, on ports that the kernel chooses."""
+        """Make every proxy listen on a port that the kernel chooses."""
         for wire in self._wires.values():
             await wire.open(HOST, 0)
 
     def address(self, dialler: str, listener: str, kind: ConnectionKind) -> str:
-        """Where `dialler` finds `listener`."""
+        """Return the address of the proxy through which the node `dialler` reaches the node `listener`."""
         return self._wires[dialler, listener, kind].address
 
     # -- faults -------------------------------------------------------------------------------------------------
 
-    def block(self, ways: Iterable[StorageLink], above_bytes: int | None = None) -> None:
-        """Let nothing, or no larger packet, pass from the first node of each way to the second."""
-        for source, target in ways:
+    def block(self, links: Iterable[StorageLink], above_bytes: int | None = None) -> None:
+        """Block the given (source, destination) links. With `above_bytes`, block only packets larger than that."""
+        for source, target in links:
             for kind in ConnectionKind:
                 self._wires[source, target, kind].block(Direction.OUT, above_bytes=above_bytes)
                 self._wires[target, source, kind].block(Direction.BACK, above_bytes=above_bytes)
 
     def unblock(self) -> None:
-        """Everything passes again, also what was held."""
+        """Unblock all links, and deliver the data that was held back."""
         for wire in self._wires.values():
             wire.unblock()
 
@@ -65,11 +66,11 @@ class NodeProxies:
         """Close every connection between nodes, and return how many there were."""
         return sum(wire.cut() for wire in self._wires.values())
 
-    # -- what was done ------------------------------------------------------------------------------------------
+    # -- counters -----------------------------------------------------------------------------------------------
 
     @property
     def held_bytes(self) -> int:
-        """The bytes that have waited for a blocked direction so far."""
+        """The total number of bytes that blocked links have held back so far."""
         return sum(conditions.held_bytes for wire in self._wires.values() for conditions in wire.conditions.values())
 
     @property
@@ -78,21 +79,21 @@ class NodeProxies:
 
 
 def between(group: Iterable[str], others: Iterable[str]) -> list[StorageLink]:
-    """Every way from one group to the other, and back."""
+    """Return all links between two groups of nodes, in both directions."""
     pairs = list(product(group, others))
     return [*pairs, *((other, one) for one, other in pairs)]
 
 
 def context(node: str, nodes: Sequence[str], *, inbound: bool = True, outbound: bool = True) -> list[StorageLink]:
-    """Every way to and from one node, or only one of them."""
+    """Return the links to `node` if `inbound` is true, and the links from `node` if `outbound` is true."""
     others = [other for other in nodes if other != node]
-    to_it = [(other, node) for other in others] if inbound else []
-    from_it = [(node, other) for other in others] if outbound else []
-    return [*to_it, *from_it]
+    inbound_links = [(other, node) for other in others] if inbound else []
+    outbound_links = [(node, other) for other in others] if outbound else []
+    return [*inbound_links, *outbound_links]
 
 
 def all_but(bridge: str, nodes: Sequence[str]) -> list[StorageLink]:
-    """Two halves that do not hear each other, and one node that hears both."""
+    """Split the nodes other than `bridge` into two halves, and return all links between those halves."""
     others = [node for node in nodes if node != bridge]
     half = len(others) // 2
     return between(others[:half], others[half:])

@@ -1,4 +1,7 @@
-"""Signals a process, and reads its state and resource usage. A missing process gives an empty result, not an error."""
+"""Helpers that signal a process, and read its state and resource usage.
+
+If the process does not exist, they return an empty result and do not raise.
+"""
 
 import os
 from collections.abc import Sequence
@@ -13,13 +16,14 @@ ENDED = psutil.STATUS_ZOMBIE
 
 
 def read(pid: int, *names: str) -> dict[str, Any]:
-    """The results of these methods of `psutil.Process`, by name. Those that cannot be read are left out."""
+    """Return the results of the named `psutil.Process` methods. Values that cannot be read are left out."""
     with suppress(psutil.Error):
         return {name: value for name, value in psutil.Process(pid).as_dict(names).items() if value is not None}
     return {}
 
 
 def state_of(pid: int) -> str:
+    """Return the psutil status of a process, or an empty string if the process does not exist."""
     return str(read(pid, "status").get("status", ""))
 
 
@@ -30,12 +34,13 @@ def children(pid: int, *, recursive: bool = False) -> list[int]:
 
 
 def send(pid: int, number: int) -> None:
+    """Send a signal to a process, unless the process no longer exists."""
     with suppress(ProcessLookupError):
         os.kill(pid, number)
 
 
 def folder_bytes(folder: Path) -> int:
-    """The size of all files below a folder, whatever vanishes meanwhile."""
+    """Return the disk space used by all files below a folder. Files that vanish during the scan are skipped."""
     total = 0
     for parent, _, names in os.walk(folder):
         for name in names:
@@ -45,7 +50,7 @@ def folder_bytes(folder: Path) -> int:
 
 
 def tail_of(log: Path, lines: int) -> Sequence[str]:
-    """The end of a process's log."""
+    """Return the last lines of a log file, or an empty list if the file cannot be read."""
     try:
         return log.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:]
     except OSError:

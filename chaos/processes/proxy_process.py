@@ -1,10 +1,11 @@
 """The proxy process that carries all traffic between nodes: `python -m garbagetruck.chaos.processes.proxy_process RUN`.
 
-Input and output are lines of JSON. The first line says where each node listens, and is answered with the proxies'
-addresses. Each further line calls a method of `NodeProxies`, and is answered with the counters. The process exits when
-its input ends, so it never outlives its run. `RUN` only labels it in process lists.
+Input and output are lines of JSON. The first input line lists the nodes' real addresses, and the reply lists the
+proxies' addresses. Each further line calls a method of `NodeProxies`, and the reply has the proxies' counters. The
+process exits when stdin is closed, so it never outlives its run. The argument `RUN` only serves to identify the process
+in process lists.
 
-It is a separate process because a busy driver would otherwise cut the nodes off from each other.
+The proxies run in a separate process because a busy chaos run would otherwise cut the nodes off from each other.
 """
 
 import asyncio
@@ -16,8 +17,8 @@ import uvloop
 from garbagetruck.chaos.processes.node_proxies import ConnectionKind, NodeProxies
 
 
-async def carry() -> None:
-    """Serve until the input ends. Connections close with the process."""
+async def run_proxies() -> None:
+    """Run the proxies and execute the commands from stdin, until stdin is closed."""
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     if not (listening := await reader.readline()):
@@ -35,4 +36,4 @@ async def carry() -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(carry())
+    uvloop.run(run_proxies())

@@ -1,4 +1,4 @@
-"""Restores the cluster's next incarnation on another node with `snapshot restore`, as the runbook says.
+"""Restores the cluster on a new node with `snapshot restore`, following the disaster recovery runbook.
 
 The new node has its own addresses and data folder, but cleans the same files as the old cluster.
 """
@@ -26,13 +26,16 @@ RESTORE_TIMEOUT_S = 60.0
 
 
 class RestoredCluster:
-    """It serves after `open`, with its cleanups paused. Call `close` in any case."""
+    """A one-node cluster that is restored from the backup of the `old` cluster.
+
+    After `open`, it serves requests with its cleanups paused. Always call `close`, even if `open` fails.
+    """
 
     stubs: Stubs
 
     def __init__(self, old: Cluster) -> None:
         self.report: dict[str, Any] = {}
-        """The output of the restore."""
+        """The parsed JSON output of `snapshot restore`. Empty until the restore has succeeded."""
         self._old = old
         self._folder = old.folder / "elsewhere"
         self._process: asyncio.subprocess.Process | None = None
@@ -40,23 +43,23 @@ class RestoredCluster:
     async def open(self) -> None:
         self._folder.mkdir()
         base_port = free_base_port(1)
-        places = {part: f"127.0.0.1:{base_port + offset + 1}" for part, offset in OFFSETS.items()}
-        config = self._configure(places)
+        addresses = {part: f"127.0.0.1:{base_port + offset + 1}" for part, offset in OFFSETS.items()}
+        config = self._write_config(addresses)
         await self._restore(config)
         command = command_of(self._folder, ID, self._old.plug_ins, config)
         log = self._folder / f"{ID}.log"
         self._process = await start_logged(command, log, node_environment(os.environ))
-        self.stubs = Stubs(self._old.channel(places["api"]))
+        self.stubs = Stubs(self._old.channel(addresses["api"]))
         async with in_time(f"the restored cluster (see {log}) does not serve", READY_TIMEOUT_S):
             while not (status := await status_at(self.stubs)) or status.leader_id != ID:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
 
-    def _configure(self, places: dict[str, str]) -> Path:
-        """Write the configuration of an old node, with the new addresses and folder."""
+    def _write_config(self, addresses: dict[str, str]) -> Path:
+        """Write a copy of an old node's configuration with the new addresses and data folder, and return its path."""
         (any_node, *_) = self._old.nodes.values()
         assert self._old.database is not None, "there is nothing to restore from"
         content = tomlkit.parse(any_node.config.read_text(encoding="utf-8")).unwrap()
-        content["cluster"]["members"] = [{"id": ID, **places}]
+        content["cluster"]["members"] = [{"id": ID, **addresses}]
         content["node"] = {"id": ID, "data_dir": str(self._folder / ID)}
         content["storage"]["dsn"] = self._old.database.dsn
         config = self._folder / f"{ID}.toml"
@@ -64,7 +67,7 @@ class RestoredCluster:
         return config
 
     async def _restore(self, config: Path) -> None:
-        """Raises ClusterFailed, with what the command said."""
+        """Run `snapshot restore`. If it fails, raise `ClusterFailed` with the command's error output."""
         assert self._old.database is not None
         arguments = ["snapshot", "restore", "--from", self._old.database.dsn, "--config", str(config)]
         restoring = await asyncio.create_subprocess_exec(
@@ -81,17 +84,19 @@ class RestoredCluster:
         )
         try:
             async with asyncio.timeout(RESTORE_TIMEOUT_S):
-                told, failure = await restoring.communicate()
+                output, failure = await restoring.communicate()
         finally:
             if restoring.returncode is None:
                 restoring.kill()
                 await restoring.wait()
         if restoring.returncode:
-            raise ClusterFailed(f"the restore ended with {restoring.returncode}: {failure.decode(errors='replace')}")
-        self.report = json.loads(told)
+            raise ClusterFailed(
+                f"`snapshot restore` exited with code {restoring.returncode}: {failure.decode(errors='replace')}"
+            )
+        self.report = json.loads(output)
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Kill the restored node if it is running. Idempotent."""
         if self._process is not None and self._process.returncode is None:
             self._process.send_signal(signal.SIGKILL)
             await self._process.wait()

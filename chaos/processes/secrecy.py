@@ -1,6 +1,6 @@
-"""Searches for a secret in the nodes' files, output, arguments and environment.
+"""Searches for a leaked secret in the nodes' files, logs, status, HTTP pages, arguments and environment.
 
-A finding names the location, never the content.
+The results name only where the secret was found, and never quote the content.
 """
 
 import asyncio
@@ -19,31 +19,31 @@ BLOCK_BYTES = 1 << 20
 async def places_of(cluster: Cluster, secret: str) -> list[str]:
     """Return the locations that contain the secret."""
     sought = secret.encode()
-    assert sought, "nothing would be everywhere"
+    assert sought, "the secret must not be empty"
     found = await asyncio.to_thread(lambda: list(files_holding(cluster.folder, sought)))
     for node in cluster.nodes.values():
         status = await cluster.status(node.id) if node.running else None
-        told = {"its status": str(status), **{path: await page(cluster, node.id, path) for path in PAGES}}
+        texts = {"its status": str(status), **{path: await page(cluster, node.id, path) for path in PAGES}}
         if node.alive:
-            told |= {f"its {name}": str(value) for name, value in proc.read(node.pid, "cmdline", "environ").items()}
-        found += [f"{node.id}: {place}" for place, text in told.items() if secret in text]
+            texts |= {f"its {name}": str(value) for name, value in proc.read(node.pid, "cmdline", "environ").items()}
+        found += [f"{node.id}: {place}" for place, text in texts.items() if secret in text]
     return found
 
 
 def files_holding(folder: Path, sought: bytes) -> Iterator[str]:
-    """Return the relative names of the files below a folder that contain the secret."""
+    """Yield the relative paths of the files below `folder` that contain the bytes `sought`."""
     for parent, _, names in os.walk(folder):
         for name in names:
             path = Path(parent) / name
             try:
-                if path.is_file() and _holds(path, sought):
+                if path.is_file() and _file_contains(path, sought):
                     yield str(path.relative_to(folder))
             except FileNotFoundError:
-                continue  # nodes make and remove files all the time
+                continue  # The nodes create and remove files all the time.
 
 
-def _holds(path: Path, sought: bytes) -> bool:
-    """Search a file, also across block boundaries."""
+def _file_contains(path: Path, sought: bytes) -> bool:
+    """Return True if the file contains `sought`, even where it spans two of the blocks that are read."""
     before = b""
     with path.open("rb") as stream:
         while block := stream.read(BLOCK_BYTES):

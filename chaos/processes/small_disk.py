@@ -1,6 +1,6 @@
-"""A small in-memory file system that can be filled. Mounting it needs root.
+"""A small in-memory file system (tmpfs) that can be filled up on purpose. Mounting it needs root.
 
-Filling it loses no data. Every call may be repeated.
+Filling it destroys no data. All operations are idempotent.
 """
 
 import os
@@ -15,7 +15,7 @@ TIMEOUT_S = 10.0
 
 
 class SmallDisk:
-    """Blocks for system calls."""
+    """A small tmpfs that is mounted on a subfolder of `beside`. All methods make blocking system calls."""
 
     def __init__(self, beside: Path) -> None:
         self.path = beside / NAME
@@ -25,9 +25,12 @@ class SmallDisk:
         return self.path.is_mount()
 
     def why_not(self) -> str:
-        """Try to mount one. Return the reason for a failure, or an empty string."""
+        """Try to mount and unmount the file system.
+
+        Return the reason if that is impossible, or else an empty string.
+        """
         if os.geteuid() != 0:
-            return "only root mounts a small file system"
+            return "mounting a small file system needs root"
         try:
             self.mount()
         except (OSError, subprocess.SubprocessError) as error:
@@ -36,10 +39,12 @@ class SmallDisk:
         return ""
 
     def mount(self) -> None:
-        """Raises OSError, SubprocessError."""
+        """Mount the file system, unless it is already mounted. Raises `OSError` or `SubprocessError`."""
         self.path.mkdir(exist_ok=True)
         if not self.mounted:
-            _run("mount", "-t", "tmpfs", "-o", f"size={SIZE_BYTES},mode=0711", "garbagetruck-chaos", str(self.path))
+            _run_command(
+                "mount", "-t", "tmpfs", "-o", f"size={SIZE_BYTES},mode=0711", "garbagetruck-chaos", str(self.path)
+            )
 
     def fill(self) -> None:
         """Use up all free space."""
@@ -52,14 +57,15 @@ class SmallDisk:
                     continue
 
     def relieve(self) -> None:
+        """Free the space that `fill` used up."""
         (self.path / BALLAST).unlink(missing_ok=True)
 
     def unmount(self) -> None:
-        """Raises SubprocessError."""
+        """Unmount the file system if it is mounted. Raises `SubprocessError`."""
         if self.mounted:
-            # Files that are still open stay usable.
-            _run("umount", "-l", str(self.path))
+            # The unmount is lazy, so files that are still open stay usable.
+            _run_command("umount", "-l", str(self.path))
 
 
-def _run(*command: str) -> None:
+def _run_command(*command: str) -> None:
     subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT_S)  # noqa: S603  # fixed programs

@@ -1,7 +1,8 @@
-"""Stalls one thread of a chaos node on order: `main-loop` or `raft-thread`.
+"""Stalls one thread of a chaos node when an order file names it: `main-loop` or `raft-thread`.
 
 This imitates a garbage collection, a page fault or a blocking call. All other threads keep running. The thread stalls
-just after it has read the clock, so it continues with a stale time. It records the stall's length as proof.
+just after it has read the clock, so it continues with a stale time. The thread records the length of the stall as proof
+of the fault.
 """
 
 import threading
@@ -15,37 +16,38 @@ from garbagetruck.cluster.node.world import Clocks
 MAIN_LOOP = "main-loop"
 RAFT_THREAD = "raft-thread"
 RAFT_THREAD_PREFIX = "raft-"
-"""The composition root names Raft threads with this prefix."""
+"""The prefix of the name that a node gives to its Raft thread."""
 HELD = "held"
-"""The first effect that is recorded."""
+"""The effect that a thread records when its stall begins."""
 LOOK_NS = 20 * NS_PER_MS
-"""How often the order is read. Clocks are read too often to do it each time."""
+"""The minimum interval between reads of the order file. Reading it on every clock access would be too slow."""
 POLL_S = 0.01
 
 
 class UnreliableThreads:
-    """The threads that read these clocks, under orders."""
+    """Stalls the thread that the current order names, at the moment when that thread reads the monotonic clock."""
 
     def __init__(self, orders: Orders) -> None:
         self._orders = orders
-        self._looked_ns = {MAIN_LOOP: 0, RAFT_THREAD: 0}
+        self._order_read_ns = {MAIN_LOOP: 0, RAFT_THREAD: 0}
 
     def clocks(self, clocks: Clocks) -> Clocks:
         """Wrap the node's clocks, so that reading them can stall the thread."""
 
         def monotonic_ns() -> int:
             now_ns = clocks.monotonic_ns()
-            self._follow()
+            self._stall_if_ordered()
             return now_ns
 
         return replace(clocks, monotonic_ns=monotonic_ns)
 
-    def _follow(self) -> None:
-        name = _name_here()
+    def _stall_if_ordered(self) -> None:
+        """Block the calling thread for as long as the order file names it."""
+        name = _current_thread_name()
         now_ns = time.monotonic_ns()
-        if not name or now_ns - self._looked_ns[name] < LOOK_NS:
+        if not name or now_ns - self._order_read_ns[name] < LOOK_NS:
             return
-        self._looked_ns[name] = now_ns
+        self._order_read_ns[name] = now_ns
         if self._orders.words() != [name]:
             return
         self._orders.bit(HELD)
@@ -54,8 +56,8 @@ class UnreliableThreads:
         self._orders.bit(f"{name} stood still for {(time.monotonic_ns() - now_ns) // NS_PER_MS} ms")
 
 
-def _name_here() -> str:
-    """Return the calling thread's name in orders; empty for other threads."""
+def _current_thread_name() -> str:
+    """Return the name that orders use for the calling thread, or an empty string if it cannot be stalled."""
     thread = threading.current_thread()
     if thread is threading.main_thread():
         return MAIN_LOOP

@@ -1,7 +1,8 @@
-"""A folder of objects that checks fencing tokens itself. Each object has the token of the lease that wrote it.
+"""The vault: a test store that enforces fencing tokens. Each object has the token of the lease that wrote it.
 
-Puts and deletes are atomic across processes, under one lock. A log records each decision on a delete, in order. Gates
-hold a handler at a chosen point, so that a scenario can stop or kill its node there.
+Puts and deletes are atomic across processes, under one file lock. A log records the result of each delete request, in
+order. A gate blocks a handler at a chosen point of a cleanup, so that a scenario can suspend or kill the handler's node
+exactly there.
 """
 
 import fcntl
@@ -15,31 +16,31 @@ from enum import StrEnum
 from pathlib import Path
 
 GATE_S_MAX = 120.0
-"""After so long a gate opens by itself, so that no process waits for ever."""
-LOOK_S = 0.01
+"""The longest time for which a closed gate blocks a handler, so that no process waits forever."""
+POLL_S = 0.01
 
 
 class Point(StrEnum):
-    """The points of a cleanup at which a gate can hold it."""
+    """A point in a cleanup at which a gate can block the handler."""
 
     CLAIMED = "claimed"
-    """The claim is committed, nothing is deleted."""
+    """The claim is committed, but the object is not deleted yet."""
     DELETED = "deleted"
-    """It was deleted, nothing is reported."""
+    """The object is deleted, but the handler has not reported that yet."""
 
 
 class Decision(StrEnum):
-    """What became of a deletion."""
+    """The result of a delete request."""
 
     DELETED = "deleted"
     FENCED = "fenced"
-    """The object has the same token or a higher one."""
+    """The request was rejected, because the object's token is at least as high as the request's."""
     ABSENT = "absent"
 
 
 @dataclass(frozen=True, slots=True)
 class Deletion:
-    """One requested delete."""
+    """A log record of one delete request and its result."""
 
     key: str
     pid: int
@@ -48,7 +49,10 @@ class Deletion:
 
 
 class Vault:
-    """One folder. Every method blocks for system calls, and `pass_gate` for as long as its gate is shut."""
+    """A store in one folder that enforces fencing tokens.
+
+    All methods make blocking system calls, and `pass_gate` also blocks while its gate is closed.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -59,23 +63,23 @@ class Vault:
     # -- the store ----------------------------------------------------------------------------------------------
 
     def put(self, key: str, token: int) -> bool:
-        """Make an object, or replace one that bears a lower token."""
-        with self._locked():
-            if (self._token(key) or 0) >= token:
+        """Write an object with this token. Return False instead if the object exists with an equal or higher token."""
+        with self._hold_lock():
+            if (self._read_token(key) or 0) >= token:
                 return False
-            self._object(key).write_text(str(token), encoding="utf-8")
+            self._object_path(key).write_text(str(token), encoding="utf-8")
             return True
 
     def delete(self, key: str, token: int) -> Decision:
-        """Delete an object that bears a lower token."""
-        with self._locked():
-            found = self._token(key)
+        """Delete the object if its token is lower than `token`. Log the result and return it."""
+        with self._hold_lock():
+            found = self._read_token(key)
             if found is None:
                 decision = Decision.ABSENT
             elif found >= token:
                 decision = Decision.FENCED
             else:
-                self._object(key).unlink()
+                self._object_path(key).unlink()
                 decision = Decision.DELETED
             with (self._folder / "log").open("a", encoding="utf-8") as log:
                 log.write(json.dumps(asdict(Deletion(key, os.getpid(), token, decision))) + "\n")
@@ -83,59 +87,60 @@ class Vault:
 
     def token_of(self, key: str) -> int | None:
         """Return the object's token, or None if there is no object."""
-        with self._locked():
-            return self._token(key)
+        with self._hold_lock():
+            return self._read_token(key)
 
     def deletions(self, key: str) -> list[Deletion]:
-        """Return the requested deletes of one key, in order."""
-        with self._locked():
+        """Return the logged delete requests for one key, oldest first."""
+        with self._hold_lock():
             path = self._folder / "log"
             lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
-        told = [json.loads(line) for line in lines]
-        return [Deletion(**{**each, "decision": Decision(each["decision"])}) for each in told if each["key"] == key]
+        records = [json.loads(line) for line in lines]
+        return [Deletion(**{**each, "decision": Decision(each["decision"])}) for each in records if each["key"] == key]
 
     # -- gates --------------------------------------------------------------------------------------------------
 
     def shut(self, point: Point, key: str) -> None:
-        """Let the next handler that comes to this point wait."""
-        self._gate(point, key).touch()
+        """Close a gate, so that a handler which reaches this point for this key blocks."""
+        self._gate_path(point, key).touch()
 
     def open(self, point: Point, key: str) -> None:
-        self._gate(point, key).unlink(missing_ok=True)
+        """Open a gate, so that a handler which is blocked at this point for this key continues."""
+        self._gate_path(point, key).unlink(missing_ok=True)
 
     def waiting(self, point: Point, key: str) -> int | None:
-        """The process that waits at a gate."""
+        """Return the pid of the process that last waited at the gate, or None if no process has reached it."""
         try:
-            return int(self._waits(point, key).read_text(encoding="utf-8"))
+            return int(self._waiter_path(point, key).read_text(encoding="utf-8"))
         except (FileNotFoundError, ValueError):
             return None
 
     def pass_gate(self, point: Point, key: str) -> None:
-        """Wait while the gate is shut."""
-        if not self._gate(point, key).exists():
+        """Block while the gate is closed, for at most `GATE_S_MAX`."""
+        if not self._gate_path(point, key).exists():
             return
-        self._waits(point, key).write_text(str(os.getpid()), encoding="utf-8")
+        self._waiter_path(point, key).write_text(str(os.getpid()), encoding="utf-8")
         until_s = time.monotonic() + GATE_S_MAX
-        while self._gate(point, key).exists() and time.monotonic() < until_s:
-            time.sleep(LOOK_S)
+        while self._gate_path(point, key).exists() and time.monotonic() < until_s:
+            time.sleep(POLL_S)
 
-    def _gate(self, point: Point, key: str) -> Path:
+    def _gate_path(self, point: Point, key: str) -> Path:
         return self._folder / f"gate-{point}-{key}"
 
-    def _waits(self, point: Point, key: str) -> Path:
+    def _waiter_path(self, point: Point, key: str) -> Path:
         return self._folder / f"waits-{point}-{key}"
 
-    def _object(self, key: str) -> Path:
+    def _object_path(self, key: str) -> Path:
         return self._folder / f"object-{key}"
 
-    def _token(self, key: str) -> int | None:
+    def _read_token(self, key: str) -> int | None:
         try:
-            return int(self._object(key).read_text(encoding="utf-8"))
+            return int(self._object_path(key).read_text(encoding="utf-8"))
         except FileNotFoundError:
             return None
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _hold_lock(self) -> Iterator[None]:
         with (self._folder / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield

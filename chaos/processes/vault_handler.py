@@ -1,7 +1,8 @@
 """A deliberately careless handler plug-in for the vault.
 
-It deletes with the claim's token, and waits at the gates before and after. It never checks whether it may proceed, and
-ignores cancellation. So only the store's token check can stop a stale attempt.
+The handler deletes with the claim's token, and waits at the vault's gates before and after the deletion. It never
+checks whether it may still proceed, and it ignores cancellation. So only the vault's token check can stop a stale
+attempt.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ DISTRIBUTION = "garbagetruck_chaos_vault-1.dist-info"
 
 
 class VaultHandler(Handler):
-    """One vault."""
+    """A handler that deletes objects from one vault."""
 
     scheme: ClassVar[str] = "vault"
 
@@ -32,7 +33,7 @@ class VaultHandler(Handler):
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
         key = parameters.get("key", "")
         if set(parameters) != {"key"} or not re.fullmatch(r"[a-z0-9-]{1,64}", key):
-            raise InvalidParametersError("key", "is missing or no plain name", "give one key, in a-z, 0-9 and -")
+            raise InvalidParametersError("key", "is missing or invalid", "give one key, made of a-z, 0-9 and -")
         return f"vault:/{key}"
 
     @override
@@ -49,11 +50,11 @@ class VaultHandler(Handler):
             case Decision.ABSENT:
                 return CleanupResult.already_gone()
             case Decision.FENCED:
-                return CleanupResult.failed("what is there bears a higher token")
+                return CleanupResult.failed("the object has an equal or higher fencing token")
 
 
 def make(options: Mapping[str, object], name: str) -> VaultHandler:
-    """What the entry point names. Raises `ValueError`."""
+    """Create the handler from its options. This is the plug-in's entry point. Raises `ValueError`."""
     if set(options) != {"folder"}:
         message = f"{name} needs exactly the option folder"
         raise ValueError(message)

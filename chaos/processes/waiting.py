@@ -1,14 +1,14 @@
-"""Bounded waits for what other processes do, which send no event."""
+"""Polls with a timeout for changes in other processes, which send no event that could be awaited."""
 
 import asyncio
 from collections.abc import Callable
 
 
 async def within(seconds: float, holds: Callable[[], object], *, poll_s: float = 0.01) -> bool:
-    """Wait for a condition until a timeout, and return whether it held.
+    """Poll until `holds` returns a true value or `seconds` have passed. Return False on timeout.
 
-    `holds` must be quick, because the observers share this loop. A thread would not help: the loop would wait for the
-    interpreter's lock at every turn.
+    `holds` must be fast, because it runs on the same event loop as the observers. Running it in a thread would not
+    help, because the loop would then wait for the GIL on every iteration.
     """
     loop = asyncio.get_running_loop()
     until_s = loop.time() + seconds

@@ -1,6 +1,7 @@
-"""The inside of a chaos worker: the product's worker, which stops itself with SIGSTOP at a chosen step.
+"""The code inside a chaos worker process: the product's worker, made to suspend itself at a chosen step.
 
-An order is `STEP PATH`, or `idle`, and is carried out once. The worker dies with its parent.
+The order file names the step, as `STEP PATH` or `idle`. The worker suspends itself with SIGSTOP at most once, and is
+killed when its parent exits.
 """
 
 import asyncio
@@ -25,33 +26,38 @@ from garbagetruck.cluster.handlers.file import removal
 from garbagetruck.v1 import worker_pb2
 
 READY = "ready"
-"""The effect that a worker records when a leader has first accepted it."""
+"""The effect that a worker records when a leader first responds to its poll."""
 PROXIES = "CHAOS_PROXIES"
-"""The variable that maps each node's address to its proxy, as JSON. A client also dials addresses that it is told."""
+"""The environment variable that maps each node's address to its proxy's address, as JSON.
+
+A mapping is needed because the client also connects to addresses that it learns from the cluster.
+"""
 IDLE_S = 0.1
-"""A Poll that has been open for so long waits at the leader."""
+"""How long a Poll call must be open before it is assumed to be waiting at the leader."""
 
 
 class Trap(aio.UnaryUnaryClientInterceptor):
-    """Sees every call of the worker."""
+    """A gRPC interceptor that follows the worker's calls, and suspends the process at the ordered step."""
 
     def __init__(self, orders: Orders) -> None:
         self._orders = orders
         self._reader = StepReader()
         self._is_ready = self._has_stopped = False
 
-    def reach(self, step: Step, *path: str) -> None:
+    def suspend_if_ordered(self, step: Step, *path: str) -> None:
+        """Suspend this process if the current order names this step and path. This happens at most once."""
         if not self._has_stopped and self._orders.words() == [step, *path]:
             self._has_stopped = True
             self._orders.bit(step)
-            signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)  # `os.kill` may let this thread run on a little
+            # The signal goes to this thread, because after `os.kill` the thread might keep running for a moment.
+            signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
     @override
     async def intercept_unary_unary(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
-        self._reach_all(self._reader.sending(request))
+        self._suspend_at_any(self._reader.sending(request))
         call = await continuation(client_call_details, request)
         is_poll = isinstance(request, worker_pb2.PollRequest) and self._is_ready
-        idling = asyncio.create_task(self._idle()) if is_poll else None
+        idling = asyncio.create_task(self._watch_for_idle_step()) if is_poll else None
         try:
             response = await call
         except aio.AioRpcError:
@@ -62,39 +68,40 @@ class Trap(aio.UnaryUnaryClientInterceptor):
         if isinstance(response, worker_pb2.PollResponse) and not self._is_ready:
             self._is_ready = True
             self._orders.bit(READY)
-        self._reach_all(self._reader.received(request, response))
+        self._suspend_at_any(self._reader.received(request, response))
         return call
 
-    def _reach_all(self, reached: Reached) -> None:
+    def _suspend_at_any(self, reached: Reached) -> None:
         for step, task in reached:
-            self.reach(step, task.path)
+            self.suspend_if_ordered(step, task.path)
 
-    async def _idle(self) -> None:
+    async def _watch_for_idle_step(self) -> None:
         while True:
             await asyncio.sleep(IDLE_S)
             if self._reader.holds_nothing:
-                self.reach(Step.IDLE)
+                self.suspend_if_ordered(Step.IDLE)
 
 
-def _install(orders: str) -> Trap:
+def _install_trap(orders: str) -> Trap:
+    """Route the worker's gRPC channels through the proxies and a new `Trap`, and return that trap."""
     end_with_parent(signal.SIGKILL)
     trap = Trap(Orders(Path(orders)))
     proxies = json.loads(os.environ[PROXIES])
     connect = aio.insecure_channel
 
-    def through_proxy(address: str, options: Any) -> aio.Channel:
+    def connect_through_proxy(address: str, options: Any) -> aio.Channel:
         return connect(proxies[address], options, interceptors=[trap])
 
-    mock.patch.object(aio, "insecure_channel", through_proxy).start()
+    mock.patch.object(aio, "insecure_channel", connect_through_proxy).start()
     return trap
 
 
 def run_function(orders: str, handler: str, root: str) -> None:
-    """Work with a function that cannot fence: it removes whatever has the name, and never looks at its deadline."""
-    trap = _install(orders)
+    """Run a worker whose delete function is unsafe: it checks neither fencing tokens nor its deadline."""
+    trap = _install_trap(orders)
 
     def delete(task: Task) -> None:
-        trap.reach(Step.DELETING, task.path)
+        trap.suspend_if_ordered(Step.DELETING, task.path)
         try:
             Path(root, task.path).unlink()
         except FileNotFoundError:
@@ -105,14 +112,17 @@ def run_function(orders: str, handler: str, root: str) -> None:
 
 
 def run_on_host(main: Callable[[], None], orders: str, handler: str, root: str) -> None:
-    """Run `garbagetruck worker HANDLER --root ROOT`. The file handler's first effect is a rename."""
-    trap = _install(orders)
+    """Run `garbagetruck worker HANDLER --root ROOT`.
+
+    The DELETING step is placed just before the file handler's rename, which is its first change to the file.
+    """
+    trap = _install_trap(orders)
     rename = vars(removal)["rename_no_replace"]
 
-    def trapped(directory: int, old: bytes, new: bytes) -> None:
-        trap.reach(Step.DELETING, os.fsdecode(old))
+    def suspend_then_rename(directory: int, old: bytes, new: bytes) -> None:
+        trap.suspend_if_ordered(Step.DELETING, os.fsdecode(old))
         rename(directory, old, new)
 
-    mock.patch.object(removal, "rename_no_replace", trapped).start()
+    mock.patch.object(removal, "rename_no_replace", suspend_then_rename).start()
     sys.argv[1:] = ["worker", handler, "--root", root]
     main()

@@ -1,4 +1,4 @@
-"""A worker as a child process, behind a proxy of its own for each node. `worker` is what runs inside it."""
+"""Runs a worker as a child process, with a separate proxy to each node. The `worker` module runs inside it."""
 
 import asyncio
 import json
@@ -19,12 +19,16 @@ from garbagetruck.cluster.local.supervisor import start_logged
 
 _BEGINNING = "import sys; from garbagetruck.chaos.processes import worker; "
 FUNCTION = _BEGINNING + "worker.run_function(*sys.argv[1:])"
+"""The Python program for a worker that deletes with a custom function."""
 ON_HOST = _BEGINNING + "from garbagetruck.cli.main import main; worker.run_on_host(main, *sys.argv[1:])"
-"""The two programs that a worker can run."""
+"""The Python program for the built-in file worker, `garbagetruck worker --root`."""
 
 
 class WorkerProcess:
-    """Its orders and its log are beside `place`. Call `start` once, and `close` in any case."""
+    """A worker in a child process. Its order file and log are at `place`, with the suffixes `.orders` and `.log`.
+
+    Call `start` once. Always call `close`, even if `start` fails.
+    """
 
     process: asyncio.subprocess.Process | None = None
 
@@ -45,7 +49,7 @@ class WorkerProcess:
         return self.process is not None and proc.state_of(self.process.pid) == proc.STOPPED
 
     async def start(self, program: str, handler: str, root: Path) -> None:
-        """Return when a leader has accepted it. Raises `ClusterFailed`."""
+        """Start the worker, and wait until a leader has accepted it. Raises `ClusterFailed`."""
         for wire in self.wires:
             await wire.open(HOST, 0)
         proxies = {address: wire.address for address, wire in zip(self._endpoints, self.wires, strict=True)}
@@ -61,10 +65,11 @@ class WorkerProcess:
 
     @property
     def last_words(self) -> str:
+        """The last lines of the worker's log, for error messages."""
         return " / ".join(proc.tail_of(self._log, LOG_LINES))
 
     def signal(self, number: signal.Signals) -> None:
-        """Signal the process, unless it has exited."""
+        """Send a signal to the worker's process, unless it has exited."""
         if self.process is not None and self.exit_code is None:
             proc.send(self.process.pid, number)
 

@@ -1,4 +1,4 @@
-"""Scenarios in which grants and certificates fail or change, and nothing of a living holder is deleted."""
+"""Scenarios in which grants and certificates break or change. No file of a running holder may be deleted."""
 
 import asyncio
 import time
@@ -31,7 +31,7 @@ from garbagetruck.v1 import cleanup_spec_pb2, event_pb2
 NAMESPACE = "services"
 TTLS_MS = (1_000, 3_000, 60_000, 3_600_000, 86_400_000)
 SHORT_MS = 3_000
-"""Leases up to this TTL expire during a fault."""
+"""The longest TTL that counts as short. Leases with a short TTL expire during a fault."""
 RENEW_S = 0.25
 CERTIFICATE_S = 15.0
 DENIED = "PERMISSION_DENIED"
@@ -42,21 +42,25 @@ access_scenario = partial(scenario, covers=(28,), enforce=True, settings=CALM)
 
 @access_scenario("grants-broken")
 async def grants_broken(stage: Stage) -> None:
-    """The grants of all nodes are empty, unreadable and wrong, with TTLs from a second to a day: nothing is deleted."""
+    """The grants file becomes empty, unreadable, then wrong: no file is deleted, for TTLs from a second to a day."""
     cluster = stage.cluster
     token = access_of(cluster).service_token
     nodes = {each: Stubs(cluster.channel(cluster.nodes[each].api, token)) for each in cluster.ids}
-    async with _holding(stage, "unusable", nodes) as holders:
+    async with _run_holders(stage, "unusable", nodes) as holders:
         for readable in (True, False):
             async with stage.under(GrantsUnusable(readable=readable)):
                 await _check_files(stage, holders)
         stage.check("the last good grants stayed in force", holds=not any(each.denials for each in holders))
     for key, value in MISTAKES.items():
-        async with _holding(stage, key, nodes) as holders:
-            await _lock_out(stage, GrantsWrong(key, value), holders)
+        async with _run_holders(stage, key, nodes) as holders:
+            await _check_denied_holders(stage, GrantsWrong(key, value), holders)
 
 
-async def _lock_out(stage: Stage, fault: Fault, holders: Sequence["_Holder"]) -> None:
+async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_Holder"]) -> None:
+    """Deny the holders' renewals with a fault. Check that their files stay, and that the denials are recorded.
+
+    After the fault is healed, check that the leases with a long TTL are renewed again.
+    """
     long = [each for each in holders if each.ttl_ms > SHORT_MS]
     async with stage.under(fault):
         await _check_files(stage, holders)
@@ -70,7 +74,7 @@ async def _lock_out(stage: Stage, fault: Fault, holders: Sequence["_Holder"]) ->
             request.page_token = page.next_page_token
             if not request.page_token:
                 break
-        stage.check(f"denials of long leases are recorded; not: {sorted(unrecorded)}", holds=not unrecorded)
+        stage.check(f"denials of long leases are recorded; missing: {sorted(unrecorded)}", holds=not unrecorded)
     renewed = await stage.within(PROGRESS_S_MAX, lambda: not any(each.lifetime.denied for each in long))
     stage.check("the long leases are renewed again", holds=renewed)
 
@@ -79,7 +83,8 @@ async def _lock_out(stage: Stage, fault: Fault, holders: Sequence["_Holder"]) ->
 async def certificates_replaced(stage: Stage) -> None:
     """The certificates of the API and of 100 sessions (--size) are replaced under load: no heartbeat fails."""
     access = access_of(stage.cluster)
-    access.issue(SERVICE, 2 * CERTIFICATE_S)  # each one expires within the run, so a client must use its successor
+    # The short certificates expire during the run, so the clients are forced to load their replacements.
+    access.issue(SERVICE, 2 * CERTIFICATE_S)
     endpoints = [tls_address(each) for each in stage.cluster.endpoints]
     await set_up_namespace(stage.cluster, sessions.NAMESPACE)
     async with sessions.session_process(
@@ -100,16 +105,22 @@ async def certificates_replaced(stage: Stage) -> None:
 
 @access_scenario("certificate-expires")
 async def certificate_expires(stage: Stage) -> None:
-    """A client's certificate expires, on open connections and before new handshakes: nothing is deleted."""
+    """A client's certificate expires, first on open connections and then before a reconnect: no file is deleted."""
     for reconnects in (False, True):
         fault = _CertificateExpires(stage.cluster, reconnects=reconnects)
-        async with _holding(stage, "new" if reconnects else "open", fault.nodes) as fault.holders, stage.under(fault):
+        async with (
+            _run_holders(stage, "new" if reconnects else "open", fault.nodes) as fault.holders,
+            stage.under(fault),
+        ):
             await _check_files(stage, fault.holders)
 
 
 @dataclass(slots=True)
 class _Holder:
-    """One lease on one file. It is renewed often whatever its TTL, so that a day's lease meets the fault, too."""
+    """A holder with one lease on one file.
+
+    The lease is renewed every `RENEW_S` whatever its TTL, so that the fault also hits a lease that lasts a day.
+    """
 
     caller: RecordingCaller
     file: Path
@@ -117,8 +128,9 @@ class _Holder:
     lifetime: Lifetime = field(default_factory=Lifetime)
     denials: int = 0
     silent: bool = False
+    """True while the holder sends no renewals."""
     certificate_expired: bool = False
-    """It did so while the lease lasted."""
+    """True if the holder's certificate expired while its lease was still valid."""
 
     async def acquire(self, stage: Stage, *, in_session: bool = False) -> Attempt:
         caller = self.caller
@@ -135,7 +147,8 @@ class _Holder:
         self.lifetime.extend(answer.sent_ns, answer.remaining_ms)
         return answer
 
-    async def keep(self, lease: Attempt) -> None:
+    async def renew_forever(self, lease: Attempt) -> None:
+        """Renew the lease or its session until cancelled, and count the denied renewals."""
         renew = self.caller.renew_session if lease.session_id else self.caller.renew
         while True:
             await asyncio.sleep(RENEW_S)
@@ -149,48 +162,62 @@ class _Holder:
 
     @property
     def is_protected(self) -> bool:
+        """True if the cluster must not delete the holder's file at this moment."""
         return self.lifetime.denied or self.certificate_expired or boottime_ns() < self.lifetime.until_ns
 
 
-def _holder(stage: Stage, name: str, nodes: dict[str, Stubs], ttl_ms: int) -> _Holder:
-    context = RunContext(nodes=nodes, history=History(), now_ns=boottime_ns)  # it is judged here, by its file
+def _create_holder(stage: Stage, name: str, nodes: dict[str, Stubs], ttl_ms: int) -> _Holder:
+    # The holder gets a separate history, because this scenario checks its file directly.
+    context = RunContext(nodes=nodes, history=History(), now_ns=boottime_ns)
     return _Holder(RecordingCaller(name, context, stage.random, NAMESPACE), stage.cluster.files / name, ttl_ms)
 
 
 @asynccontextmanager
-async def _holding(stage: Stage, name: str, nodes: dict[str, Stubs]) -> AsyncIterator[Sequence[_Holder]]:
-    """Keep a lease and a session for each TTL. The brakes are off, so that they save nothing."""
+async def _run_holders(stage: Stage, name: str, nodes: dict[str, Stubs]) -> AsyncIterator[Sequence[_Holder]]:
+    """Run two holders for each TTL during the block: one with a plain lease, and one with a session.
+
+    The namespace's brake is disabled, so that it cannot be what protects their files.
+    """
     await set_up_namespace(stage.cluster, NAMESPACE)
     holders = []
     tasks = []
     async with asyncio.TaskGroup() as group:
         for ttl_ms in reversed(TTLS_MS):
             for kind in ("lease", "session"):
-                holder = _holder(stage, f"{SERVICE}-{name}-{kind}-{ttl_ms}", nodes, ttl_ms)
+                holder = _create_holder(stage, f"{SERVICE}-{name}-{kind}-{ttl_ms}", nodes, ttl_ms)
                 holders.append(holder)
-                tasks.append(group.create_task(holder.keep(await holder.acquire(stage, in_session=kind == "session"))))
+                lease = await holder.acquire(stage, in_session=kind == "session")
+                tasks.append(group.create_task(holder.renew_forever(lease)))
         yield holders
         for task in tasks:
             task.cancel()
 
 
 async def _check_files(stage: Stage, holders: Sequence[_Holder]) -> None:
-    """Look once a crashed holder's file is deleted. Its lease ends after the short ones, so they were due before."""
-    crashed = _holder(stage, stage.caller.fresh_request_id(), stage.cluster.apis, SHORT_MS + 1_000)
+    """Wait until the file of a crashed holder is deleted, and then check that the running holders' files remain.
+
+    The crashed holder's lease ends after all short leases, so any wrong deletion of their files would have been due
+    first.
+    """
+    crashed = _create_holder(stage, stage.caller.fresh_request_id(), stage.cluster.apis, SHORT_MS + 1_000)
     await crashed.acquire(stage)
     deleted = await stage.within(PROGRESS_S_MAX, lambda: not crashed.file.exists())
     stage.check("I4: a crashed holder's file is deleted meanwhile", holds=deleted)
     gone = [each for each in holders if not each.file.exists()]
-    wrongly = [each.file.name for each in gone if each.is_protected]
-    stage.check(f"I12: the files of {len(holders)} living holders stay; deleted: {wrongly}", holds=not wrongly)
-    if gone and not wrongly:
-        stage.doubt(f"{gone[0].file.name} was not answered within its TTL, so there the fault")
+    wrongly_deleted = [each.file.name for each in gone if each.is_protected]
+    stage.check(
+        f"I12: the files of {len(holders)} living holders stay; deleted: {wrongly_deleted}", holds=not wrongly_deleted
+    )
+    if gone and not wrongly_deleted:
+        stage.doubt(f"{gone[0].file.name} got no response within its TTL, so for that holder the fault")
 
 
 class _CertificateExpires(Fault):
-    """Gives the service a short certificate and `nodes` that use it. `inject` waits for its end.
+    """Lets the test service's certificate expire.
 
-    If it `reconnects`, the first call after the end needs a handshake, so no node ever denies a renewal.
+    The constructor issues a short-lived certificate, and creates the stubs in `nodes` that use it. `inject` waits for
+    the expiry. If `reconnects` is true, the first call after the expiry needs a new TLS handshake. That handshake
+    fails, so no node ever sees and denies a renewal.
     """
 
     def __init__(self, cluster: Cluster, *, reconnects: bool) -> None:
@@ -218,17 +245,18 @@ class _CertificateExpires(Fault):
         for each in self.holders:
             each.certificate_expired = each.is_protected
         if self._reconnects:
-            await asyncio.sleep(1 + RENEW_S)  # TLS counts whole seconds
+            await asyncio.sleep(1 + RENEW_S)  # Certificates expire with a precision of whole seconds.
             self._connect(cluster)
             for each in self.holders:
                 each.silent = False
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        # On an open connection renewals go on for a day, so only an acquire shows the end.
+        # On an open connection, renewals are accepted for another day, so only an acquire proves the expiry.
         caller = self.holders[0].caller
         reason = (await caller.acquire("after-the-end", caller.fresh_request_id(), ttl_ms=SHORT_MS)).reason
-        if reason in (("UNAVAILABLE",) if self._reconnects else ("UNAUTHENTICATED", DENIED)):
+        expected_reasons = ("UNAVAILABLE",) if self._reconnects else ("UNAUTHENTICATED", DENIED)
+        if reason in expected_reasons:
             self.proof = f"an acquire failed with {reason}"
         for each in self.holders:
             each.silent = True

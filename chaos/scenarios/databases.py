@@ -22,58 +22,58 @@ from garbagetruck.chaos.stage import Stage
 CALM_S = 5.0
 OUTAGE_S = 10.0
 WARNED_FROM_S = 8.0
-"""The status warns of a lag above five seconds. Shorter outages need no warning."""
+"""The shortest outage for which the status must show a warning. The status warns of a lag above five seconds."""
 SLOW_S = 0.5
 
 
 @scenario("postgres-killed", covers=(22,), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_killed(stage: Stage) -> None:
-    """Kill -9 of PostgreSQL under load, and its return: latency and term stay, and the archive catches up."""
+    """PostgreSQL is killed under load and restarted: latency and term are unchanged, and the archive catches up."""
     for _ in range(stage.plan.times):
-        await _in_nobodys_way(stage, DatabaseKilled())
+        await _check_clients_unaffected(stage, DatabaseKilled())
 
 
 @scenario("postgres-stopped", covers=(22,), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_stopped(stage: Stage) -> None:
-    """PostgreSQL is stopped with its connections open: latency and term stay, and the archive catches up."""
+    """PostgreSQL is suspended with open connections: latency and term are unchanged, and the archive catches up."""
     for _ in range(stage.plan.times):
-        await _in_nobodys_way(stage, DatabaseStopped())
+        await _check_clients_unaffected(stage, DatabaseStopped())
 
 
 @scenario("postgres-slow", covers=(22,), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_slow(stage: Stage) -> None:
-    """Every statement takes 500 ms longer: latency and term stay, and the archive lags but keeps up."""
+    """Every statement takes 500 ms longer: latency and term are unchanged, and the archive lags but keeps up."""
     for _ in range(stage.plan.times):
-        await _in_nobodys_way(stage, DatabaseSlow(SLOW_S), lag_s_min=SLOW_S, warned=False)
+        await _check_clients_unaffected(stage, DatabaseSlow(SLOW_S), lag_s_min=SLOW_S, must_warn=False)
 
 
 @scenario("postgres-cut-off", covers=(22,), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_cut_off(stage: Stage) -> None:
-    """The nodes are cut off from PostgreSQL: latency and term stay, and the archive catches up."""
+    """The nodes are cut off from PostgreSQL: latency and term are unchanged, and the archive catches up."""
     for _ in range(stage.plan.times):
-        await _in_nobodys_way(stage, DatabaseCutOff())
+        await _check_clients_unaffected(stage, DatabaseCutOff())
 
 
 @scenario("postgres-refuses", covers=(22,), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_refuses(stage: Stage) -> None:
-    """PostgreSQL ends all sessions and refuses new ones: latency and term stay, and the archive catches up."""
+    """PostgreSQL ends all sessions and refuses new ones: latency and term are unchanged, and the archive catches up."""
     for _ in range(stage.plan.times):
-        await _in_nobodys_way(stage, DatabaseRefuses())
+        await _check_clients_unaffected(stage, DatabaseRefuses())
 
 
 @scenario("postgres-full", covers=(18, 22), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_full(stage: Stage) -> None:
-    """PostgreSQL has no space left: latency and term stay, and the archive catches up afterwards."""
+    """PostgreSQL has no space left: latency and term are unchanged, and the archive catches up afterwards."""
     for _ in range(stage.plan.times):
-        await _in_nobodys_way(stage, DatabaseFull())
+        await _check_clients_unaffected(stage, DatabaseFull())
 
 
 @scenario("postgres-schema", covers=(16, 22), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_schema(stage: Stage) -> None:
-    """The schema is too old, then too new: nothing is written until it is fixed, and then everything is."""
+    """The schema is too old, then too new: nothing is archived until it is fixed, and then the archive catches up."""
     for _ in range(stage.plan.times):
         for version in (KNOWN_VERSION - 1, KNOWN_VERSION + 1):
-            await _in_nobodys_way(stage, UnknownSchema(version))
+            await _check_clients_unaffected(stage, UnknownSchema(version))
 
 
 @scenario("postgres-killed-with-leader", covers=(3, 22), times=1, outage_s=4.0, postgres=True)
@@ -89,13 +89,13 @@ async def postgres_killed_with_leader(stage: Stage) -> None:
         await caught_up(stage)
 
 
-async def _in_nobodys_way(
-    stage: Stage, fault: Fault, *, lag_s_min: float | None = None, warned: bool | None = None
+async def _check_clients_unaffected(
+    stage: Stage, fault: Fault, *, lag_s_min: float | None = None, must_warn: bool | None = None
 ) -> None:
-    """Run a PostgreSQL fault that clients must not notice, and that needs no repair.
+    """Inject a PostgreSQL fault, and check that clients do not notice it and that the backup recovers by itself.
 
-    `lag_s_min` is the lag that must be seen; by default half of the outage. `warned` says whether the status must warn;
-    by default it must if the outage is long enough.
+    `lag_s_min` is the archive lag that the metrics must show, by default half of the outage. `must_warn` is whether the
+    status must show a warning. By default it must if the outage lasts at least `WARNED_FROM_S`.
     """
     outage_s = stage.plan.outage_s
     await caught_up(stage)
@@ -103,20 +103,22 @@ async def _in_nobodys_way(
     calm_s = min(CALM_S, outage_s)
     before = await stage.measured(calm_s)
     if not before.calm or await stage.term() != term:
-        stage.cannot_tell(f"a fault on a machine that is too busy without one: {before.told}")
+        stage.cannot_tell(f"the machine is too busy even without a fault ({before.told}), so the fault")
     async with stage.under(fault):
         during, lag = await asyncio.gather(stage.measured(outage_s), lag_within(stage.cluster, outage_s))
     await caught_up(stage)
     after = await stage.measured(calm_s)
     least_s = outage_s / 2 if lag_s_min is None else lag_s_min
     stage.check(f"a lag of {lag.lag_s:.1f} s was in the metrics, at least {least_s:g} s", holds=lag.lag_s >= least_s)
-    if outage_s >= WARNED_FROM_S if warned is None else warned:
+    if must_warn is None:
+        must_warn = outage_s >= WARNED_FROM_S
+    if must_warn:
         stage.check(f"the status warned: {lag.warning}", holds=bool(lag.warning))
     await keeps_the_password(stage)
     if not after.calm:
-        stage.cannot_tell(f"a fault on a machine that was too busy after it: {after.told}")
+        stage.cannot_tell(f"the machine was too busy afterwards ({after.told}), so the fault")
     stage.check_timing(
-        f"I10: acquires took {before.told}; under it {during.told}; after it {after.told}",
+        f"I10: acquires took {before.told}; during the fault {during.told}; after it {after.told}",
         holds=during.within_noise_of(before, after),
     )
     term_now = await stage.term()

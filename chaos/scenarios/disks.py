@@ -1,4 +1,4 @@
-"""Scenarios of disks that are slow, and still do their job."""
+"""Scenarios in which disks are slow, but still work."""
 
 import asyncio
 import contextlib
@@ -15,17 +15,17 @@ STALLED_SYNC = f"{SLOW} 1.5"
 
 @scenario("slow-disk", covers=(18,), times=1, outage_s=8.0)
 async def slow_disk(stage: Stage) -> None:
-    """Every fsync of a follower, then of the leader, takes 100 ms longer: work goes on, and nothing ends early."""
+    """Every fsync of a follower, then of the leader, takes 100 ms longer: calls succeed, and no lease ends early."""
     for _ in range(stage.plan.times):
-        for who in (stage.follower, stage.leader):
+        for pick_node in (stage.follower, stage.leader):
             await stage.load(LOAD_S)
-            async with stage.under(DiskFault(await who(), SLOW_SYNC)):
+            async with stage.under(DiskFault(await pick_node(), SLOW_SYNC)):
                 await stage.load(stage.plan.outage_s)
 
 
 @scenario("stalled-disks", covers=(18,), times=2, outage_s=12.0)
 async def stalled_disks(stage: Stage) -> None:
-    """Every fsync of every node takes 1.5 s longer, three election timeouts: work is slow, and the leader stays."""
+    """Every fsync on all nodes takes 1.5 s longer (three election timeouts): calls are slow, but the leader stays."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         leader = await stage.leader()
@@ -33,11 +33,12 @@ async def stalled_disks(stage: Stage) -> None:
         async with contextlib.AsyncExitStack() as disks:
             for node_id in stage.cluster.ids:
                 await disks.enter_async_context(stage.under(DiskFault(node_id, STALLED_SYNC), recovers=False))
-            await asyncio.sleep(stage.plan.outage_s)  # a call takes up to two syncs, longer than its caller waits
+            # No progress is required here, because a call takes up to two syncs, which exceeds the clients' timeout.
+            await asyncio.sleep(stage.plan.outage_s)
         leader_now = await stage.leader()
         term_now = await stage.term()
         stage.check_timing(
-            f"{leader} led in term {term}, and {leader_now} does in {term_now}",
+            f"{leader} led in term {term}, and {leader_now} now leads in term {term_now}",
             holds=(leader, term) == (leader_now, term_now),
         )
         await stage.load(LOAD_S)

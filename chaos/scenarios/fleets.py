@@ -23,66 +23,71 @@ from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, namespace_pb2
 
 SERVICES = 20
 NAMESPACES = 10
-"""Two services in each: too few for a namespace's own brake."""
+"""The number of namespaces. Each gets only two services, which is too few to engage the namespace's own brake."""
 BEAT_S = 1.0
-TTL_MS, SESSION_TTL_MS, GRACE_MS = 3_000, 15_000, 10_000
-"""A third of the services has no session, which is too few for the brake. However late the heartbeats are, the sessions
-count as silent when the first grace is over. With heartbeats on time, none has expired by then."""
+# A third of the services have no session. They are too few to engage the fleet's brake by themselves, so the sessions
+# must count too. These times ensure that the sessions count as silent when the first grace ends, however late their
+# heartbeats were. If the heartbeats were on time, no session has expired by then.
+TTL_MS = 3_000
+SESSION_TTL_MS = 15_000
+GRACE_MS = 10_000
 CUT_S = 20.0
 LOAD_S = 1.0
-SOON_S_MAX = 45.0
+WAIT_TIMEOUT_S = 45.0
 CALL_S = 10.0
-AGAIN_S = 0.1
+RETRY_S = 0.1
 
 
 @scenario("cut-fleet", covers=(26,))
 async def cut_fleet(stage: Stage) -> None:
     """One of twenty services crashes and is cleaned up; the rest are cut off beyond their TTLs, and lose nothing."""
-    async with _fleet(stage) as fleet:
+    async with _run_fleet(stage) as fleet:
         crashed, *others = fleet.services
-        await _until(stage, "every service has its lease", lambda: all(each.holds for each in fleet.services))
-        crashed.has_crashed = True
-        await _until(
-            stage, "I4: what a crashed service left is cleaned without an operator", lambda: not crashed.is_kept
+        await _check_eventually(
+            stage, "every service has its lease", lambda: all(each.holds for each in fleet.services)
         )
-        fleet.check(others, "while one service has crashed")
+        crashed.has_crashed = True
+        await _check_eventually(
+            stage, "I4: the file of a crashed service is cleaned without an operator", lambda: not crashed.file_exists
+        )
+        fleet.check_files_exist(others, "while one service has crashed")
         async with stage.under(_FleetCut(fleet.wires)):
             await asyncio.sleep(CUT_S)
-            fleet.check(others, f"after {CUT_S:g} s without the network")
-            brake = await fleet.brake()
+            fleet.check_files_exist(others, f"after {CUT_S:g} s without the network")
+            brake = await fleet.fetch_brake_status()
             stage.check(f"the fleet's brake is engaged: {brake.reason}", holds=brake.engaged)
             for each in others:
-                each.holds = False  # until it is answered again
-        await _until(stage, "every service has its lease again", lambda: all(each.holds for each in others))
-        fleet.check(others, "when the network is back")
-        await fleet.until_released()
-        fleet.check(others, "when the fleet's brake is released")
+                each.holds = False  # The service sets this again after its next successful call.
+        await _check_eventually(stage, "every service has its lease again", lambda: all(each.holds for each in others))
+        fleet.check_files_exist(others, "when the network is back")
+        await fleet.wait_for_brake_release()
+        fleet.check_files_exist(others, "when the fleet's brake is released")
     await stage.load(LOAD_S)
 
 
 @dataclass(slots=True)
 class _Service:
-    """One holder, with one lease, and the file that it is about."""
+    """A simulated service that holds one lease on one file."""
 
     name: str
     caller: RecordingCaller
     file: Path
     has_session: bool
     holds: bool = False
-    """Whether the service believes that it has its lease."""
+    """True if the service believes that it holds its lease."""
     has_crashed: bool = False
-    """Then it sends no more heartbeats."""
+    """Set this to simulate a crash, after which the service sends no more heartbeats."""
 
     @property
     def ttl_ms(self) -> int:
         return SESSION_TTL_MS if self.has_session else TTL_MS
 
     @property
-    def is_kept(self) -> bool:
+    def file_exists(self) -> bool:
         return self.file.exists()
 
     async def run(self) -> None:
-        """Acquire the lease whenever it is lost, and send heartbeats."""
+        """Send heartbeats until the service crashes, and acquire the lease again whenever it is lost."""
         held = ""
         renew = self.caller.renew_session if self.has_session else self.caller.renew
         while not self.has_crashed:
@@ -91,12 +96,12 @@ class _Service:
             elif (renewal := await renew(held, ttl_ms=self.ttl_ms)).outcome is Outcome.REFUSED:
                 held = ""
                 self.holds = False
-            else:
-                self.holds |= renewal.ok
-            await asyncio.sleep(BEAT_S if held else AGAIN_S)
+            elif renewal.ok:
+                self.holds = True
+            await asyncio.sleep(BEAT_S if held else RETRY_S)
 
     async def _acquire(self) -> str:
-        """Return the id of the session or lease to renew; empty on failure."""
+        """Acquire the lease. Return the id of the session or lease to renew, or an empty string on failure."""
         session_id = ""
         if self.has_session:
             opened = await self.caller.open_session(self.caller.fresh_request_id(), ttl_ms=self.ttl_ms)
@@ -109,13 +114,15 @@ class _Service:
             self.name, request_id, ttl_ms=self.ttl_ms, session_id=session_id, cleanup=cleanup, renewed=not session_id
         )
         self.holds = taken.ok
-        return (session_id or taken.lease_id) if taken.ok else ""
+        if not taken.ok:
+            return ""
+        return session_id or taken.lease_id
 
 
 class _FleetCut(Fault):
-    """Nothing passes between the services and the nodes. Between nodes all is well."""
+    """Blocks all traffic between the services and the nodes. The nodes can still reach each other."""
 
-    name = "cut the fleet off"
+    name = "all services are cut off from the nodes"
 
     def __init__(self, wires: Sequence[Wire]) -> None:
         self._wires = wires
@@ -131,7 +138,7 @@ class _FleetCut(Fault):
             wire.unblock()
             wire.cut()
         if held := sum(each.held_bytes for wire in self._wires for each in wire.conditions.values()):
-            self.proof = f"{held} bytes of the services' had to wait"
+            self.proof = f"{held} bytes of the services' traffic were held back"
 
 
 @dataclass(slots=True)
@@ -142,26 +149,27 @@ class _Fleet:
     wires: Sequence[Wire]
     services: Sequence[_Service]
 
-    def check(self, services: Sequence[_Service], when: str) -> None:
-        missing = [each.name for each in services if not each.is_kept]
+    def check_files_exist(self, services: Sequence[_Service], when: str) -> None:
+        """Check that the files of these services still exist. `when` describes the moment, for the report."""
+        missing = [each.name for each in services if not each.file_exists]
         self.stage.check(f"I1: {when} nothing is deleted; missing are {missing}", holds=not missing)
 
-    async def brake(self) -> cluster_pb2.FleetBrakeStatus:
+    async def fetch_brake_status(self) -> cluster_pb2.FleetBrakeStatus:
         cluster = self.stage.cluster
         status = await cluster.status(await cluster.leader())
         return cluster_pb2.FleetBrakeStatus() if status is None else status.cleanup.fleet_brake
 
-    async def until_released(self) -> None:
+    async def wait_for_brake_release(self) -> None:
         try:
-            async with asyncio.timeout(SOON_S_MAX):
-                while (await self.brake()).engaged:  # noqa: ASYNC110 - another process judges
-                    await asyncio.sleep(AGAIN_S)
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
+                while (await self.fetch_brake_status()).engaged:  # noqa: ASYNC110 - the state is in another process
+                    await asyncio.sleep(RETRY_S)
         except TimeoutError:
-            self.stage.fail(f"the fleet's brake is released within {SOON_S_MAX:g} s by services that are back")
+            self.stage.fail(f"the fleet's brake is released within {WAIT_TIMEOUT_S:g} s after the services are back")
 
 
 @asynccontextmanager
-async def _fleet(stage: Stage) -> AsyncIterator[_Fleet]:
+async def _run_fleet(stage: Stage) -> AsyncIterator[_Fleet]:
     """Run the services, which reach the nodes through the fleet's own proxies."""
     async with AsyncExitStack() as stack:
         wires = []
@@ -172,11 +180,11 @@ async def _fleet(stage: Stage) -> AsyncIterator[_Fleet]:
             stack.push_async_callback(wire.close)
             wires.append(wire)
             nodes[node_id] = Stubs(stage.cluster.channel(wire.address))
-        # A history of its own: what these services do is judged here, by the files.
+        # The services get a separate history, because this scenario checks their files directly.
         context = RunContext(nodes=nodes, history=History(grace_ms=GRACE_MS), now_ns=boottime_ns)
         for number in range(NAMESPACES):
-            await _set_up(stage, f"fleet-{number}")
-        services = [_service(stage, context, number) for number in range(SERVICES)]
+            await _set_namespace_grace(stage, f"fleet-{number}")
+        services = [_create_service(stage, context, number) for number in range(SERVICES)]
         group = await stack.enter_async_context(asyncio.TaskGroup())
         running = [group.create_task(each.run(), name=f"chaos-{each.name}") for each in services]
         try:
@@ -186,7 +194,7 @@ async def _fleet(stage: Stage) -> AsyncIterator[_Fleet]:
                 task.cancel()
 
 
-def _service(stage: Stage, context: RunContext, number: int) -> _Service:
+def _create_service(stage: Stage, context: RunContext, number: int) -> _Service:
     name = f"fleet-service-{number}"
     file = stage.cluster.files / name
     file.write_text(f"of {name}\n", encoding="utf-8")
@@ -196,7 +204,7 @@ def _service(stage: Stage, context: RunContext, number: int) -> _Service:
     )
 
 
-async def _set_up(stage: Stage, namespace: str) -> None:
+async def _set_namespace_grace(stage: Stage, namespace: str) -> None:
     request = namespace_pb2.NamespaceServiceSetRequest(
         namespace=namespace,
         request_id=f"chaos-{namespace}",
@@ -206,6 +214,7 @@ async def _set_up(stage: Stage, namespace: str) -> None:
     await leader.stubs.namespace.Set(request, timeout=CALL_S)
 
 
-async def _until(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
-    await stage.until(what, SOON_S_MAX, holds)
+async def _check_eventually(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
+    """Wait until the condition holds, and record it as a passed check. Fail the run on timeout."""
+    await stage.until(what, WAIT_TIMEOUT_S, holds)
     stage.check(what, holds=True)

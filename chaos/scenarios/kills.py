@@ -6,13 +6,13 @@ from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 
 LOAD_S = 1.0
-"""Load between two faults, so that there is something to lose."""
+"""How long the clients work between two faults, so that each fault has new leases to put at risk."""
 DOWN_S = 1.0
 
 
 @scenario("kill-all", covers=(3,), times=10)
 async def kill_all(stage: Stage) -> None:
-    """Repeated kill -9 of all nodes at once under load: every acknowledged lease survives, and digests are equal."""
+    """All nodes are repeatedly killed together under load: every acknowledged lease survives, and states are equal."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         await stage.during(Kill(stage.cluster.ids), 0.0)
@@ -43,7 +43,7 @@ async def kill_leader(stage: Stage) -> None:
 
 @scenario("kill-follower", times=5, settings=CALM)
 async def kill_follower(stage: Stage) -> None:
-    """Kill -9 of a follower, and its return: the leader stays, and the term with it."""
+    """A follower is killed and restarted: the leader does not change, and the term rises by at most one."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         leader = await stage.leader()

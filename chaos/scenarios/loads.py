@@ -1,4 +1,4 @@
-"""Scenarios in which others load the cluster, while 100 sessions must lose nothing and the leader must stay."""
+"""Scenarios in which other clients overload the cluster. 100 sessions must survive, and the leader must not change."""
 
 import asyncio
 import shlex
@@ -28,16 +28,19 @@ from garbagetruck.chaos.workload import sessions
 from garbagetruck.client.truck import connect
 
 RENEWAL_BATCHES_P99_MAX = 6
-"""Under load, a renewal may take as long as so many full batches took on the same cluster without it."""
+"""The limit for the p99 latency of renewals under load, as a multiple of the time of one batch without load."""
 TTL_BATCHES = 50
-"""On a machine where so many full batches take longer than `sessions.TTL_S`, that time is the sessions' TTL."""
+"""The sessions' TTL as a multiple of the time of one batch. It applies if the result exceeds `sessions.TTL_S`."""
 OPENING_BATCHES = 10
-"""The silent connections are opened in the time of so many batches, or a slow machine would face a heavier load."""
+"""The time over which the silent connections are opened, as a multiple of the time of one batch.
+
+A fixed time would be a heavier load on a slow machine than on a fast one.
+"""
 TIMED_BATCHES = 5
 EFFECT_S_MAX = 240.0
 """How long a load may take to show its effect."""
 EVENT_BYTES_MIN = 40
-"""The event of a new lease is larger: it has the lease's id and the resource's name."""
+"""A lower bound for the size of the event for a new lease, which contains the lease id and the resource name."""
 
 load_scenario = partial(scenario, duration_s=60.0, covers=(27,), settings=PRODUCTION, heavy=True)
 
@@ -51,7 +54,7 @@ async def load_batches(stage: Stage) -> None:
 
 @load_scenario("load-lists", size=500_000)
 async def load_lists(stage: Stage) -> None:
-    """20 callers list, and find nothing among 500,000 resources (--size): no session is lost, and the leader stays."""
+    """20 callers list 500,000 resources (--size) with filters that match none: no session is lost, the leader stays."""
     await set_up_namespace(stage.cluster, NAMESPACE)
     await until_effect(stage, Batches(2, total=stage.plan.size))
     async with with_sessions(stage) as test:
@@ -60,14 +63,16 @@ async def load_lists(stage: Stage) -> None:
 
 @load_scenario("load-watchers", size=1_000)
 async def load_watchers(stage: Stage) -> None:
-    """1,000 watchers (--size) see 20,000 leases being taken: no session is lost, and the leader stays."""
+    """1,000 watchers (--size) receive the events of 20,000 new leases: no session is lost, and the leader stays."""
     async with with_sessions(stage) as test:
         await test.watch(stage.plan.size, leases=20_000)
 
 
 @load_scenario("load-memory", size=300)
 async def load_memory(stage: Stage) -> None:
-    """Nodes capped at 300 MiB (--size) are filled until they refuse, then killed in turn: no session is lost."""
+    """Nodes limited to 300 MiB (--size) are filled until they refuse leases, then killed in turn: no session is
+    lost.
+    """
     await cap_memory(stage, stage.cluster.ids, stage.plan.size << 20)
     async with with_sessions(stage) as test:
         await test.fill_and_restart(MemoryFill(2), stage.cluster.ids)
@@ -76,16 +81,16 @@ async def load_memory(stage: Stage) -> None:
 
 @load_scenario("load-connections", size=2_000)
 async def load_connections(stage: Stage) -> None:
-    """2,000 silent connections (--size) go to each port of the leader: no session is lost, and the leader stays."""
+    """2,000 idle connections (--size) are opened to each port of the leader: no session is lost, the leader stays."""
     for node in stage.cluster.nodes.values():
-        node.prelude = "ulimit -Sn 1024"  # the default of most shells and of systemd
+        node.prelude = "ulimit -Sn 1024"  # This is the default limit in most shells and in systemd.
     await stage.during(Kill(stage.cluster.ids), 0)
     async with with_sessions(stage) as test:
         await test.run(SilentConnections(stage.plan.size, spread_s=OPENING_BATCHES * test.batch_ms / 1_000))
 
 
 async def cap_memory(stage: Stage, node_ids: Sequence[str], limit_bytes: int) -> None:
-    """Restart nodes, each in a cgroup of its own. The run ends undecided if none can be made."""
+    """Restart each node in a separate cgroup with a memory limit. End the run as undecided if that is impossible."""
     for node_id in node_ids:
         node = stage.cluster.nodes[node_id]
         try:
@@ -97,7 +102,7 @@ async def cap_memory(stage: Stage, node_ids: Sequence[str], limit_bytes: int) ->
 
 
 async def until_effect(stage: Stage, load: Batches) -> None:
-    """Wait until the batches have their leases, or get none for `EFFECT_S_MAX`."""
+    """Run the load until it has acquired all its leases, or until it has acquired none for `EFFECT_S_MAX`."""
     async with stage.under(load, recovers=False):
         granted = -1
         while not load.effect() and load.granted > granted:
@@ -106,17 +111,20 @@ async def until_effect(stage: Stage, load: Batches) -> None:
 
 
 async def time_a_batch(stage: Stage) -> float:
-    """Return the median milliseconds of a lone caller's batch, which shows how fast this machine is today."""
+    """Return the median duration in milliseconds of a batch from a single caller, to gauge the machine's speed."""
     batches = Batches(1, total=TIMED_BATCHES * BATCH)
     await until_effect(stage, batches)
     if not batches.calls_ms:
-        stage.fail("a lone caller's batch is answered")
+        stage.fail("a batch from a single caller gets a response")
     return statistics.median(batches.calls_ms)
 
 
 @dataclass(slots=True)
 class LoadTest:
-    """Runs loads beside the sessions. Unless it is `timed`, latency and elections are reported and not judged."""
+    """Runs loads against the cluster, and checks that the sessions survive them.
+
+    If `timed` is false, renewal latency and leader changes are only reported, and are not checked.
+    """
 
     stage: Stage
     process: sessions.SessionProcess
@@ -126,12 +134,16 @@ class LoadTest:
     _lost: int = 0
 
     async def run(self, load: Load) -> None:
-        async with self.measured(load):
+        """Run a load, and check its effect on the sessions and the leader."""
+        async with self.apply_load(load):
             pass
 
     @asynccontextmanager
-    async def measured(self, load: Load) -> AsyncIterator[None]:
-        """Run the body under a load, which lasts for the plan's duration, until its effect, and for a TTL."""
+    async def apply_load(self, load: Load) -> AsyncIterator[None]:
+        """Run a load during the block, and then check its effect on the sessions and the leader.
+
+        The load lasts for at least the plan's duration and one session TTL, and until it has shown its effect.
+        """
         stage = self.stage
         loop = asyncio.get_running_loop()
         term = await stage.term()
@@ -145,7 +157,7 @@ class LoadTest:
         changes = await stage.term() - term
         stage.report(**asdict(seen), leader_changes=changes)
         if self.timed:
-            bound = f"{RENEWAL_BATCHES_P99_MAX} lone batches of {self.batch_ms:.0f} ms"
+            bound = f"{RENEWAL_BATCHES_P99_MAX} times the {self.batch_ms:.0f} ms of an unloaded batch"
             stage.check_timing(
                 f"the p99 of {seen.renewals} renewals is under {bound}: {seen.renewal_ms_p99} ms",
                 holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * self.batch_ms,
@@ -156,14 +168,16 @@ class LoadTest:
             )
 
     async def watch(self, count: int, *, leases: int) -> None:
-        """Take leases as fast as one caller can, while all watch."""
+        """Run `count` watchers while one caller acquires `leases` leases as fast as it can."""
         watchers = Watchers(count, bytes_min=leases * EVENT_BYTES_MIN)
-        async with self.measured(watchers):
-            await self.stage.within(EFFECT_S_MAX, lambda: watchers.watching)
+        async with self.apply_load(watchers):
+            await self.stage.within(EFFECT_S_MAX, lambda: watchers.all_watching)
             await until_effect(self.stage, Batches(1, total=leases))
 
     async def fill_and_restart(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
-        """Fill capped nodes, restart one at a time, and release the leases."""
+        """Fill nodes that have a memory limit, restart them one at a time, and check that the leases can be
+        released.
+        """
         stage = self.stage
         cluster = self.stage.cluster
         cluster.expected_warnings.append("memory")
@@ -171,7 +185,8 @@ class LoadTest:
         await self.process.heartbeats(reset=True)
         for node_id in node_ids:
             await stage.during(Kill([node_id]), 0)
-            await cluster.until_caught_up(timeout_s=EFFECT_S_MAX)  # a few hundred full batches take a slow host long
+            # A slow host needs a long time to replay a few hundred full batches.
+            await cluster.until_caught_up(timeout_s=EFFECT_S_MAX)
         async with connect(cluster.endpoints, namespace=NAMESPACE, timeout=EFFECT_S_MAX, token="", tls=False) as truck:
             await truck.release_holder(HOLDER)
             left = (await truck.namespaces.get(NAMESPACE)).usage.leases
@@ -182,7 +197,10 @@ class LoadTest:
         stage.report(sessions_lost=(await self._check_sessions()).sessions_lost)
 
     async def _check_sessions(self) -> sessions.Heartbeats:
-        """Call it a TTL after a fault began. Each session is renewed or lost by then."""
+        """Check that no session was lost since the previous check, and return the renewal statistics.
+
+        Call this at least one TTL after the fault began, when every session has either been renewed or been lost.
+        """
         seen = await self.process.heartbeats()
         lost = seen.sessions_lost - self._lost
         self._lost = seen.sessions_lost
@@ -194,7 +212,7 @@ class LoadTest:
 
 @asynccontextmanager
 async def with_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIterator[LoadTest]:
-    """Make the namespaces, time a batch, and start sessions whose TTL fits that time."""
+    """Create the namespaces, time a batch, and run sessions whose TTL suits the machine's speed during the block."""
     for namespace in (NAMESPACE, sessions.NAMESPACE):
         await set_up_namespace(stage.cluster, namespace)
     batch_ms = await time_a_batch(stage)

@@ -1,4 +1,4 @@
-"""A scenario of very many leases that end at one moment."""
+"""A scenario in which a very large number of leases expire at the same moment."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -14,25 +14,31 @@ from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import lease_pb2, namespace_pb2
 
 LEASES = 100_000
-"""The default. A million leases need three nodes of 1.5 GiB each, and ten minutes."""
+"""The default number of leases. A million leases need three nodes with 1.5 GiB each, and take ten minutes."""
 BATCH = 1_000
-AT_ONCE = 2
-"""Batches under way at the same time."""
+CONCURRENT_BATCHES = 2
+"""The number of concurrent batch requests."""
 NAMESPACE = "mass"
-"""A separate namespace, because the final survey does not read these leases one by one."""
+"""A separate namespace for these leases, so that the run's final check does not read them one by one."""
 LONG_MS = 3_600_000
 SHORT_MS_MIN = 10_000
 RENEWING_SHARE = 0.5
-"""The time for renewing all leases, as a share of the time for acquiring them. A later renewal ends later."""
+"""The time allowed for renewing all leases, as a fraction of the time that acquiring them took.
+
+A lease that is renewed later than that expires after the common deadline.
+"""
 CALL_S = 20.0
 TAKE_S = 120.0
 TRIES_MAX = 20
-AGAIN_S = 0.1
-LOOK_S = 0.02
+RETRY_S = 0.1
+POLL_S = 0.02
 ENDED_S_MAX = 120.0
-"""Plus one second for each `PER_S` leases."""
-PER_S = 2_500
-"""The least rate at which a node expires or replays leases. An idle machine is ten times as fast."""
+"""The base timeout for the leases to expire. One second is added for every `LEASES_PER_S_MIN` leases."""
+LEASES_PER_S_MIN = 2_500
+"""The lowest expected number of leases that a node expires or replays per second.
+
+An idle machine does 10 times more.
+"""
 LOAD_S = 1.0
 
 AnswerT = TypeVar("AnswerT")
@@ -40,22 +46,22 @@ AnswerT = TypeVar("AnswerT")
 
 @scenario("mass-expiry-leader-dies", covers=(20,), size=LEASES)
 async def mass_expiry_leader_dies(stage: Stage) -> None:
-    """100,000 leases (--size) end at one moment while the leader is killed: none ends early, and all end."""
+    """100,000 leases (--size) expire together while the leader is killed: all of them expire, and none too early."""
     mass = _Mass(stage)
     size = stage.plan.size
     await mass.take()
     end_s = await mass.renew_to_one_moment()
     leases = await mass.left()
     if _now_s() < end_s:
-        stage.check(f"I7: before their time is over there are {leases}", holds=leases == size)
+        stage.check(f"I7: all leases still exist before their deadline; found {leases}", holds=leases == size)
     else:
-        stage.doubt("the look for early ends came after the end, and")
+        stage.doubt("the check for early expiries came after the deadline, so it")
     left = await mass.until(lambda left: left < size)
     if left:
-        stage.check(f"the leader dies while {left} are left", holds=True)
+        stage.check(f"the leader dies while {left} leases are left", holds=True)
     else:
-        stage.doubt("the death of the leader came when none was left, and")
-    async with stage.under(Kill([await stage.leader()]), recovery_s_max=RECOVERY_S_MAX + size / PER_S):
+        stage.doubt("all leases had already expired, so killing the leader")
+    async with stage.under(Kill([await stage.leader()]), recovery_s_max=RECOVERY_S_MAX + size / LEASES_PER_S_MIN):
         await stage.progress()
         await mass.until(lambda left: left == 0)
     await stage.load(LOAD_S)
@@ -63,7 +69,7 @@ async def mass_expiry_leader_dies(stage: Stage) -> None:
 
 @dataclass(slots=True)
 class _Mass:
-    """The leases, which nobody but this scenario knows."""
+    """Acquires, renews and counts the scenario's leases. These calls are not recorded in the run's history."""
 
     stage: Stage
     _ids: list[str] = field(default_factory=list)
@@ -76,82 +82,88 @@ class _Mass:
         request = namespace_pb2.NamespaceServiceSetRequest(
             namespace=NAMESPACE, request_id="mass", brake=namespace_pb2.Brake(enabled=False)
         )
-        await self._asked(lambda stubs: stubs.namespace.Set(request, timeout=CALL_S))
-        self._term, began_s = await self.stage.term(), _now_s()
-        await self._in_parts(self._take_part)
+        await self._call_with_retries(lambda stubs: stubs.namespace.Set(request, timeout=CALL_S))
+        self._term = await self.stage.term()
+        began_s = _now_s()
+        await self._for_each_batch(self._acquire_batch)
         self._took_s = _now_s() - began_s
 
-    async def _take_part(self, first: int) -> None:
+    async def _acquire_batch(self, first: int) -> None:
         items = [
             lease_pb2.AcquireItem(resource=f"mass/{number}", holder="mass", ttl_ms=LONG_MS)
             for number in range(first, min(first + BATCH, self.stage.plan.size))
         ]
-        # No request id, and so no retry: the cluster remembers a million ids, and other clients need some.
+        # The batch has no request id, so it cannot be retried. The cluster remembers only a million request ids, and
+        # the other clients need some of them.
         request = lease_pb2.BatchAcquireRequest(namespace=NAMESPACE, items=items)
         try:
-            answer = await self._any_node().lease.BatchAcquire(request, timeout=TAKE_S)
+            answer = await self._random_node().lease.BatchAcquire(request, timeout=TAKE_S)
         except grpc.aio.AioRpcError as error:
-            self.stage.context.history.grows = True  # the run ends while it fills the nodes
+            self.stage.context.history.grows = True  # The run ends while the nodes' usage is still growing.
             if await self.stage.term() > self._term:
-                self.stage.cannot_tell("an election left the number of leases unknown, so the death of the leader")
-            self.stage.fail(f"a batch of the mass is taken: {error}")
+                self.stage.cannot_tell("an election left the number of leases unknown, so killing the leader")
+            self.stage.fail(f"a batch of leases is acquired: {error}")
         refused = next((result.error for result in answer.results if result.HasField("error")), None)
         if refused is not None:
-            self.stage.fail(f"a lease of the mass is taken: {refused.message}")
+            self.stage.fail(f"every lease in a batch is granted: {refused.message}")
         self._ids.extend(result.lease.id for result in answer.results)
 
     async def renew_to_one_moment(self) -> float:
-        """Renew all leases to one deadline, and return it in the loop's time."""
+        """Renew all leases so that they expire together, and return that deadline in event loop time."""
         self._end_s = _now_s() + SHORT_MS_MIN / 1_000 + RENEWING_SHARE * self._took_s
-        await self._in_parts(self._renew_part)
+        await self._for_each_batch(self._renew_batch)
         return self._end_s
 
-    async def _renew_part(self, first: int) -> None:
+    async def _renew_batch(self, first: int) -> None:
         ttl_ms = max(SHORT_MS_MIN, round((self._end_s - _now_s()) * 1_000))
         request = lease_pb2.BatchRenewRequest(
             namespace=NAMESPACE, lease_ids=self._ids[first : first + BATCH], ttl_ms=ttl_ms
         )
-        answer = await self._asked(lambda stubs: stubs.lease.BatchRenew(request, timeout=CALL_S))
+        answer = await self._call_with_retries(lambda stubs: stubs.lease.BatchRenew(request, timeout=CALL_S))
         if answer.errors:
-            self.stage.check(f"I7: lease {first + answer.errors[0].index} of the mass is renewed", holds=False)
+            self.stage.check(f"I7: lease {first + answer.errors[0].index} is renewed", holds=False)
 
     async def left(self) -> int:
-        """How many have not ended. Linearizable."""
+        """Return the number of leases that have not ended, from a linearizable read."""
         request = namespace_pb2.NamespaceServiceGetRequest(namespace=NAMESPACE)
-        answer = await self._asked(lambda stubs: stubs.namespace.Get(request, timeout=CALL_S))
+        answer = await self._call_with_retries(lambda stubs: stubs.namespace.Get(request, timeout=CALL_S))
         return int(answer.namespace.usage.leases)
 
     async def until(self, holds: Callable[[int], bool]) -> int:
-        """Wait until the number of remaining leases meets a condition, and return it."""
-        async with self.stage.in_time("the mass ends", ENDED_S_MAX + self.stage.plan.size / PER_S):
-            while not holds(left := await self.left()):  # noqa: ASYNC110 - another process counts
-                await asyncio.sleep(LOOK_S)
+        """Wait until the number of remaining leases satisfies `holds`, and return that number."""
+        async with self.stage.in_time("the leases expire", ENDED_S_MAX + self.stage.plan.size / LEASES_PER_S_MIN):
+            while not holds(left := await self.left()):  # noqa: ASYNC110 - the count is in another process
+                await asyncio.sleep(POLL_S)
             return left
 
-    async def _in_parts(self, do: Callable[[int], Awaitable[None]]) -> None:
-        gate = asyncio.Semaphore(AT_ONCE)
+    async def _for_each_batch(self, action: Callable[[int], Awaitable[None]]) -> None:
+        """Call `action` with the first index of each batch of leases.
 
-        async def gated(first: int) -> None:
-            async with gate:
-                await do(first)
+        At most `CONCURRENT_BATCHES` calls run at a time.
+        """
+        semaphore = asyncio.Semaphore(CONCURRENT_BATCHES)
+
+        async def run_with_limit(first: int) -> None:
+            async with semaphore:
+                await action(first)
 
         async with asyncio.TaskGroup() as parts:
             for first in range(0, self.stage.plan.size, BATCH):
-                parts.create_task(gated(first))
+                parts.create_task(run_with_limit(first))
 
-    def _any_node(self) -> Stubs:
+    def _random_node(self) -> Stubs:
         return self.stage.random.choice(list(self.stage.cluster.apis.values()))
 
-    async def _asked(self, call: Callable[[Stubs], Awaitable[AnswerT]]) -> AnswerT:
-        """Repeat a call until a member answers it."""
+    async def _call_with_retries(self, call: Callable[[Stubs], Awaitable[AnswerT]]) -> AnswerT:
+        """Retry a call at random members until it succeeds. Fail the run after `TRIES_MAX` attempts."""
         failure: grpc.aio.AioRpcError | None = None
         for _ in range(TRIES_MAX):
             try:
-                return await call(self._any_node())
+                return await call(self._random_node())
             except grpc.aio.AioRpcError as error:
                 failure = error
-            await asyncio.sleep(AGAIN_S)
-        return self.stage.fail(f"a call for the mass succeeds: {failure}")
+            await asyncio.sleep(RETRY_S)
+        return self.stage.fail(f"a call succeeds within {TRIES_MAX} tries: {failure}")
 
 
 def _now_s() -> float:

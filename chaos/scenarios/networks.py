@@ -1,4 +1,4 @@
-"""Scenarios of networks that fall apart, come and go, or are slow."""
+"""Scenarios in which the network between nodes is partitioned, flapping or slow."""
 
 import asyncio
 
@@ -8,12 +8,12 @@ from garbagetruck.chaos.stage import Stage
 
 LOAD_S = 2.0
 SLOW_S = 0.05
-"""Half a heartbeat each way, which is slow but causes no election."""
+"""The delay in each direction. It is half a Raft heartbeat interval, which is slow but causes no election."""
 
 
 @scenario("flapping", covers=(15,), duration_s=30.0)
 async def flapping(stage: Stage) -> None:
-    """The leader is cut off and comes back about every second: renewed leases live, and the others end."""
+    """The leader is cut off and reconnected about every second: renewed leases survive, and the others expire."""
     clock = asyncio.get_running_loop().time
     until_s = clock() + stage.plan.duration_s
     while clock() < until_s:
@@ -25,16 +25,16 @@ async def flapping(stage: Stage) -> None:
 
 @scenario("bridge", covers=(15,), times=2, outage_s=8.0, nodes=5)
 async def bridge(stage: Stage) -> None:
-    """Of five nodes, only one reaches both halves: first the leader, then a follower."""
+    """Five nodes split into two halves and one node that reaches both. That node is the leader, then a follower."""
     for _ in range(stage.plan.times):
-        for who in (stage.leader, stage.follower):
-            await stage.during(bridged(await who()), stage.plan.outage_s)
+        for pick_node in (stage.leader, stage.follower):
+            await stage.during(bridged(await pick_node()), stage.plan.outage_s)
             await stage.load(LOAD_S)
 
 
 @scenario("halves", covers=(4, 15), times=2, outage_s=8.0, nodes=5)
 async def halves(stage: Stage) -> None:
-    """Of five nodes the leader and one more are cut off from three: those three go on, the two acknowledge nothing."""
+    """The leader and one follower are cut off from three nodes: the three keep serving, the two acknowledge nothing."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         minority = [await stage.leader(), await stage.follower()]
@@ -44,7 +44,7 @@ async def halves(stage: Stage) -> None:
 
 @scenario("slow-network", outage_s=10.0)
 async def slow_network(stage: Stage) -> None:
-    """Everything between nodes takes longer: the term stays, and work goes on."""
+    """All traffic between nodes is delayed: calls keep succeeding, and the term rises by at most one."""
     await stage.load(LOAD_S)
     term = await stage.term()
     async with stage.under(Slow(SLOW_S)):

@@ -1,4 +1,4 @@
-"""Scenarios of operators who change a cluster in use."""
+"""Scenarios in which an operator changes a cluster while clients use it."""
 
 from garbagetruck.chaos.faults.operators import AddNode, Remove, Replace, Transfer, Upgrade
 from garbagetruck.chaos.processes.settings import CALM
@@ -12,7 +12,10 @@ NEWER = 2
 
 @scenario("member-replaced", covers=(17,), times=1, spare=1)
 async def member_replaced(stage: Stage) -> None:
-    """A node is let in and the leader removed; then a follower is replaced at its own address, on an empty disk."""
+    """A node is added and the leader is removed.
+
+    Then a follower is replaced at the same address, with an empty disk.
+    """
     await stage.load(LOAD_S)
     (fresh,) = stage.cluster.spares
     await stage.during(AddNode(fresh), 0.0)
@@ -32,18 +35,18 @@ async def rolling_upgrade(stage: Stage) -> None:
     for level in (NEWER, OLDER):
         await stage.during(Upgrade(first, level), 0.0)
         await stage.load(LOAD_S)
-        stage.check(f"the cluster is at level {OLDER}", holds=await _level(stage) == OLDER)
+        stage.check(f"the cluster is at level {OLDER}", holds=await _fetch_feature_level(stage) == OLDER)
     leader = await stage.leader()
     for node_id in sorted(stage.cluster.ids, key=lambda each: each == leader):
         await stage.load(LOAD_S)
         await stage.during(Upgrade(node_id, NEWER), 0.0)
     await stage.load(LOAD_S)
-    stage.check(f"the cluster is at level {NEWER}", holds=await _level(stage) == NEWER)
+    stage.check(f"the cluster is at level {NEWER}", holds=await _fetch_feature_level(stage) == NEWER)
 
 
 @scenario("leader-transfer", times=5, settings=CALM)
 async def leader_transfer(stage: Stage) -> None:
-    """Leadership is handed over through the API, again and again: the node that was named leads, one term later."""
+    """Leadership is repeatedly transferred through the API: the chosen node leads, one or two terms later."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         term = await stage.term()
@@ -52,9 +55,9 @@ async def leader_transfer(stage: Stage) -> None:
             await stage.progress()
         leader_now = await stage.leader()
         term_now = await stage.term()
-        stage.check_timing(f"{leader_now} leads, and {target} should", holds=leader_now == target)
+        stage.check_timing(f"{target} has become the leader; the leader is {leader_now}", holds=leader_now == target)
         stage.check_timing(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
 
 
-async def _level(stage: Stage) -> int:
+async def _fetch_feature_level(stage: Stage) -> int:
     return (await stage.cluster.until_healthy(timeout_s=RECOVERY_S_MAX)).feature_level

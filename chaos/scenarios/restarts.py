@@ -1,4 +1,4 @@
-"""Scenarios of graceful restarts and lost disks."""
+"""Scenarios in which nodes restart gracefully, or lose their disks."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ async def rolling_restart(stage: Stage) -> None:
 
 @scenario("drain-leader", times=3)
 async def drain_leader(stage: Stage) -> None:
-    """The leader is drained, again and again: it hands over, and the term changes by one."""
+    """The leader is repeatedly shut down gracefully: it hands over leadership, and the term rises by one or two."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         leader = await stage.leader()
@@ -36,12 +36,14 @@ async def drain_leader(stage: Stage) -> None:
 
 @scenario("wiped-follower", covers=(10, 17))
 async def wiped_follower(stage: Stage) -> None:
-    """A follower loses its disk: it refuses to start, and the others go on."""
+    """A follower loses its disk: it refuses to start, and the other nodes keep serving."""
     await stage.load(LOAD_S)
     fault = Wipe([await stage.follower()])
     async with stage.under(fault, recovers=False):
         await stage.load(LOAD_S)
-    stage.check(f"it refused: {fault.codes}", holds=set(fault.codes.values()) == {REFUSED_EXIT})
+    stage.check(
+        f"the wiped node refused to start; exit code: {fault.codes}", holds=set(fault.codes.values()) == {REFUSED_EXIT}
+    )
 
 
 @scenario("wiped-majority", covers=(10,), outage_s=5.0, ends_serving=False)
@@ -52,4 +54,7 @@ async def wiped_majority(stage: Stage) -> None:
     fault = Wipe([node_id for node_id in stage.cluster.ids if node_id != survivor])
     async with stage.under(fault, recovers=False):
         await asyncio.sleep(stage.plan.outage_s)
-    stage.check(f"they refused: {fault.codes}", holds=set(fault.codes.values()) == {REFUSED_EXIT})
+    stage.check(
+        f"the wiped nodes refused to start; exit codes: {fault.codes}",
+        holds=set(fault.codes.values()) == {REFUSED_EXIT},
+    )

@@ -1,4 +1,4 @@
-"""Scenarios in which a running cluster is mistaken for dead (I9, I10)."""
+"""Scenarios in which a running cluster is mistaken for dead, and is restored elsewhere (I9, I10)."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -9,7 +9,7 @@ import grpc.aio
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.faults.databases import DatabaseCutOff
 from garbagetruck.chaos.faults.processes import Kill
-from garbagetruck.chaos.faults.restores import FOLLOWED, RestoredElsewhere
+from garbagetruck.chaos.faults.restores import RESTORED_PAUSE_REASON, RestoredElsewhere
 from garbagetruck.chaos.history import Attempt
 from garbagetruck.chaos.processes import operating, restored_node
 from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_password
@@ -20,39 +20,45 @@ from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import resource_pb2
 
 FILES = 6
-"""This many files belong to holders that move, and as many to holders that never return."""
+"""The number of files whose holders move to the restored cluster. As many files have holders that never return."""
 SHORT_MS = 500
-TTL_MS, LONGER_MS = 15_000, 60_000
-"""Longer than a restore takes; and longer than the old cluster is cut off, too."""
+TTL_MS = 15_000
+"""A TTL that is longer than a restore takes."""
+LONGER_MS = 60_000
+"""A TTL that also outlasts the time for which the old cluster is cut off from PostgreSQL."""
 LOAD_S = 2.0
-SOON_S_MAX = 30.0
+WAIT_TIMEOUT_S = 30.0
 RESUMED_S = 12.0
-"""Longer than the old cluster waits before it asks PostgreSQL again."""
+"""A wait that is longer than the interval at which the old cluster polls PostgreSQL."""
 LANDED_S = 3.0
-"""Longer than an attempt that had begun before the pause may take."""
-LOOK_S = 0.2
+"""A wait that is long enough for any cleanup attempt that began before the pause to finish."""
+POLL_S = 0.2
 
 
 @scenario("mistaken-loss", covers=(19, 22), postgres=True, ends_serving=False)
 async def mistaken_loss(stage: Stage) -> None:
-    """A running cluster is restored elsewhere, and holders move: it pauses, and deletes nothing even if resumed."""
-    await _restored_beside(stage, TTL_MS, cut_off=False)
+    """A running cluster is restored elsewhere: the old cluster pauses cleanups, and deletes nothing even if resumed."""
+    await _check_mistaken_restore(stage, TTL_MS, cut_off=False)
 
 
 @scenario("mistaken-loss-cut-off", covers=(19, 22), postgres=True, ends_serving=False)
 async def mistaken_loss_cut_off(stage: Stage) -> None:
-    """As mistaken-loss, but the old cluster is cut off from PostgreSQL: it pauses before moved leases expire."""
-    await _restored_beside(stage, LONGER_MS, cut_off=True)
+    """Like mistaken-loss, with the old cluster cut off from PostgreSQL: it still pauses before the leases expire."""
+    await _check_mistaken_restore(stage, LONGER_MS, cut_off=True)
 
 
-async def _restored_beside(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
+async def _check_mistaken_restore(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
+    """Restore the running cluster on a new node, move some holders there, and check that the old one deletes nothing.
+
+    If `cut_off` is true, the old cluster cannot reach PostgreSQL during the restore.
+    """
     await stage.load(LOAD_S)
-    await _leased(stage, "control", SHORT_MS)
+    await _lease_and_write(stage, "control", SHORT_MS)
     await stage.until(
-        "a file whose lease has ended is deleted", SOON_S_MAX, lambda: "control" not in stage.object_folder.keys
+        "a file whose lease has ended is deleted", WAIT_TIMEOUT_S, lambda: "control" not in stage.object_folder.keys
     )
-    holders = _Holders([await _leased(stage, f"moves-{number}", ttl_ms) for number in range(FILES)])
-    left = [await _leased(stage, f"left-{number}", ttl_ms) for number in range(FILES)]
+    holders = _Holders([await _lease_and_write(stage, f"moves-{number}", ttl_ms) for number in range(FILES)])
+    left = [await _lease_and_write(stage, f"left-{number}", ttl_ms) for number in range(FILES)]
     await caught_up(stage)
     keys = [each.key for each in (*holders.leases, *left)]
     restored = RestoredElsewhere()
@@ -60,87 +66,94 @@ async def _restored_beside(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
         if cut_off:
             await away.enter_async_context(stage.under(DatabaseCutOff(noticed=True), recovers=False))
         async with stage.under(restored, recovers=False), asyncio.TaskGroup() as moved:
-            assert restored.elsewhere is not None, "it was injected"
+            assert restored.elsewhere is not None, "injecting the fault sets this"
             context = replace(stage.caller.context, nodes={restored_node.ID: restored.elsewhere.stubs})
-            holding = moved.create_task(holders.hold(RecordingCaller("moved", context, stage.random), ttl_ms))
+            holding = moved.create_task(holders.renew_forever(RecordingCaller("moved", context, stage.random), ttl_ms))
             await away.aclose()
-            await _old_one_deletes_nothing(stage, keys)
-            await keeps_the_password(stage)  # after the fault, its time would count against a cluster that stays paused
+            await _check_old_cluster_deletes_nothing(stage, keys)
+            # This slow check runs during the fault. Afterwards, its duration would count as a delay of the cleanups,
+            # which the old cluster never resumes.
+            await keeps_the_password(stage)
             holding.cancel()
-    is_well = holders.renewed >= len(holders.leases) and not holders.refused
-    stage.check(f"who moved renewed {holders.renewed} times, and was refused {holders.refused} times", holds=is_well)
+    all_renewed = holders.renewed >= len(holders.leases) and not holders.refused
+    stage.check(
+        f"the moved holders renewed {holders.renewed} times, and failed {holders.refused} times", holds=all_renewed
+    )
 
 
-async def _old_one_deletes_nothing(stage: Stage, keys: list[str]) -> None:
-    """Check that it deletes nothing, also under a new leader and after its operator resumes cleanups."""
-    await _paused(stage, "the old cluster pauses its cleanups")
+async def _check_old_cluster_deletes_nothing(stage: Stage, keys: list[str]) -> None:
+    """Check that the old cluster deletes nothing, even under a new leader or after an operator resumes cleanups."""
+    await _wait_until_paused(stage, "the old cluster pauses its cleanups")
     await asyncio.sleep(LANDED_S)
     before = stage.deleted
-    await _all_due(stage, keys)
+    await _wait_until_all_due(stage, keys)
     async with stage.under(Kill([await stage.leader()]), recovers=False):
         await stage.leader()
-    await _paused(stage, "it is paused under its next leader")
-    await asyncio.sleep(RESUMED_S)  # so that the next leader asks as seldom as it ever does
+    await _wait_until_paused(stage, "the old cluster is still paused under its next leader")
+    await asyncio.sleep(RESUMED_S)  # This lets the new leader reach its longest interval for polling PostgreSQL.
     await operating.resume_cleanups(stage.cluster)
     await asyncio.sleep(RESUMED_S)
-    await _paused(stage, "it has paused again after its operator resumed")
+    await _wait_until_paused(stage, "the old cluster pauses again after an operator resumed its cleanups")
     gone = [key for key in keys if key not in stage.object_folder.keys]
     stage.check(
-        f"I9, I10: of {len(keys)} files that are due there {len(gone)} were deleted, and {stage.deleted - before} others",
+        f"I9, I10: the old cluster deletes nothing; it deleted {len(gone)} of {len(keys)} due files,"
+        f" and {stage.deleted - before} files in total",
         holds=not gone and stage.deleted == before,
     )
 
 
 @dataclass(slots=True)
 class _Holders:
-    """Holders that renew their leases at the cluster that they are given."""
+    """The holders that move to the restored cluster, with counts of their successful and failed renewals."""
 
     leases: list[Attempt]
     renewed: int = 0
     refused: int = 0
 
-    async def hold(self, caller: RecordingCaller, ttl_ms: int) -> None:
-        """Renew until cancelled."""
+    async def renew_forever(self, caller: RecordingCaller, ttl_ms: int) -> None:
+        """Renew all leases through `caller` at regular intervals, until cancelled."""
         while True:
             for each in self.leases:
                 attempt = await caller.renew(each.lease_id, ttl_ms=ttl_ms)
-                self.renewed += attempt.ok
-                self.refused += not attempt.ok
+                if attempt.ok:
+                    self.renewed += 1
+                else:
+                    self.refused += 1
             await asyncio.sleep(ttl_ms / 5_000)
 
 
-async def _leased(stage: Stage, key: str, ttl_ms: int) -> Attempt:
-    """A lease on a file, and the file."""
+async def _lease_and_write(stage: Stage, key: str, ttl_ms: int) -> Attempt:
+    """Acquire a lease on `key`, write its file, and return the successful attempt."""
     lease = await stage.acquire(key, ttl_ms=ttl_ms, handler="file", parameters={"path": key})
     until_ns = lease.sent_ns + lease.remaining_ms * NS_PER_MS
     stage.object_folder.put(key, client=lease.client, lease_id=lease.lease_id, token=lease.token, until_ns=until_ns)
     return lease
 
 
-async def _paused(stage: Stage, what: str) -> None:
-    """Wait until the old cluster says that it has paused, and why."""
+async def _wait_until_paused(stage: Stage, what: str) -> None:
+    """Wait until the old cluster reports that it paused its cleanups because it was restored elsewhere."""
     reason = ""
     try:
-        async with asyncio.timeout(SOON_S_MAX):
-            while FOLLOWED not in reason:
-                await asyncio.sleep(LOOK_S)
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while RESTORED_PAUSE_REASON not in reason:
+                await asyncio.sleep(POLL_S)
                 status = await stage.cluster.status(await stage.leader())
                 reason = status.cleanup.pause_reason if status is not None else ""
     except TimeoutError:
-        stage.fail(f"{what} within {SOON_S_MAX:g} s; it says {reason!r}")
+        stage.fail(f"{what} within {WAIT_TIMEOUT_S:g} s; its pause reason is {reason!r}")
     stage.check(f"{what}: {reason}", holds=True)
 
 
-async def _all_due(stage: Stage, keys: list[str]) -> None:
-    """Wait until the old cluster would delete all of these, if it were not paused."""
+async def _wait_until_all_due(stage: Stage, keys: list[str]) -> None:
+    """Wait until all these resources are due at the old cluster, which would delete them if it were not paused."""
     waiting = set(keys)
-    within_s = LONGER_MS / 1_000 + SOON_S_MAX
+    within_s = LONGER_MS / 1_000 + WAIT_TIMEOUT_S
     try:
         async with asyncio.timeout(within_s):
             while waiting:
                 stubs = stage.cluster.nodes[await stage.leader()].stubs
                 waiting = {key for key in waiting if not await _is_due(stubs, key)}
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
     except TimeoutError:
         stage.fail(f"{', '.join(sorted(waiting))} fall due at the old cluster within {within_s:g} s")
     stage.check(f"{len(keys)} files are due at the old cluster", holds=True)

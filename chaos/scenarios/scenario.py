@@ -1,4 +1,4 @@
-"""A scenario is a name, a summary, and a short function that acts on a `Stage`."""
+"""Defines a scenario: a name, a summary, default parameters, and a short function that acts on a `Stage`."""
 
 import inspect
 from collections.abc import Awaitable, Callable
@@ -12,7 +12,10 @@ Play = Callable[[Stage], Awaitable[None]]
 
 @dataclass(frozen=True)
 class Outline:
-    """A scenario without its function. Its numbers are defaults that flags override."""
+    """The name and parameters of a scenario. Used as the decorator `@scenario(...)`, it turns a function into one.
+
+    The numeric parameters are defaults, which command-line flags override.
+    """
 
     name: str
     _: KW_ONLY
@@ -21,34 +24,34 @@ class Outline:
     times: int = 3
     nodes: int = 3
     size: int = 0
-    """The number that the summary marks with --size."""
+    """The default scale of the scenario, such as its number of leases. The summary marks it with `--size`."""
     spare: int = 0
-    """Extra nodes that can be added as members."""
+    """The number of extra nodes that the scenario can add as members."""
     feature_level: int | None = None
-    """What the nodes are started with. None: the newest."""
+    """The feature level to start the nodes with, or None for the newest level."""
     covers: tuple[int, ...] = ()
-    """Which of the dangers of chaos/README.md it is about, beyond those that every run is judged by."""
+    """The numbers of the dangers in chaos/README.md that the scenario tests, besides those that every run checks."""
     settings: Settings = field(default_factory=dict)
     """Node settings in addition to those of every run."""
     postgres: bool = False
-    """Whether the nodes keep copies in a PostgreSQL server of the run's own."""
+    """Whether the run starts a PostgreSQL server as the cluster's backup storage."""
     enforce: bool = False
     """Whether the nodes use TLS and enforce grants."""
     heavy: bool = False
-    """Whether it brings its own load. Then one client is enough, and the nodes' memory and files may grow."""
+    """Whether the scenario generates its own load. If so, one client is enough, and memory and disk usage may grow."""
     ends_serving: bool = True
-    """Whether a majority serves in the end, so that leases can be counted and orphans waited for."""
+    """Whether the cluster still works at the end, so that the run can verify its leases and wait for its cleanups."""
 
     def __call__(self, play: Play) -> "Scenario":
-        """Make a scenario of a function; its docstring is the summary."""
+        """Create a scenario from a function. The function's docstring becomes the summary."""
         summary = " ".join((inspect.getdoc(play) or "").split())
-        assert summary, f"{self.name} says nothing of itself"
+        assert summary, f"{self.name} needs a docstring, which is used as its summary"
         return Scenario(**vars(self), summary=summary, play=play)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario(Outline):
-    """One scenario, as `@scenario(name, ...)` makes it."""
+    """A complete scenario, as created by the decorator `@scenario(name, ...)`."""
 
     summary: str
     play: Play

@@ -1,4 +1,4 @@
-"""The long-running scenario."""
+"""The soak test: a long run that checks for leaks of memory, file descriptors, threads and disk space."""
 
 import asyncio
 

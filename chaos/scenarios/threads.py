@@ -12,7 +12,7 @@ LOAD_S = 1.5
 
 @scenario("stalled-leader", covers=(2, 23), times=2, outage_s=LONGER_THAN_EVERY_TTL_S)
 async def stalled_leader(stage: Stage) -> None:
-    """The leader's main loop, then its Raft thread, hangs beyond every TTL: another serves, and no lease is lost."""
+    """The leader's main loop, then its Raft thread, hangs for longer than the TTLs: another leads, no lease is lost."""
     for _ in range(stage.plan.times):
         for thread in (MAIN_LOOP, RAFT_THREAD):
             await stage.load(LOAD_S)
@@ -25,7 +25,7 @@ async def stalled_leader(stage: Stage) -> None:
 
 @scenario("stalled-follower", covers=(23,), times=2, outage_s=LONGER_THAN_EVERY_TTL_S, settings=CALM)
 async def stalled_follower(stage: Stage) -> None:
-    """A follower's main loop hangs, then its Raft thread: the leader stays, and the term with it."""
+    """A follower's main loop hangs, then its Raft thread: the leader and the term do not change."""
     for _ in range(stage.plan.times):
         for thread in (MAIN_LOOP, RAFT_THREAD):
             await stage.load(LOAD_S)
@@ -34,7 +34,9 @@ async def stalled_follower(stage: Stage) -> None:
             async with stage.under(Stall(await stage.follower(), thread)):
                 await stage.load(stage.plan.outage_s)
             await stage.load(LOAD_S)
-            now = await stage.leader(), await stage.term()
+            leader_now = await stage.leader()
+            term_now = await stage.term()
             stage.check_timing(
-                f"{leader} leads in term {term}; now it is {now[0]} in {now[1]}", holds=now == (leader, term)
+                f"{leader} led in term {term}, and {leader_now} now leads in term {term_now}",
+                holds=(leader_now, term_now) == (leader, term),
             )

@@ -1,8 +1,8 @@
-"""Scenarios of workers that are killed, frozen and cut off at each step of an attempt.
+"""Scenarios in which workers are killed, frozen and cut off at each step of a cleanup attempt.
 
-There is one site for each mishap: a folder with holders of its own, and one worker at a time. In each round the worker
-is hit during the cleanup of one file, and a successor starts. The file's name is leased again as soon as the cluster
-allows it, and then the first worker comes back.
+Each of these three faults has a separate site: a folder with its own holders, and one worker at a time. In each round,
+the fault hits the worker during the cleanup of one file, and a replacement worker starts. The file's name is leased
+again as soon as the cluster allows it, and then the first worker comes back.
 """
 
 import asyncio
@@ -32,17 +32,19 @@ from garbagetruck.chaos.workload.holders import working
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2
 
-ATTEMPT_S, EMBARGO_S = 4, 20
-"""No freeze is longer than the embargo."""
-SOON_S_MAX = 60.0
+ATTEMPT_S = 4
+EMBARGO_S = 20
+"""The embargo of the worker handlers. No worker is frozen for longer than this."""
+WAIT_TIMEOUT_S = 60.0
 LOAD_S = 1.0
-AGAIN_S = 0.2
+RETRY_S = 0.2
 HOLDERS = 2
-"""Of each site."""
+"""The number of holders at each site."""
 ONE_ATTEMPT = "one-attempt"
-"""A namespace in which the first attempt that is used up makes a dead letter."""
+"""A namespace in which a cleanup becomes a dead letter after a single failed attempt."""
 SCRATCH = "scratch"
 TOMBSTONE = ".garbagetruck-" + "[0-9a-f]" * 32
+"""A glob for the temporary names to which the file handler renames a file before it deletes the file."""
 _WORKER = {"kind": "worker", "attempt_timeout": f"{ATTEMPT_S}s", "embargo": f"{EMBARGO_S}s"}
 FUNCTIONS = {**CALM, "handlers": {mishap.value: _WORKER for mishap in Mishap}}
 HOSTS = {**CALM, "handlers": {SCRATCH: {"kind": "worker", "attempt_timeout": f"{ATTEMPT_S}s", "per_host": True}}}
@@ -50,18 +52,18 @@ HOSTS = {**CALM, "handlers": {SCRATCH: {"kind": "worker", "attempt_timeout": f"{
 
 @scenario("worker-functions", covers=(31,), times=2, settings=FUNCTIONS, heavy=True)
 async def worker_functions(stage: Stage) -> None:
-    """Unfenced workers are killed, frozen and cut off at each step; every second time the leader is killed, too."""
+    """Workers that cannot fence are killed, frozen and cut off at each step. Every other pass also kills the leader."""
     await play(stage, FUNCTION, tuple(Step))
 
 
 @scenario("worker-hosts", covers=(31,), times=2, settings=HOSTS, heavy=True)
 async def worker_hosts(stage: Stage) -> None:
-    """As worker-functions, with `worker --root` on three hosts, where a name is leased again without an embargo."""
+    """Like worker-functions, but with `worker --root` on three hosts, where names are leased again without embargo."""
     await play(stage, ON_HOST, tuple(Step))
 
 
 class Site:
-    """A folder, and the worker that cleans it. Its keys begin with the mishap's name."""
+    """A folder, and the worker that cleans it. All keys in the folder start with the name of the site's fault."""
 
     worker: WorkerProcess
 
@@ -88,33 +90,36 @@ class Site:
 
 @dataclass(slots=True)
 class Probe:
-    """The file whose cleanup a fault meets."""
+    """The file during whose cleanup the fault hits a worker."""
 
     site: Site
     key: str
     caller: RecordingCaller
     lease_id: str = ""
     was_asked_for_again: bool = False
+    """True once the file's first cleanup has finished, and an acquire of the same name was granted or refused."""
 
     async def write(self) -> None:
-        """Lease it, as soon as the cluster allows that, and write it."""
+        """Lease the file's name as soon as the cluster allows it, and write the file."""
         while not (answer := await self._acquire()).ok:
             self.was_asked_for_again = bool(self.lease_id)
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
         until_ns = answer.sent_ns + answer.remaining_ms * NS_PER_MS
         self.site.objects.put(
             self.key, client=self.caller.name, lease_id=answer.lease_id, token=answer.token, until_ns=until_ns
         )
-        self.was_asked_for_again, self.lease_id = bool(self.lease_id), answer.lease_id
+        self.was_asked_for_again = bool(self.lease_id)
+        self.lease_id = answer.lease_id
 
     async def write_again(self) -> None:
-        while not self.is_cleaned:  # noqa: ASYNC110  # the history tells nobody
-            await asyncio.sleep(AGAIN_S)
+        """Wait until the file has been cleaned, and then lease and write it again."""
+        while not self.is_cleaned:  # noqa: ASYNC110  # The history has no event to wait for.
+            await asyncio.sleep(RETRY_S)
         await self.write()
 
     async def release(self) -> None:
         while (await self.caller.release(self.lease_id)).outcome not in {Outcome.OK, Outcome.REFUSED}:  # noqa: ASYNC110
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
     @property
     def is_cleaned(self) -> bool:
@@ -127,35 +132,40 @@ class Probe:
             answer = await self.caller.acquire(self.key, request_id, ttl_ms=LONG_TTL_MS, cleanup=cleanup)
             if answer.outcome in {Outcome.OK, Outcome.REFUSED}:
                 return answer
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
 
 async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
-    """Play one round for each step, `plan.times` times. Then every name must have been leased again."""
+    """Play one round for each step, `plan.times` times. Then check that every probe's name could be leased again."""
     await set_up_namespace(stage.cluster, ONE_ATTEMPT, attempts_max=1)
     probes: list[Probe] = []
     overtaken = 0
-    async with _sites(stage, program) as sites, asyncio.TaskGroup() as group:
+    async with _run_sites(stage, program) as sites, asyncio.TaskGroup() as group:
         writing = []
         for number, step in itertools.product(range(1, stage.plan.times + 1), steps):
             kills_leader = number % 2 == 0
-            # A claim that its leader does not outlive counts as an attempt, whatever the worker did.
-            is_free = step in (BEFORE_BEGIN[:2] if kills_leader else BEFORE_BEGIN)
-            caller = RecordingCaller(f"{step}-{number}", stage.context, stage.random, ONE_ATTEMPT if is_free else "")
+            # Losing a worker before Begin must not use up an attempt. But if the leader dies too, its claim counts as
+            # an attempt, so then only the two steps before the claim are free.
+            free_steps = BEFORE_BEGIN[:2] if kills_leader else BEFORE_BEGIN
+            namespace = ONE_ATTEMPT if step in free_steps else ""
+            caller = RecordingCaller(f"{step}-{number}", stage.context, stage.random, namespace)
             own = [Probe(site, f"{site.mishap}-{caller.name}", caller) for site in sites]
-            await _soon(stage, "files can be leased", *(each.write() for each in own))
+            await _gather_with_timeout(stage, "files can be leased", *(each.write() for each in own))
             writing += [group.create_task(each.write_again()) for each in own]
-            overtaken += await _round(stage, step, own, kills_leader=kills_leader)
+            overtaken += await _play_round(stage, step, own, kills_leader=kills_leader)
             probes += own
-        await _soon(stage, "every name can be leased again", *writing)
-        await _soon(stage, "they can be released", *(each.release() for each in probes))
+        await _gather_with_timeout(stage, "every name can be leased again", *writing)
+        await _gather_with_timeout(stage, "the leases can be released", *(each.release() for each in probes))
     stage.report(workers_hit=len(probes), workers_overtaken=overtaken)
     if not overtaken:
-        stage.doubt("no successor finished a cleanup while the first worker was away")
+        stage.doubt("no replacement finished a cleanup while the first worker was away, so the fault")
 
 
-async def _round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
-    """Return for how many files the cleanup ended, and the name was asked for again, under the fault."""
+async def _play_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
+    """Hit each site's worker at `step`, start replacement workers, and wait until the probes are cleaned.
+
+    Return the number of probes that were cleaned, and whose name was requested again, while the fault lasted.
+    """
     await stage.load(LOAD_S)
     victims = [Victim(each.site.worker, each.site.mishap, each.key, each.release) for each in probes]
     leader = await stage.leader()
@@ -164,30 +174,30 @@ async def _round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_lea
             await asyncio.gather(*(each.site.start_worker() for each in probes))
         await stage.within(EMBARGO_S, lambda: all(each.was_asked_for_again for each in probes))
         overtaken = sum(each.was_asked_for_again for each in probes)
-    is_cleaned = await stage.within(SOON_S_MAX, lambda: all(each.is_cleaned for each in probes))
+    is_cleaned = await stage.within(WAIT_TIMEOUT_S, lambda: all(each.is_cleaned for each in probes))
     if probes[0].caller.namespace == ONE_ATTEMPT:
         dead = await operating.dead_letters_ever(stage.cluster, ONE_ATTEMPT)
         own = [f"{each.resource}: {each.detail}" for each in dead if each.resource in {probe.key for probe in probes}]
         stage.check(f"a worker that vanishes at the step {step} uses up no attempt; used: {own}", holds=not own)
     if not is_cleaned:
-        stage.fail(f"I4: {', '.join(each.key for each in probes)} are cleaned within {SOON_S_MAX:g} s")
+        stage.fail(f"I4: {', '.join(each.key for each in probes)} are cleaned within {WAIT_TIMEOUT_S:g} s")
     await stage.load(LOAD_S)
-    await asyncio.gather(*(_retire(stage, each.worker) for each in victims if each.mishap is not Mishap.KILLED))
+    await asyncio.gather(*(_stop_worker(stage, each.worker) for each in victims if each.mishap is not Mishap.KILLED))
     return overtaken
 
 
-async def _retire(stage: Stage, worker: WorkerProcess) -> None:
-    """Let a worker finish what it holds, so that only its successor gets the next round's task."""
+async def _stop_worker(stage: Stage, worker: WorkerProcess) -> None:
+    """Stop a worker gracefully, so that only its replacement gets the task of the next round."""
     if worker.exit_code is not None:
-        stage.fail(f"the worker {worker.name} outlives its fault: {worker.last_words}")
+        stage.fail(f"the worker {worker.name} is still running after its fault: {worker.last_words}")
     worker.signal(signal.SIGTERM)
-    if not await stage.within(SOON_S_MAX, lambda: worker.exit_code is not None):
-        stage.fail(f"the worker {worker.name} ends within {SOON_S_MAX:g} s of SIGTERM: {worker.last_words}")
+    if not await stage.within(WAIT_TIMEOUT_S, lambda: worker.exit_code is not None):
+        stage.fail(f"the worker {worker.name} ends within {WAIT_TIMEOUT_S:g} s of SIGTERM: {worker.last_words}")
 
 
 @asynccontextmanager
-async def _sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
-    """Run workers, holders and observers during the block. Afterwards, wait for the last orphans."""
+async def _run_sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
+    """Run a worker, holders and observers for each site during the block. Afterwards, wait for the last cleanups."""
     context = stage.context
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         sites = [Site(stage, program, mishap, stack) for mishap in Mishap]
@@ -203,19 +213,23 @@ async def _sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
             yield sites
         await asyncio.gather(*(each.let_go() for each in holders))
         kept = kept_keys(context.history)
-        await stage.within(SOON_S_MAX, lambda: all(kept.issuperset(site.objects.keys) for site in sites))
-        await stage.within(SOON_S_MAX, lambda: not _tombstones(sites))
-        stage.check(f"I4: no deletion is left half done: {_tombstones(sites)}", holds=not _tombstones(sites))
+        await stage.within(WAIT_TIMEOUT_S, lambda: all(kept.issuperset(site.objects.keys) for site in sites))
+        await stage.within(WAIT_TIMEOUT_S, lambda: not _find_half_deleted_files(sites))
+        stage.check(
+            f"I4: no deletion is left half done: {_find_half_deleted_files(sites)}",
+            holds=not _find_half_deleted_files(sites),
+        )
         for task in tasks:
             task.cancel()
         for site in sites:
             site.objects.close()
 
 
-def _tombstones(sites: Sequence[Site]) -> list[str]:
+def _find_half_deleted_files(sites: Sequence[Site]) -> list[str]:
     return [each.name for site in sites for each in site.root.glob(TOMBSTONE)]
 
 
-async def _soon(stage: Stage, what: str, *work: Awaitable[None]) -> None:
-    async with stage.in_time(what, SOON_S_MAX):
+async def _gather_with_timeout(stage: Stage, what: str, *work: Awaitable[None]) -> None:
+    """Run the awaitables concurrently. After `WAIT_TIMEOUT_S`, fail the run with `what` as the failed check."""
+    async with stage.in_time(what, WAIT_TIMEOUT_S):
         await asyncio.gather(*work)

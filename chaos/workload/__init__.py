@@ -1,1 +1,1 @@
-"""Clients that lease, renew, release, abandon and retry, and write their objects to a folder, the object folder."""
+"""The clients of a chaos run, which acquire, renew, release and abandon leases, and write the leased files."""

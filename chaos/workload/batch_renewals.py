@@ -1,6 +1,7 @@
-"""Renewals of many leases in one message, in a batch or on a stream. Each lease gets an attempt, as in `caller`.
+"""Renews many leases in one request, either as a batch call or on a keep-alive stream.
 
-A stream has one message in flight at a time, so that answers can be matched.
+The history gets a separate `Attempt` for each lease. A stream has only one request in flight at a time, so that each
+response can be matched to its request.
 """
 
 import asyncio
@@ -21,22 +22,22 @@ STREAM_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Renewed:
-    """A lease to renew, and the TTL that it has."""
+    """A lease to renew, and its TTL."""
 
     lease_id: str
     ttl_ms: int
 
 
 async def renew_batch(caller: RecordingCaller, leases: Sequence[Renewed]) -> list[Attempt]:
-    """One message to one node; an attempt for each lease, in their order."""
-    asked = _asked(caller, leases, caller.any_node())
+    """Renew the leases with one `BatchRenew` call to a random node. Return one attempt for each lease, in order."""
+    pending = _begin_attempts(caller, leases, caller.any_node())
     request = lease_pb2.BatchRenewRequest(namespace=caller.namespace, lease_ids=[each.lease_id for each in leases])
-    stubs = caller.context.nodes[asked[0].node]
-    return await _record(caller, asked, stubs.lease.BatchRenew(request, timeout=ATTEMPT_TIMEOUT_S))
+    stubs = caller.context.nodes[pending[0].node]
+    return await _await_and_record(caller, pending, stubs.lease.BatchRenew(request, timeout=ATTEMPT_TIMEOUT_S))
 
 
 class Stream:
-    """One keep-alive stream at one node."""
+    """A keep-alive stream to one node."""
 
     def __init__(self, caller: RecordingCaller, node: str, call: Any) -> None:
         self._caller = caller
@@ -45,14 +46,19 @@ class Stream:
         self._sequence = 0
 
     async def renew(self, leases: Sequence[Renewed]) -> list[Attempt]:
-        """One message, and its answer. After one that failed the stream is of no more use."""
+        """Renew the leases with one request on the stream, and return one attempt for each lease.
+
+        After a failed request, the stream cannot be used again.
+        """
         self._sequence += 1
         request = lease_pb2.KeepAliveRequest(
             namespace=self._caller.namespace, sequence=self._sequence, lease_ids=[each.lease_id for each in leases]
         )
-        return await _record(self._caller, _asked(self._caller, leases, self._node), self._answer(request))
+        return await _await_and_record(
+            self._caller, _begin_attempts(self._caller, leases, self._node), self._send_and_receive(request)
+        )
 
-    async def _answer(self, request: lease_pb2.KeepAliveRequest) -> Any:
+    async def _send_and_receive(self, request: lease_pb2.KeepAliveRequest) -> Any:
         await self._call.write(request)
         answer = await self._call.read()
         assert answer is grpc.aio.EOF or answer.sequence == request.sequence, "answers come in order"
@@ -61,7 +67,7 @@ class Stream:
 
 @asynccontextmanager
 async def stream(caller: RecordingCaller) -> AsyncIterator[Stream]:
-    """Open a stream at any node for the duration of the block."""
+    """Open a keep-alive stream to a random node for the duration of the block."""
     node = caller.any_node()
     call = caller.context.nodes[node].lease.KeepAlive(timeout=STREAM_TIMEOUT_S)
     try:
@@ -70,23 +76,28 @@ async def stream(caller: RecordingCaller) -> AsyncIterator[Stream]:
         call.cancel()
 
 
-def _asked(caller: RecordingCaller, leases: Sequence[Renewed], node: str) -> list[Attempt]:
-    asked = caller.asked(Verb.RENEW, node)
-    return [replace(asked, lease_id=each.lease_id, ttl_ms=each.ttl_ms) for each in leases]
+def _begin_attempts(caller: RecordingCaller, leases: Sequence[Renewed], node: str) -> list[Attempt]:
+    """Return one pending renewal attempt for each lease."""
+    pending = caller.begin_attempt(Verb.RENEW, node)
+    return [replace(pending, lease_id=each.lease_id, ttl_ms=each.ttl_ms) for each in leases]
 
 
-async def _record(caller: RecordingCaller, asked: list[Attempt], answering: Any) -> list[Attempt]:
-    done = [replace(each, reason="CANCELLED") for each in asked]
+async def _await_and_record(caller: RecordingCaller, pending: list[Attempt], response: Any) -> list[Attempt]:
+    """Await the response, record each attempt with its outcome in the history, and return the attempts.
+
+    The attempts are recorded even if the call fails or is cancelled.
+    """
+    done = [replace(each, reason="CANCELLED") for each in pending]
     try:
         async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
-            done = _answered(asked, await answering)
+            done = _apply_response(pending, await response)
     except TimeoutError:
-        done = [replace(each, reason="NO_ANSWER") for each in asked]
-    except asyncio.InvalidStateError:  # a stream that has ended takes nothing more
-        done = [replace(each, outcome=Outcome.NOT_APPLIED, reason="STREAM_ENDED") for each in asked]
+        done = [replace(each, reason="NO_ANSWER") for each in pending]
+    except asyncio.InvalidStateError:  # The stream had already ended, so the request was not sent.
+        done = [replace(each, outcome=Outcome.NOT_APPLIED, reason="STREAM_ENDED") for each in pending]
     except grpc.aio.AioRpcError as failure:
         outcome, reason = failed(failure)
-        done = [replace(each, outcome=outcome, reason=reason) for each in asked]
+        done = [replace(each, outcome=outcome, reason=reason) for each in pending]
     finally:
         ended_ns = caller.context.now_ns()
         done = [replace(each, ended_ns=ended_ns) for each in done]
@@ -95,12 +106,13 @@ async def _record(caller: RecordingCaller, asked: list[Attempt], answering: Any)
     return done
 
 
-def _answered(asked: list[Attempt], answer: Any) -> list[Attempt]:
+def _apply_response(pending: list[Attempt], answer: Any) -> list[Attempt]:
+    """Return the attempts with their outcomes filled in from the response."""
     if answer is grpc.aio.EOF:
-        return [replace(each, reason="STREAM_ENDED") for each in asked]
+        return [replace(each, reason="STREAM_ENDED") for each in pending]
     refused = {each.index: error_from_status(each.status) for each in answer.errors}
     done = []
-    for index, (each, remaining_ms) in enumerate(zip(asked, answer.remaining_ms, strict=True)):
+    for index, (each, remaining_ms) in enumerate(zip(pending, answer.remaining_ms, strict=True)):
         if index in refused:
             outcome = outcome_of(refused[index], sent=True)
             done.append(replace(each, outcome=outcome, reason=refused[index].reason))

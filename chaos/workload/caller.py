@@ -1,6 +1,7 @@
-"""One client's calls. Each is one message to one node, and is recorded in the history even if it is cancelled.
+"""Makes a client's gRPC calls, and records each of them in the history, even if it is cancelled.
 
-A failed call has an unknown outcome unless it provably had no effect.
+Each call is a single request to a single node, without retries. The outcome of a failed call counts as unknown unless
+the call provably had no effect.
 """
 
 import random
@@ -20,23 +21,26 @@ from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2
 
 ATTEMPT_TIMEOUT_S = 2.0
 REQUEST_LABEL = "request"
-"""Each lease is labelled with its request's id, so that a duplicate can be detected."""
+"""The lease label that holds the id of the creating request, so that duplicate leases can be detected."""
 
 
 TENANT = "tenant"
-"""A second namespace. Its keys begin with its name, because targets are unique in the whole cluster."""
+"""The name of the second namespace.
+
+Its keys are prefixed with this name, because targets must be unique across the whole cluster.
+"""
 NAMESPACES = ("", TENANT)
-"""The clients' namespaces. The empty one is the default."""
+"""The namespaces that the clients use. The empty string means the default namespace."""
 
 
 def namespace_of(key: str) -> str:
-    """Where the resource of a client's key is."""
+    """Return the namespace that a client's key belongs to."""
     return TENANT if key.startswith(f"{TENANT}-") else ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunContext:
-    """What all clients of a run share."""
+    """The state that all clients of a run share: the nodes' stubs, the history and the clock."""
 
     nodes: Mapping[str, Stubs]
     history: History
@@ -45,13 +49,13 @@ class RunContext:
 
 @dataclass(slots=True)
 class RecordingCaller:
-    """The calls of one client; `random` decides whom it asks."""
+    """Makes one client's calls and records them in the history. `random` chooses the node for each call."""
 
     name: str
     context: RunContext
     random: random.Random
     namespace: str = ""
-    """The namespace of all its calls; see `namespace_of`."""
+    """The namespace in which all calls are made. It must agree with `namespace_of` for the keys used."""
     _run: str = field(default_factory=lambda: secrets.token_hex(4))
     _serial: int = 0
 
@@ -73,7 +77,11 @@ class RecordingCaller:
         node: str = "",
         renewed: bool = False,
     ) -> Attempt:
-        """`ttl_ms`: that of the session, if there is one. `renewed` announces renewals, as the real client does."""
+        """Send one request to acquire a lease on `key`.
+
+        For a lease in a session, `ttl_ms` must be the session's TTL. `renewed` declares that the holder will renew the
+        lease, as the real client does.
+        """
         request = lease_pb2.AcquireRequest(
             namespace=self.namespace,
             request_id=request_id,
@@ -85,58 +93,63 @@ class RecordingCaller:
             renewed=renewed,
             labels={REQUEST_LABEL: request_id},
         )
-        asked = self.asked(Verb.ACQUIRE, node)
-        asked = replace(asked, request_id=request_id, key=key, ttl_ms=ttl_ms, session_id=session_id)
-        return await self._send(asked, lambda stubs: stubs.lease.Acquire, request)
+        pending = self.begin_attempt(Verb.ACQUIRE, node)
+        pending = replace(pending, request_id=request_id, key=key, ttl_ms=ttl_ms, session_id=session_id)
+        return await self._send_and_record(pending, lambda stubs: stubs.lease.Acquire, request)
 
     async def renew(self, lease_id: str, *, ttl_ms: int, session_id: str = "") -> Attempt:
-        asked = replace(self.asked(Verb.RENEW), lease_id=lease_id, ttl_ms=ttl_ms, session_id=session_id)
-        return await self._send(
-            asked, lambda stubs: stubs.lease.Renew, lease_pb2.RenewRequest(namespace=self.namespace, lease_id=lease_id)
+        pending = replace(self.begin_attempt(Verb.RENEW), lease_id=lease_id, ttl_ms=ttl_ms, session_id=session_id)
+        return await self._send_and_record(
+            pending,
+            lambda stubs: stubs.lease.Renew,
+            lease_pb2.RenewRequest(namespace=self.namespace, lease_id=lease_id),
         )
 
     async def release(self, lease_id: str, *, keep: bool = False) -> Attempt:
-        asked = replace(self.asked(Verb.KEEP if keep else Verb.RELEASE), lease_id=lease_id)
+        pending = replace(self.begin_attempt(Verb.KEEP if keep else Verb.RELEASE), lease_id=lease_id)
         request = lease_pb2.ReleaseRequest(
             namespace=self.namespace, lease_id=lease_id, keep_resource=keep, request_id=self.fresh_request_id()
         )
-        return await self._send(asked, lambda stubs: stubs.lease.Release, request)
+        return await self._send_and_record(pending, lambda stubs: stubs.lease.Release, request)
 
     async def read(self, lease_id: str, node: str = "") -> Attempt:
-        """Linearizable. A lease that is over counts as refused, with the reason "ended"."""
-        asked = replace(self.asked(Verb.READ, node), lease_id=lease_id)
-        return await self._send(
-            asked,
+        """Read a lease linearizably. If the lease has ended, the attempt is recorded as refused with the reason
+        "ended".
+        """
+        pending = replace(self.begin_attempt(Verb.READ, node), lease_id=lease_id)
+        return await self._send_and_record(
+            pending,
             lambda stubs: stubs.lease.GetLease,
             lease_pb2.GetLeaseRequest(namespace=self.namespace, lease_id=lease_id),
         )
 
     async def look(self, key: str) -> Attempt:
-        """Read a resource and its leases. Linearizable."""
-        asked = replace(self.asked(Verb.LOOK), key=key)
+        """Read a resource and its leases linearizably."""
+        pending = replace(self.begin_attempt(Verb.LOOK), key=key)
         request = resource_pb2.GetResourceRequest(namespace=self.namespace, resource=key)
-        return await self._send(asked, lambda stubs: stubs.resource.GetResource, request)
+        return await self._send_and_record(pending, lambda stubs: stubs.resource.GetResource, request)
 
     async def open_session(self, request_id: str, *, ttl_ms: int) -> Attempt:
-        asked = replace(self.asked(Verb.OPEN_SESSION), request_id=request_id, ttl_ms=ttl_ms)
+        pending = replace(self.begin_attempt(Verb.OPEN_SESSION), request_id=request_id, ttl_ms=ttl_ms)
         request = session_pb2.OpenSessionRequest(
             namespace=self.namespace, request_id=request_id, holder=self.name, ttl_ms=ttl_ms
         )
-        return await self._send(asked, lambda stubs: stubs.session.OpenSession, request)
+        return await self._send_and_record(pending, lambda stubs: stubs.session.OpenSession, request)
 
     async def renew_session(self, session_id: str, *, ttl_ms: int) -> Attempt:
-        asked = replace(self.asked(Verb.RENEW_SESSION), session_id=session_id, ttl_ms=ttl_ms)
+        pending = replace(self.begin_attempt(Verb.RENEW_SESSION), session_id=session_id, ttl_ms=ttl_ms)
         request = session_pb2.RenewSessionRequest(namespace=self.namespace, session_id=session_id)
-        return await self._send(asked, lambda stubs: stubs.session.RenewSession, request)
+        return await self._send_and_record(pending, lambda stubs: stubs.session.RenewSession, request)
 
     async def close_session(self, session_id: str) -> Attempt:
-        asked = replace(self.asked(Verb.CLOSE_SESSION), session_id=session_id)
+        pending = replace(self.begin_attempt(Verb.CLOSE_SESSION), session_id=session_id)
         request = session_pb2.CloseSessionRequest(
             namespace=self.namespace, session_id=session_id, request_id=self.fresh_request_id()
         )
-        return await self._send(asked, lambda stubs: stubs.session.CloseSession, request)
+        return await self._send_and_record(pending, lambda stubs: stubs.session.CloseSession, request)
 
-    def asked(self, verb: Verb, node: str = "") -> Attempt:
+    def begin_attempt(self, verb: Verb, node: str = "") -> Attempt:
+        """Return a new attempt that starts now and has no outcome yet. If `node` is empty, choose a random node."""
         return Attempt(
             client=self.name,
             verb=verb,
@@ -146,24 +159,24 @@ class RecordingCaller:
             outcome=Outcome.UNKNOWN,
         )
 
-    async def _send(self, asked: Attempt, method: Callable[[Stubs], Any], request: Any) -> Attempt:
-        done = replace(asked, reason="CANCELLED")
+    async def _send_and_record(self, pending: Attempt, method: Callable[[Stubs], Any], request: Any) -> Attempt:
+        done = replace(pending, reason="CANCELLED")
         try:
-            answer = await method(self.context.nodes[asked.node])(request, timeout=ATTEMPT_TIMEOUT_S)
-            done = _answered(asked, answer)
+            answer = await method(self.context.nodes[pending.node])(request, timeout=ATTEMPT_TIMEOUT_S)
+            done = _apply_response(pending, answer)
         except grpc.aio.AioRpcError as failure:
             outcome, reason = failed(failure)
-            done = replace(asked, outcome=outcome, reason=reason)
+            done = replace(pending, outcome=outcome, reason=reason)
         finally:
             done = replace(done, ended_ns=self.context.now_ns())
             self.context.history.add(done)
         return done
 
 
-def _answered(asked: Attempt, answer: Any) -> Attempt:
-    """Only what this kind of answer has is read from it."""
-    done = replace(asked, outcome=Outcome.OK, term=answer.header.term)
-    match asked.verb:
+def _apply_response(pending: Attempt, answer: Any) -> Attempt:
+    """Return the attempt with its outcome and the fields of the response filled in."""
+    done = replace(pending, outcome=Outcome.OK, term=answer.header.term)
+    match pending.verb:
         case Verb.ACQUIRE:
             lease = answer.lease
             return replace(done, lease_id=lease.id, token=lease.fencing_token, remaining_ms=lease.remaining_ms)
@@ -172,8 +185,8 @@ def _answered(asked: Attempt, answer: Any) -> Attempt:
         case Verb.OPEN_SESSION:
             return replace(done, session_id=answer.session.id, remaining_ms=answer.session.remaining_ms)
         case Verb.READ:
-            over = answer.lease.state != lease_pb2.LEASE_STATE_ACTIVE
-            return replace(done, outcome=Outcome.REFUSED, reason="ended") if over else done
+            has_ended = answer.lease.state != lease_pb2.LEASE_STATE_ACTIVE
+            return replace(done, outcome=Outcome.REFUSED, reason="ended") if has_ended else done
         case Verb.LOOK:
             return replace(done, seen=tuple(each.labels[REQUEST_LABEL] for each in answer.resource.leases))
         case _:
@@ -181,15 +194,16 @@ def _answered(asked: Attempt, answer: Any) -> Attempt:
 
 
 def failed(failure: grpc.aio.AioRpcError) -> tuple[Outcome, str]:
-    """Return the outcome of a failed call, and the API's reason."""
+    """Return the outcome of a failed call, and the API's error reason or else the gRPC status name."""
     error = error_from_rpc(failure)
     return outcome_of(error, sent=not was_never_sent(failure)), error.reason or failure.code().name
 
 
 def outcome_of(error: GarbageTruckError, *, sent: bool) -> Outcome:
-    """A failed call has an unknown outcome unless it provably had no effect."""
+    """Classify an error as refused, not applied or unknown. It is unknown unless the call provably had no effect."""
     if isinstance(error, Refused):
         return Outcome.REFUSED
-    if isinstance(error, Unavailable) and not isinstance(error, OutcomeUnknown) and (error.reason or not sent):
+    is_plain_unavailable = isinstance(error, Unavailable) and not isinstance(error, OutcomeUnknown)
+    if is_plain_unavailable and (error.reason or not sent):
         return Outcome.NOT_APPLIED
     return Outcome.UNKNOWN

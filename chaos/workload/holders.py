@@ -12,7 +12,7 @@ Holder = Client | LongHolder
 
 @asynccontextmanager
 async def working(clients: Sequence[Holder]) -> AsyncIterator[None]:
-    """Run the clients during the block, then let them finish."""
+    """Run the clients in the background during the block. Afterwards, stop them and wait until they have finished."""
     async with asyncio.TaskGroup() as group:
         for client in clients:
             group.create_task(client.run(), name=f"chaos-{client.name}")

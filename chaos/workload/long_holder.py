@@ -1,6 +1,6 @@
-"""A client that acquires as fast as it can, so that a call is always in flight and there is much to lose.
+"""A client that acquires leases continuously, so that a fault always finds a call in flight and leases at risk.
 
-It holds at most `HELD_MAX` leases, however long the run is. Its resources have no cleanup.
+However long the run is, the client releases all but its newest `HELD_MAX` leases. Its resources have no cleanup.
 """
 
 import asyncio
@@ -13,12 +13,12 @@ from garbagetruck.chaos.workload.clients import LONG_TTL_MS
 
 HELD_MAX = 200
 PAUSE_S = 0.01
-AGAIN_S = 0.05
+RETRY_S = 0.05
 TRIES_MAX = 40
 
 
 class LongHolder:
-    """One holder; `run` once, until `stop`."""
+    """A holder that acquires long-lived leases continuously. Call `run` once, which returns after `stop`."""
 
     def __init__(self, name: str, seed: int, context: RunContext) -> None:
         self.name = name
@@ -38,10 +38,10 @@ class LongHolder:
                     self._held.append(attempt.lease_id)
                 if attempt.ok or attempt.outcome is Outcome.REFUSED or self._stopping:
                     break
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
             while len(self._held) > HELD_MAX:
                 await self._call.release(self._held.popleft())
             await asyncio.sleep(PAUSE_S)
 
     async def let_go(self) -> None:
-        """What it holds ends with the cluster."""
+        """Do nothing. This holder's leases have no files to clean, so they can stay until the cluster is stopped."""

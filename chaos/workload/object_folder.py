@@ -1,7 +1,8 @@
-"""The object store: a folder of immutable files that leases protect and cleanups delete.
+"""The object store of a chaos run: a folder of immutable files that leases protect and cleanups delete.
 
-An object appears atomically, with a unique identity. No client replaces one, or removes one that was made in time, so
-only a cleanup makes one disappear. The shelf observes the file system, not the cluster's reports.
+Each object appears atomically, and has a unique identity. Clients never replace an object, and never remove one that
+was written in time, so an object can only disappear through a cleanup. Deletions are detected by scanning the file
+system, and not from the cluster's reports.
 """
 
 import asyncio
@@ -14,8 +15,8 @@ from pathlib import Path
 from garbagetruck.base.xattrs import setxattr
 from garbagetruck.chaos.history import NEVER_NS, Gone, History, Left, Written
 
-LOOK_S = 0.05
-TOKEN_ATTRIBUTE = "user.garbagetruck.fencing_token"  # noqa: S105  # a name, no secret
+SCAN_INTERVAL_S = 0.05
+TOKEN_ATTRIBUTE = "user.garbagetruck.fencing_token"  # noqa: S105  # This is an attribute name, not a secret.
 HIDDEN = "."
 
 
@@ -23,12 +24,16 @@ HIDDEN = "."
 class _Object:
     id: str
     identity: tuple[int, int]
-    """Inode and time of writing, because inodes are reused."""
+    """The file's inode number and modification time. The inode alone is not enough, because inodes are reused."""
     present_ns: int
 
 
 class ObjectFolder:
-    """`folder` is the handler's root; `drafts` lies on the same disk. Blocks for single system calls only."""
+    """Writes the clients' files, and records in the history when each file appears and disappears.
+
+    `folder` is the root of the file handler. `drafts` is a scratch folder on the same file system. The methods block
+    only for single system calls.
+    """
 
     def __init__(self, folder: Path, drafts: Path, history: History, now_ns: Callable[[], int]) -> None:
         self._folder = folder
@@ -40,19 +45,21 @@ class ObjectFolder:
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """The keys that the last scan found."""
+        """The keys of the objects that have been written, and that no scan has found to be deleted."""
         return tuple(self._objects)
 
     def put(self, key: str, *, client: str, lease_id: str, token: int, until_ns: int) -> str:
-        """Create the key's object unless it exists, and return the new object's id, if any.
+        """Create the key's object, and return its id. Return an empty string if the object already exists.
 
-        An object that turns out to be made after `until_ns` is removed before it can be observed.
+        If the write turns out to have finished after `until_ns`, when the lease ends, the object is removed before any
+        scan can see it, and the result is also empty.
         """
         self._serial += 1
         object_id = f"{key}#{self._serial}"
         draft = self._drafts / str(self._serial)
         draft.write_text(f"{object_id} under lease {lease_id}\n", encoding="utf-8")
-        with contextlib.suppress(OSError):  # a file system without attributes: the cleanup's own look must do
+        # On a file system without extended attributes, the handler has only the file's identity to go by.
+        with contextlib.suppress(OSError):
             setxattr(str(draft), TOKEN_ATTRIBUTE, str(token).encode())
         status = draft.stat()
         before_ns = self._now_ns()
@@ -66,41 +73,41 @@ class ObjectFolder:
             (self._folder / key).unlink(missing_ok=True)
             return ""
         if key in self._objects:
-            self.look()  # the one that was there before is gone, and nobody has seen it
+            self.look()  # The key's previous object is gone, but no scan has recorded that yet.
         self._objects[key] = _Object(object_id, (status.st_ino, status.st_mtime_ns), before_ns)
         self._history.add(Written(client=client, key=key, object_id=object_id, lease_id=lease_id, at_ns=self._now_ns()))
         return object_id
 
     def put_foreign(self, key: str) -> None:
-        """An object that no lease will ever name."""
+        """Create an object that is never leased, and so must never be deleted."""
         self._history.foreign.add(key)
         self.put(key, client="", lease_id="", token=0, until_ns=NEVER_NS)
 
     def look(self) -> None:
-        """See what has disappeared since the last look."""
+        """Scan the folder, and record each object that has disappeared since the previous scan."""
         began_ns = self._now_ns()
-        there: dict[str, tuple[int, int]] = {}
+        identities: dict[str, tuple[int, int]] = {}
         for entry in os.scandir(self._folder):
             if not entry.name.startswith(HIDDEN):
                 with contextlib.suppress(FileNotFoundError):
                     status = entry.stat(follow_symlinks=False)
-                    there[entry.name] = (status.st_ino, status.st_mtime_ns)
+                    identities[entry.name] = (status.st_ino, status.st_mtime_ns)
         ended_ns = self._now_ns()
         for key, known in list(self._objects.items()):
-            if there.get(key) == known.identity:
+            if identities.get(key) == known.identity:
                 known.present_ns = began_ns
                 continue
             del self._objects[key]
             self._history.add(Gone(key=key, object_id=known.id, present_ns=known.present_ns, absent_ns=ended_ns))
 
     def close(self) -> None:
-        """Record the objects that are left at the end."""
+        """Scan the folder one last time, and record the objects that still exist."""
         self.look()
         for key, known in self._objects.items():
             self._history.add(Left(key=key, object_id=known.id, at_ns=self._now_ns()))
 
     async def watch(self) -> None:
-        """Look again and again, until cancelled."""
+        """Scan the folder at regular intervals, until cancelled."""
         while True:
             self.look()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(SCAN_INTERVAL_S)

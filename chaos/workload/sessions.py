@@ -1,6 +1,6 @@
-"""Sessions of the real client in a process of their own, so that the sender of a load cannot delay their heartbeats.
+"""Runs sessions of the real client in a child process, so that generating a load cannot delay their heartbeats.
 
-The child answers each input line with a line of JSON, and ends when its input does.
+The child replies to each line on stdin with a line of JSON, and exits when stdin is closed.
 """
 
 import asyncio
@@ -31,36 +31,37 @@ CALL_S = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeats:
-    """The renewals since the last reset. The p99 includes failed and unfinished ones."""
+    """Statistics of the sessions' renewals since the last reset. The p99 includes failed and pending renewals."""
 
     sessions_lost: int
-    """Since the start."""
+    """The number of sessions that were lost or lost a lease since the process started. A reset does not clear it."""
     renewals: int
     renewals_failed: int
     renewal_ms_p99: int
     sessions_stalled_ms: int
-    """The longest standstill of their process. It is nearly idle, so that was the host's doing."""
+    """The longest stall of the sessions' process. That process is nearly idle, so the host caused the stall."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionProcess:
-    """The parent's end."""
+    """The parent's handle on the child process that runs the sessions."""
 
     process: asyncio.subprocess.Process
 
     async def heartbeats(self, *, reset: bool = False) -> Heartbeats:
-        return Heartbeats(**await self._ask("reset" if reset else "look"))
+        """Return the renewal statistics. If `reset` is true, start a new measurement afterwards."""
+        return Heartbeats(**await self._send_command("reset" if reset else "look"))
 
     async def acquire(self) -> int:
-        """Have each session take one more lease, and return how many failed."""
-        return int(await self._ask("acquire"))
+        """Make each session acquire one more lease, and return how many of these acquires failed."""
+        return int(await self._send_command("acquire"))
 
-    async def _ask(self, command: str) -> Any:
+    async def _send_command(self, command: str) -> Any:
         assert self.process.stdin is not None and self.process.stdout is not None
         self.process.stdin.write(f"{command}\n".encode())
         line = await self.process.stdout.readline()
         if not line:
-            raise ChildProcessError("the process of the sessions has ended; see its error above")
+            raise ChildProcessError("the process that runs the sessions has exited; see its error above")
         return json.loads(line)
 
 
@@ -68,7 +69,10 @@ class SessionProcess:
 async def session_process(
     endpoints: Sequence[str], count: int = SESSIONS, *, ttl_s: float = TTL_S, **tls: str
 ) -> AsyncIterator[SessionProcess]:
-    """Keep sessions with two leases each in `NAMESPACE`, which must exist. `tls` names the files of a `Tls`."""
+    """Run `count` sessions with two leases each in a child process, for the duration of the block.
+
+    The sessions use `NAMESPACE`, which must exist. `tls` holds the file paths for the client's `Tls` settings.
+    """
     process = await asyncio.create_subprocess_exec(
         *python(),
         "-m",
@@ -98,11 +102,11 @@ class _Renewal:
 
 
 def _time_renewals() -> list[_Renewal]:
-    """Record every heartbeat of this process from now on, with all the attempts that it takes."""
+    """Patch the client to time every heartbeat, including its retries. Return the list that collects the timings."""
     renewals: list[_Renewal] = []
     renew = Registration.renew
 
-    async def timed(self: Registration, within_s: float) -> None:
+    async def timed_renew(self: Registration, within_s: float) -> None:
         renewal = _Renewal(time.monotonic())
         renewals.append(renewal)
         try:
@@ -111,11 +115,11 @@ def _time_renewals() -> list[_Renewal]:
         finally:
             renewal.ended_s = time.monotonic()
 
-    Registration.renew = timed  # type: ignore[method-assign]
+    Registration.renew = timed_renew  # type: ignore[method-assign]
     return renewals
 
 
-def _summary(sessions: Sequence[Session], renewals: Sequence[_Renewal], stalls: History) -> Heartbeats:
+def _summarise_heartbeats(sessions: Sequence[Session], renewals: Sequence[_Renewal], stalls: History) -> Heartbeats:
     took_s = sorted((each.ended_s or time.monotonic()) - each.began_s for each in renewals) or [0.0]
     return Heartbeats(
         sessions_lost=sum(each.lost.is_set() or any(one.lost.is_set() for one in each.leases) for each in sessions),
@@ -126,9 +130,9 @@ def _summary(sessions: Sequence[Session], renewals: Sequence[_Renewal], stalls: 
     )
 
 
-async def _serve(count: int, ttl_s: float, endpoints: str, files: dict[str, str]) -> None:
+async def _run_sessions(count: int, ttl_s: float, endpoints: str, files: dict[str, str]) -> None:
     async def open_session(truck: Truck, number: int) -> Session:
-        await asyncio.sleep(ttl_s / 3 * number / count)  # so that heartbeats meet every moment of the load
+        await asyncio.sleep(ttl_s / 3 * number / count)  # This spreads the heartbeats evenly over time.
         session = await stack.enter_async_context(truck.session(holder=f"service-{number}", ttl=ttl_s))
         for name in ("a", "b"):
             await session.acquire(f"{number}/{name}")
@@ -145,7 +149,7 @@ async def _serve(count: int, ttl_s: float, endpoints: str, files: dict[str, str]
         stalls = History()
         stack.callback(asyncio.create_task(notice_standstills(stalls, boottime_ns)).cancel)
         while line := await asyncio.to_thread(sys.stdin.readline):
-            answer: object = asdict(_summary(sessions, renewals.copy(), stalls))
+            answer: object = asdict(_summarise_heartbeats(sessions, renewals.copy(), stalls))
             if line == "reset\n":
                 renewals.clear()
                 stalls.records.clear()
@@ -153,8 +157,8 @@ async def _serve(count: int, ttl_s: float, endpoints: str, files: dict[str, str]
                 taken = await asyncio.gather(*(each.acquire(each.holder) for each in sessions), return_exceptions=True)
                 answer = sum(isinstance(each, BaseException) for each in taken)
             print(json.dumps(answer), flush=True)
-        os._exit(0)  # the parent was killed, so there is no cluster at which to close the sessions
+        os._exit(0)  # The parent was killed, so there is no cluster left at which to close the sessions.
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3], json.loads(sys.argv[4])))
+    asyncio.run(_run_sessions(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3], json.loads(sys.argv[4])))

@@ -1,4 +1,4 @@
-"""The final survey: reads every lease that a holder may rely on, and lists all leases to find unexpected ones."""
+"""The final check of a run's leases: every valid lease must be readable, and no unexpected lease may exist."""
 
 import asyncio
 import random
@@ -12,7 +12,7 @@ from garbagetruck.chaos.model import Promise
 from garbagetruck.chaos.workload.caller import NAMESPACES, REQUEST_LABEL, RecordingCaller, RunContext, namespace_of
 from garbagetruck.v1 import lease_pb2
 
-READS_AT_ONCE = 16
+CONCURRENT_READS_MAX = 16
 TRIES_MAX = 20
 PAUSE_S = 0.2
 PAGE_SIZE = 1_000
@@ -20,18 +20,19 @@ LIST_TIMEOUT_S = 10.0
 
 
 async def survey(context: RunContext, seed: int) -> None:
-    """Record the findings in the history."""
+    """Read every lease that should still be valid, list all leases, and record the results in the history."""
     callers = {
         each: RecordingCaller(f"survey{each}", context, random.Random(f"{seed}/survey{each}"), each)
         for each in NAMESPACES
     }
     at_ns = context.now_ns()
-    promises = await asyncio.to_thread(promises_of, context.history)  # observers go on looking
-    due = [each for each in promises.by_lease.values() if each.relied_on(at_ns)]
-    gate = asyncio.Semaphore(READS_AT_ONCE)
+    # This runs in a thread, so that the observers on the event loop keep running.
+    promises = await asyncio.to_thread(promises_of, context.history)
+    valid_leases = [each for each in promises.by_lease.values() if each.relied_on(at_ns)]
+    semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
 
-    async def read(promise: Promise) -> Outcome:
-        async with gate:
+    async def read_with_retries(promise: Promise) -> Outcome:
+        async with semaphore:
             for _ in range(TRIES_MAX):
                 outcome = (await callers[namespace_of(promise.key)].read(promise.lease_id)).outcome
                 if outcome in {Outcome.OK, Outcome.REFUSED}:
@@ -39,38 +40,44 @@ async def survey(context: RunContext, seed: int) -> None:
                 await asyncio.sleep(PAUSE_S)
             return Outcome.UNKNOWN
 
-    outcomes = await asyncio.gather(*map(read, due))
+    outcomes = await asyncio.gather(*map(read_with_retries, valid_leases))
     unanswered = outcomes.count(Outcome.UNKNOWN)
-    _find(context, f"every acknowledged lease can be read; of {len(due)}, {unanswered} gave no answer", not unanswered)
+    _record_check(
+        context,
+        f"every acknowledged lease can be read; of {len(valid_leases)}, {unanswered} gave no answer",
+        not unanswered,
+    )
     for caller in callers.values():
-        await _compare_list(context, caller)
+        await _check_listed_leases(context, caller)
 
 
-async def _compare_list(context: RunContext, caller: RecordingCaller) -> None:
-    """I6, I11: one lease for each request, and none whose request was answered with a failure."""
+async def _check_listed_leases(context: RunContext, caller: RecordingCaller) -> None:
+    """List the namespace's leases, and check that no request created two (I6), and no failed request created one
+    (I11).
+    """
     by_request: dict[str, list[str]] = defaultdict(list)
     for _ in range(TRIES_MAX):
         try:
-            for lease in await _listed(caller, caller.any_node()):
+            for lease in await _list_all_leases(caller, caller.any_node()):
                 by_request[lease.labels[REQUEST_LABEL]].append(lease.id)
             break
         except grpc.aio.AioRpcError:
             by_request.clear()
             await asyncio.sleep(PAUSE_S)
     else:
-        _find(context, "all leases can be listed", holds=False)
+        _record_check(context, "all leases can be listed", holds=False)
     outcomes: dict[str, set[Outcome]] = defaultdict(set)
     for attempt in context.history.of(Attempt):
         if attempt.verb is Verb.ACQUIRE:
             outcomes[attempt.request_id].add(attempt.outcome)
     for request_id, lease_ids in by_request.items():
         if len(lease_ids) > 1:
-            _find(context, f"I6: request {request_id} made one lease, not {', '.join(lease_ids)}", holds=False)
+            _record_check(context, f"I6: request {request_id} made one lease, not {', '.join(lease_ids)}", holds=False)
         if not outcomes[request_id] & {Outcome.OK, Outcome.UNKNOWN}:
-            _find(context, f"I11: request {request_id} failed, and made no lease {lease_ids[0]}", holds=False)
+            _record_check(context, f"I11: request {request_id} failed, and made no lease {lease_ids[0]}", holds=False)
 
 
-async def _listed(caller: RecordingCaller, node: str) -> list[lease_pb2.Lease]:
+async def _list_all_leases(caller: RecordingCaller, node: str) -> list[lease_pb2.Lease]:
     leases: list[lease_pb2.Lease] = []
     token = ""
     while True:
@@ -82,5 +89,5 @@ async def _listed(caller: RecordingCaller, node: str) -> list[lease_pb2.Lease]:
             return leases
 
 
-def _find(context: RunContext, what: str, holds: bool) -> None:
+def _record_check(context: RunContext, what: str, holds: bool) -> None:
     context.history.add(Finding(what=what, holds=holds, at_ns=context.now_ns()))
