@@ -1,1 +1,4 @@
-"""Who may do what: grants, certificates and their issuing, and a node's guard. `api/rights.py` applies them."""
+"""Access control: grants, certificates, and the identification of callers.
+
+`api/rights.py` applies them to calls.
+"""

@@ -1,7 +1,7 @@
-"""Finds the authorities above a certificate, and the period in which all of them are valid.
+"""Builds the chain of CAs above a certificate, and finds the period in which the whole chain is valid.
 
-Invariant: the path is the one that gRPC takes. It follows the first issuer that it finds, a trusted one before any
-other, and tries no second one if that has expired. Certificates off this path do not count.
+Invariant: the chain is the one that gRPC would build. gRPC follows the first issuer that it finds, prefers a trusted
+issuer, and does not try another issuer if that one has expired. Certificates outside this chain are ignored.
 """
 
 from contextlib import suppress
@@ -14,13 +14,13 @@ if TYPE_CHECKING:
 
 
 class Link(NamedTuple):
-    """One certificate of a path. Times are milliseconds since 1970."""
+    """The name and validity dates of one certificate in a chain. Times are milliseconds since 1970."""
 
     name: str
     begins_ms: int
     expires_ms: int
     is_trusted: bool
-    """It comes from the file of authorities."""
+    """True if the certificate comes from the file of trusted CAs."""
 
     @property
     def validity(self) -> Validity:
@@ -28,7 +28,7 @@ class Link(NamedTuple):
 
 
 class Chain(NamedTuple):
-    """A certificate, and then each authority above it."""
+    """A certificate chain, from the leaf certificate up to its highest known CA."""
 
     links: tuple[Link, ...]
 
@@ -40,13 +40,13 @@ class Chain(NamedTuple):
     def validities(self) -> tuple[Validity, ...]:
         return tuple(each.validity for each in self.links)
 
-    def invalid_at(self, wall_ms: int) -> Link | None:
-        """The first link that has expired, or is not valid yet."""
+    def first_invalid_at(self, wall_ms: int) -> Link | None:
+        """Return the first certificate that is expired or not yet valid at `wall_ms`, or None if all are valid."""
         return next((each for each in self.links if not each.begins_ms <= wall_ms < each.expires_ms), None)
 
 
 def read_certificates(pem: bytes | None) -> list["Certificate"]:
-    """Raises `ValueError`."""
+    """Parse all certificates in a PEM file. Raise `ValueError` if the file is invalid."""
     from cryptography import x509
 
     try:
@@ -55,11 +55,11 @@ def read_certificates(pem: bytes | None) -> list["Certificate"]:
         raise ValueError(error) from error
 
 
-def path_of(shown: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
-    """The first of the certificates that a peer shows, and its issuers as far as they are known."""
-    path = shown[:1]
+def build_issuer_path(presented: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
+    """Return the peer's leaf certificate, `presented[0]`, followed by its chain of issuers as far as they are known."""
+    path = presented[:1]
     while not _has_signed(path[-1], path[-1]):
-        candidates = trusted if path[-1] in trusted else trusted + shown
+        candidates = trusted if path[-1] in trusted else trusted + presented
         issuer = next((each for each in candidates if each not in path and _has_signed(each, path[-1])), None)
         if issuer is None:
             break
@@ -67,14 +67,14 @@ def path_of(shown: list["Certificate"], trusted: list["Certificate"]) -> list["C
     return path
 
 
-def chain_of(shown: list["Certificate"], trusted: list["Certificate"]) -> Chain:
-    """The names and dates along `path_of`."""
-    return Chain(tuple(link_of(each, is_trusted=each in trusted) for each in path_of(shown, trusted)))
+def chain_of(presented: list["Certificate"], trusted: list["Certificate"]) -> Chain:
+    """Return the names and validity dates of the peer's leaf certificate and of its chain of issuers."""
+    return Chain(tuple(link_of(each, is_trusted=each in trusted) for each in build_issuer_path(presented, trusted)))
 
 
-def issuers_among(shown: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
-    """The trusted certificates that have signed one of those that a peer shows, or are one of them."""
-    return [each for each in trusted if each in shown or any(_has_signed(each, one) for one in shown)]
+def find_trusted_issuers(presented: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
+    """Return the trusted CAs that have signed a certificate that the peer presented, or that it presented itself."""
+    return [each for each in trusted if each in presented or any(_has_signed(each, one) for one in presented)]
 
 
 def link_of(certificate: "Certificate", *, is_trusted: bool = False) -> Link:
@@ -84,7 +84,10 @@ def link_of(certificate: "Certificate", *, is_trusted: bool = False) -> Link:
 
 
 def _has_signed(issuer: "Certificate", certificate: "Certificate") -> bool:
-    """The names decide alone where the signature is of a kind that cannot be checked here."""
+    """Return True if `issuer` has signed `certificate`.
+
+    If the signature's algorithm is not supported here, only the issuer's name is compared.
+    """
     from cryptography import exceptions
 
     if issuer.subject != certificate.issuer:

@@ -1,7 +1,7 @@
-"""How urgent the expiry of a certificate or token is, and which credentials callers still use.
+"""Rates how urgently a certificate or token must be replaced, and tracks which credentials callers still use.
 
-Tools renew a certificate after half or two thirds of its lifetime, so no warning begins before its last quarter. The
-alerts in deploy/prometheus have the same thresholds. Times are milliseconds since 1970.
+Renewal tools replace a certificate after half or two thirds of its lifetime, so warnings begin only in its last
+quarter. The alerts in deploy/prometheus use the same thresholds. Times are milliseconds since 1970.
 """
 
 from collections.abc import Sequence
@@ -12,14 +12,23 @@ from typing import NamedTuple
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 
 RECENT_MS = HOUR_MS
-"""The longest time after its last call for which a credential counts as in use."""
+"""How long after its last call a credential can still count as in use."""
 IDLE_MS_MIN = 5 * MINUTE_MS
 IDLE_GAPS = 3
-"""An expiring certificate is out of use after this many times its longest gap between calls, or `IDLE_MS_MIN`."""
+"""An expiring certificate counts as unused once it has been idle for this many times its longest gap between calls, and
+for at least `IDLE_MS_MIN`.
+"""
 USES_MAX = 256
-"""The certificates that are remembered for one proof of a grant. Beyond that the least recently used is forgotten."""
+"""The most certificates that are tracked for one entry in a grant's `proofs`.
+
+Beyond this limit, the least recently used certificate is dropped.
+"""
 LONG_LIFETIME_MS = 120 * DAY_MS
-"""A CA with a shorter lifetime is rotated by a tool, so it matters only once it would cut a certificate short."""
+"""The shortest lifetime of a long-lived certificate.
+
+A CA with a shorter lifetime is assumed to be rotated automatically, so it is reported only if it expires first in its
+chain.
+"""
 
 
 class Urgency(IntEnum):
@@ -36,15 +45,21 @@ THRESHOLDS = (
     (Urgency.NOW, 7 * DAY_MS, 1 / 6),
     (Urgency.SOON, 30 * DAY_MS, 1 / 4),
 )
-"""(urgency, time left, share of the lifetime left). An urgency begins when less than both is left."""
+"""Rows of (urgency, time left, fraction of the lifetime left).
+
+An urgency applies when a credential is below both limits.
+"""
 
 
 class Validity(NamedTuple):
-    """When a credential expires, and how long it is valid in all."""
+    """The expiry time and the total lifetime of a certificate or token."""
 
     expires_ms: int
     lifetime_ms: int = 0
-    """0 if it is unknown, as for a token. Then only the time left counts."""
+    """The total lifetime, or 0 if it is unknown, as for a token.
+
+    With 0, the urgency depends only on the time left.
+    """
 
     def urgency(self, now_ms: int) -> Urgency:
         left_ms = self.expires_ms - now_ms
@@ -60,32 +75,39 @@ class Validity(NamedTuple):
 
 
 def most_urgent(validities: Sequence[Validity], now_ms: int) -> Validity:
-    """The one with the highest urgency. Among equals it is the first to expire."""
+    """Return the validity period with the highest urgency.
+
+    If several are equally urgent, return the first to expire.
+    """
     return min(validities, key=lambda each: (-each.urgency(now_ms), each.expires_ms))
 
 
-def weakest_link(chain: Sequence[Validity], now_ms: int) -> Validity:
-    """The one to report, of a certificate and all that it depends on."""
+def most_urgent_in_chain(chain: Sequence[Validity], now_ms: int) -> Validity:
+    """Return the most urgent validity period in a certificate chain.
+
+    A short-lived certificate is considered only if it is the first in the chain to expire.
+    """
     first_ms = min(each.expires_ms for each in chain)
     return most_urgent([each for each in chain if each.expires_ms == first_ms or not each.is_short_lived], now_ms)
 
 
 @dataclass(slots=True)
 class _Use:
-    """The calls that were made with one credential."""
+    """The usage record of one certificate or token."""
 
     validity: Validity
     last_call_ms: int
     longest_gap_ms: int = 0
     has_successor: bool = False
-    """Since its last call, a certificate with the same name and a later expiry has made its first."""
+    """True if a later-expiring certificate with the same name was first used after this credential's last call."""
 
     @property
     def is_overdue(self) -> bool:
-        """Whether it was used after it should have been renewed."""
+        """True if the credential was still being used after it should have been renewed."""
         return self.validity.urgency(self.last_call_ms) is not Urgency.NONE
 
     def is_reported(self, now_ms: int) -> bool:
+        """Return True if the credential still counts as in use, so that the node's status should list its expiry."""
         idle_ms = now_ms - self.last_call_ms
         if idle_ms > RECENT_MS:
             return False
@@ -97,22 +119,31 @@ class _Use:
         return is_token or idle_ms <= max(IDLE_MS_MIN, IDLE_GAPS * self.longest_gap_ms)
 
     def may_be_forgotten(self, now_ms: int) -> bool:
-        """An overdue one stays until it expires, so that the gap of a nightly job is known at its next call."""
+        """Return True if this record is no longer needed.
+
+        The record of an overdue credential is kept until the credential expires, so that the long gap between the calls
+        of a nightly job is known when the job next runs.
+        """
         may_call_again = self.is_overdue and now_ms < self.validity.expires_ms
         return now_ms - self.last_call_ms > RECENT_MS and not may_call_again
 
 
 class CallerExpiries:
-    """The credentials of a node's recent callers. Runs on the node's main loop.
+    """Tracks the expiry of the credentials that callers have used recently. Runs on the node's main loop.
 
-    Many pods share a name, and each has its own certificate. So only a call proves that an old one is still needed.
+    Many pods share one name, but each pod has its own certificate. So only an actual call proves that an old
+    certificate is still needed.
     """
 
     def __init__(self) -> None:
         self._uses: dict[tuple[str, str], dict[Validity, _Use]] = {}
 
-    def note_call(self, name: str, proof: str, validity: Validity, now_ms: int) -> None:
-        """Record a call. `name` is for people, and `proof` is the entry of the grant that the caller matched."""
+    def record_call(self, name: str, proof: str, validity: Validity, now_ms: int) -> None:
+        """Record a call that was made with a credential.
+
+        `name` is the credential's display name, and `proof` is the entry in the grant's `proofs` that the caller
+        matched.
+        """
         uses = self._uses.setdefault((name, proof), {})
         use = uses.pop(validity, None)
         if use is None:
@@ -126,8 +157,8 @@ class CallerExpiries:
         if len(uses) > USES_MAX:
             del uses[next(iter(uses))]
 
-    def in_use(self, now_ms: int) -> list[tuple[str, Validity]]:
-        """The most urgent credential of each name, with the most urgent names first."""
+    def credentials_in_use(self, now_ms: int) -> list[tuple[str, Validity]]:
+        """Return (name, validity) for the most urgent credential in use under each name, sorted by falling urgency."""
         by_name: dict[str, list[Validity]] = {}
         for (name, _), uses in self._uses.items():
             by_name.setdefault(name, []).extend(each.validity for each in uses.values() if each.is_reported(now_ms))

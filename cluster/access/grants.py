@@ -1,8 +1,11 @@
-"""Grants: the file's format, and what a grant allows.
+"""Parses the grants file, and decides what a grant allows.
+
+A "grant" is a named set of permissions. A "proof" identifies the grant's callers: it is the hash of a token, or a name
+in a client certificate. A "verb" is a kind of action, such as read or lease, and a "role" is a set of verbs.
 
 Invariants:
-- Grants only add. A proof belongs to one grant, and whatever that grant does not allow is refused.
-- No error quotes a proof or a token.
+- There are no deny rules. Each proof belongs to one grant, and whatever that grant does not allow is refused.
+- Error messages never quote a proof or a token.
 
 Must not know: gRPC, the node, or the time.
 """
@@ -48,7 +51,7 @@ _LISTS = {
     "handlers": (r"[^*]+", "a handler's name; leave the key out for all"),
     "holders": (r"\*|[^*]+\*?", 'a name, which may end in "*"'),
 }
-"""For each list of a grant: the form of an entry, and its description."""
+"""For each list-valued key of a grant: the regex that its entries must match, and a description for errors."""
 _REQUIRED = ("role", "proofs", "namespaces")
 _KEYS = ("role", "proofs", *_LISTS, "requests_per_second")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
@@ -59,19 +62,19 @@ _TOKEN = re.compile(r"gtk_[A-Za-z0-9_-]{32}")
 
 class Mode(StrEnum):
     OFF = "off"
-    """Credentials are accepted and ignored."""
+    """Access control is disabled: credentials are accepted but ignored."""
     OBSERVE = "observe"
-    """Every call passes, and what `enforce` would refuse is counted."""
+    """Every call is allowed, but the calls that `enforce` mode would refuse are counted."""
     ENFORCE = "enforce"
 
 
 class GrantsError(ValueError):
-    """The grants file is not valid. The message is for users."""
+    """The grants file is invalid. The error's message is shown to users."""
 
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What one kind of caller may do. docs/reference/grants.md describes the fields."""
+    """The permissions of one kind of caller. docs/reference/grants.md describes the fields."""
 
     name: str
     role: str
@@ -82,37 +85,53 @@ class Grant:
     handlers: tuple[str, ...] = ()
     requests_per_second: int = REQUESTS_PER_SECOND
     longer: tuple["Grant", ...] = field(default=(), repr=False)
-    """The grants that take some of its default holders, as `web-api` does from `web`. They are not in the digest."""
+    """The grants whose names extend this grant's name, as `web-api` extends `web`.
+
+    Their default holder names are excluded from this grant's default holders. This field does not affect the digest.
+    """
     spelled: tuple[str, ...] = field(default=(), repr=False, compare=False)
-    """The targets that the paths and URLs in `cleanups` mean on this node: see `spellings`."""
+    """The canonical targets that the paths and URLs in `cleanups` resolve to on this node. See `spellings.py`."""
     explained: tuple[str, ...] = field(default=(), repr=False, compare=False)
-    """`cleanups` as a refusal lists them: an entry that names a store and allows nothing says why."""
+    """The entries of `cleanups` as error messages list them.
+
+    An entry that refers to a store but allows nothing is followed by the reason.
+    """
 
     def can(self, verb: str) -> bool:
+        """Return True if the grant's role includes this verb."""
         return verb in ROLES[self.role]
 
     def enters(self, namespace: str) -> bool:
-        """The empty namespace is the whole cluster."""
+        """Return True if the grant has access to the namespace. An empty `namespace` means the whole cluster."""
         return namespace in self.namespaces or ALL in self.namespaces
 
     def covers(self, namespace: str, resource: str = "") -> bool:
-        """The empty resource is the whole namespace."""
-        return self.enters(namespace) and (not self.resources or _within(resource, self.resources))
+        """Return True if the grant has access to the resource. An empty `resource` means the whole namespace."""
+        return self.enters(namespace) and (not self.resources or _matches_path_pattern(resource, self.resources))
 
     def may_clean(self, target: str) -> bool:
-        return ALL in self.cleanups or _within(target, self.cleanups) or _within(target, self.spelled)
+        """Return True if the grant allows cleanups that delete this target."""
+        return (
+            ALL in self.cleanups
+            or _matches_path_pattern(target, self.cleanups)
+            or _matches_path_pattern(target, self.spelled)
+        )
 
     def may_scan(self, target: str) -> bool:
+        """Return True if the grant may inspect the target, because it covers the whole cluster or may clean it."""
         return self.covers("") or self.may_clean(target)
 
     def owns(self, namespace: str, holder: str) -> bool:
-        return _matches(holder, self.holders) and not (self.longer and self.yields_to(namespace, holder))
+        """Return True if the grant's callers may use this holder name in the namespace."""
+        return _matches_holder_pattern(holder, self.holders) and not (
+            self.longer and self.other_grant_owning(namespace, holder)
+        )
 
-    def yields_to(self, namespace: str, holder: str) -> str:
-        """The longer grant name that has this holder, or ""."""
+    def other_grant_owning(self, namespace: str, holder: str) -> str:
+        """Return the name of the grant in `longer` that owns this holder name, or "" if there is none."""
         for each in self.longer:
-            named = _matches(holder, _default_holders(each.name))
-            if named and each.enters(namespace) and _matches(holder, each.holders):
+            named = _matches_holder_pattern(holder, _default_holders(each.name))
+            if named and each.enters(namespace) and _matches_holder_pattern(holder, each.holders):
                 return each.name
         return ""
 
@@ -121,22 +140,24 @@ def _default_holders(name: str) -> tuple[str, str]:
     return name, f"{name}-*"
 
 
-def _matches(holder: str, patterns: tuple[str, ...]) -> bool:
-    for each in patterns:  # noqa: SIM110 - every acquire comes here, and a generator is slower
+def _matches_holder_pattern(holder: str, patterns: tuple[str, ...]) -> bool:
+    """Return True if the holder name matches any pattern. A pattern that ends in "*" is a prefix."""
+    for each in patterns:  # noqa: SIM110 - this runs for every acquire, and `any` is slower
         if holder.startswith(each[:-1]) if each[-1] == ALL else holder == each:
             return True
     return False
 
 
-def _within(name: str, patterns: tuple[str, ...]) -> bool:
-    for each in patterns:  # noqa: SIM110 - as in `_matches`
+def _matches_path_pattern(name: str, patterns: tuple[str, ...]) -> bool:
+    """Return True if the name matches any pattern. A pattern that ends in "/" is a prefix."""
+    for each in patterns:  # noqa: SIM110 - this runs for every acquire, and `any` is slower
         if name.startswith(each) if each[-1] == "/" else name == each:
             return True
     return False
 
 
 class Proven(NamedTuple):
-    """The grant that a proof belongs to, and when the proof expires in milliseconds since 1970 (0: never)."""
+    """The grant that a proof belongs to, and the proof's expiry in milliseconds since 1970 (0 if it never expires)."""
 
     grant: Grant
     expires_ms: int
@@ -144,42 +165,48 @@ class Proven(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Grants:
+    """The parsed grants file, indexed by grant name and by proof."""
+
     by_name: Mapping[str, Grant]
     by_proof: Mapping[str, Proven]
     digest: str
-    """The same for files that differ only in layout and comments."""
+    """A short hash of the grants. Files that differ only in layout and comments have the same digest."""
 
 
 def new_token() -> str:
-    """256 random bits. The prefix lets secret scanners find a leaked token."""
+    """Return a new access token with 256 random bits. Its prefix lets secret scanners find a leaked token."""
     return f"gtk_{secrets.token_urlsafe(32)}"
 
 
 def token_proof(token: str) -> str:
-    """What the grants file keeps of a token. Only this is compared, so timing reveals nothing about the token."""
+    """Return the hash of a token, in the form in which the grants file stores it.
+
+    Only hashes are compared, so the timing of a comparison reveals nothing about the token.
+    """
     return f"sha256:{hashlib.sha256(token.encode(errors='replace')).hexdigest()}"
 
 
 def proof_line(token: str, expires: date | None = None) -> str:
-    """The line of the grants file for a token."""
+    """Return the `proofs = [...]` line that adds this token to a grant in the grants file."""
     if expires is None:
         return f'proofs = ["{token_proof(token)}"]'
     return f'proofs = [{{ proof = "{token_proof(token)}", expires = {expires.isoformat()} }}]'
 
 
 def read_grants(path: Path) -> bytes:
-    """The content for `parse_grants`. Raises `FileError`."""
+    """Return the raw content of the grants file, for `parse_grants`. Raise `FileError` if it cannot be read."""
     return read_bytes(path, TOML_BYTES_MAX)
 
 
 def parse_grants(content: bytes) -> Grants:
-    """Raises `GrantsError`."""
-    tables = _tables(content)
-    by_name = {name: _grant(name, table) for name, table in tables.items()}
+    """Parse and validate the content of a grants file. Raise `GrantsError` if it is invalid."""
+    tables = _parse_tables(content)
+    by_name = {name: _parse_grant(name, table) for name, table in tables.items()}
     longer: defaultdict[str, list[Grant]] = defaultdict(list)
     for name, grant in by_name.items():
-        for dash in re.finditer("-", name) if grant.can(LEASE) else ():
-            longer[name[: dash.start()]].append(grant)
+        if grant.can(LEASE):
+            for dash in re.finditer("-", name):
+                longer[name[: dash.start()]].append(grant)
     by_proof: dict[str, Proven] = {}
     for name, table in tables.items():
         if "holders" not in table:
@@ -187,36 +214,37 @@ def parse_grants(content: bytes) -> Grants:
         grant = by_name[name]
         for position, entry in enumerate(table["proofs"]):
             place = f"{name}.proofs[{position}]"
-            proof, expires_ms = _proof(place, entry)
+            proof, expires_ms = _parse_proof(place, entry)
             if proof in by_proof:
                 raise GrantsError(f"{place}: [{by_proof[proof].grant.name}] has this proof already; list it once")
             by_proof[proof] = Proven(grant, expires_ms)
     if not by_proof:
         raise GrantsError("the file has no grant with a proof, so it would refuse everybody; add one")
-    return Grants(by_name, by_proof, hashlib.sha256(ascii(sorted(by_proof.items())).encode()).hexdigest()[:12])
+    digest = hashlib.sha256(ascii(sorted(by_proof.items())).encode()).hexdigest()[:12]
+    return Grants(by_name, by_proof, digest)
 
 
 def overlaps(grants: Grants) -> Iterator[str]:
-    """A sentence for each two grants that share holder names in a namespace.
+    """Yield a warning for each pair of grants that can use the same holder names in a namespace.
 
-    An admin's names may include others': it can end their leases anyway.
+    There is no warning if an admin's holder names include another grant's, because an admin can end its leases anyway.
     """
     leasing = [each for each in grants.by_name.values() if each.can(LEASE)]
     by_pattern: defaultdict[str, list[Grant]] = defaultdict(list)
     for grant in leasing:
         for pattern in () if grant.can(OPERATE) else grant.holders:
             by_pattern[pattern].append(grant)
-    told: set[frozenset[str]] = set()
+    reported_pairs: set[frozenset[str]] = set()
     for grant, pattern in ((each, pattern) for each in leasing for pattern in each.holders):
         stem = pattern.removesuffix(ALL)
         including = (pattern, *(stem[:end] + ALL for end in range(len(stem) + 1)))
         for other in (other for each in including for other in by_pattern.get(each, ())):
             pair = frozenset((grant.name, other.name))
-            if other is grant or pair in told:
+            if other is grant or pair in reported_pairs:
                 continue
             for namespace in (*grant.namespaces, *other.namespaces):
                 if all(each.enters(namespace) and each.owns(namespace, pattern) for each in (grant, other)):
-                    told.add(pair)
+                    reported_pairs.add(pair)
                     yield (
                         f'{other.name} and {grant.name} share the holders "{pattern}" in namespace "{namespace}", so'
                         " each can release the other's leases; give them different `holders` unless you want that"
@@ -224,7 +252,8 @@ def overlaps(grants: Grants) -> Iterator[str]:
                     break
 
 
-def _tables(content: bytes) -> dict[str, Any]:
+def _parse_tables(content: bytes) -> dict[str, Any]:
+    """Parse the grants file as TOML. Raise `GrantsError` if it is malformed, or contains a plaintext token."""
     try:
         check_size(content, TOML_BYTES_MAX)
         text = decode(content)
@@ -236,7 +265,8 @@ def _tables(content: bytes) -> dict[str, Any]:
     raise GrantsError(f'line {line} holds a token; write only its proof, "sha256:…", which `access token` prints')
 
 
-def _grant(name: str, table: object) -> Grant:
+def _parse_grant(name: str, table: object) -> Grant:
+    """Validate one table of the grants file, and return it as a `Grant`."""
     if not isinstance(table, dict):
         raise GrantsError(f"{name!r} is not a grant; begin each grant with its name, as in [resizer]")
     if not _NAME.fullmatch(name):
@@ -255,7 +285,10 @@ def _grant(name: str, table: object) -> Grant:
         raise GrantsError(f"{name}.requests_per_second: must be a whole number above 0, without quotes")
     if not isinstance(table["proofs"], list):
         raise GrantsError(f'{name}.proofs: must be a list, as in ["sha256:…"]')
-    lists = {"holders": _default_holders(name), **{key: _list(name, key, table[key]) for key in _LISTS if key in table}}
+    lists = {
+        "holders": _default_holders(name),
+        **{key: _parse_list(name, key, table[key]) for key in _LISTS if key in table},
+    }
     if role == "worker" and "cleanups" not in lists:
         if "handlers" not in lists:
             raise GrantsError(f'{name}.handlers: is missing; name the handlers that it works for, as in ["carts"]')
@@ -263,7 +296,8 @@ def _grant(name: str, table: object) -> Grant:
     return Grant(name, role, requests_per_second=rate, longer=(), spelled=(), explained=(), **lists)
 
 
-def _list(name: str, key: str, entries: object) -> tuple[str, ...]:
+def _parse_list(name: str, key: str, entries: object) -> tuple[str, ...]:
+    """Validate the list under `key` in the grant `name`, and return its entries."""
     form, description = _LISTS[key]
     if not isinstance(entries, list) or (not entries and key != "cleanups"):
         raise GrantsError(f'{name}.{key}: must be a list, ["…"], with at least one entry: {description}')
@@ -273,7 +307,11 @@ def _list(name: str, key: str, entries: object) -> tuple[str, ...]:
     return tuple(entries)
 
 
-def _proof(place: str, entry: object) -> tuple[str, int]:
+def _parse_proof(place: str, entry: object) -> tuple[str, int]:
+    """Parse one entry of a grant's `proofs`, and return the proof and its expiry (0 if it never expires).
+
+    `place` is the entry's position in the file, for error messages.
+    """
     expires_ms = 0
     if isinstance(entry, dict):
         expires = entry.get("expires")
@@ -290,7 +328,10 @@ def _proof(place: str, entry: object) -> tuple[str, int]:
 
 
 def certificate_proofs(uris: list[str], dns_names: list[str]) -> tuple[str, ...]:
-    """What a certificate proves. Several URIs prove nothing, and no name can pass for the proof of a token."""
+    """Return the proofs that a client certificate with these subject alternative names can match in the grants file.
+
+    A certificate with several URIs matches no proof. A certificate's name can never match the proof of a token.
+    """
     if len(uris) > 1:
         return ()
     return (*filter(_URI.fullmatch, uris), *(f"dns:{name.lower()}" for name in dns_names))

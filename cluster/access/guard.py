@@ -1,8 +1,10 @@
-"""One node's access: the grants and certificates in force, who a caller is, rates, and the count of refusals.
+"""The access control state of one node.
+
+It holds the current grants and certificates, identifies callers, applies rate limits, and counts refused calls.
 
 Invariants:
-- The last good files stay in force while new ones cannot be used.
-- Memory and log lines are bounded by grants and methods, whatever callers send.
+- If a changed file is unusable, the last valid version stays in use.
+- Memory use and log volume are bounded by the number of grants and methods, whatever callers send.
 """
 
 import asyncio
@@ -23,15 +25,15 @@ from garbagetruck.cluster.access.certificates import (
     ApiTls,
     Certificates,
     ClientCertificate,
-    follow_authorities,
     issuer_validity,
     load_certificates,
-    read_client,
-    signers,
-    valid_signers,
-    validities_of,
+    parse_authorities,
+    parse_client_certificate,
+    read_validities,
+    update_saved_authorities,
+    valid_authority_ids,
 )
-from garbagetruck.cluster.access.expiry import CallerExpiries, Urgency, Validity, most_urgent, weakest_link
+from garbagetruck.cluster.access.expiry import CallerExpiries, Urgency, Validity, most_urgent, most_urgent_in_chain
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.access.spellings import Spellings
@@ -40,69 +42,75 @@ from garbagetruck.cluster.machine.model import StoreRecord
 
 REFRESH_INTERVAL_S = 1.0
 LOG_INTERVAL_MS = 60_000
-"""At most one line in this time for each grant and method."""
+"""Refused calls are logged at most once in this interval for each combination of grant and method."""
 LATE_RENEWALS_MS = 86_400_000
-"""How long an expired proof still renews."""
+"""How long after its expiry a token or certificate can still be used to renew leases."""
 RECENT_MS = 3_600_000
-"""The removal of an authority is reported for this long."""
+"""How long the node's status reports that a client CA was removed."""
 PEER_AUTHORITY = "raft.tls_authority"
 ROWS_MAX = 200
-"""The status has the latest refusals and the nearest expiries."""
+"""The most refusal counters, and the most expiring credentials of callers, that the node's status lists."""
 WARNINGS_MAX = 100
 NOBODY = Grant("", "monitor", ())
+"""The grant of a caller that is not authenticated."""
 
 _log = structlog.get_logger(__name__)
 
 
 class Credentials(NamedTuple):
-    """What a call came with."""
+    """The token hash and client certificate that a caller sent with a call."""
 
     token_proof: str = ""
     certificate: bytes = b""
-    """The client's, and then those of its intermediate authorities."""
+    """The client's certificate in PEM, followed by the certificates of its intermediate CAs."""
     exposed: bool = False
-    """The call crossed a network in plaintext."""
+    """True if the call came over the network without TLS, so that its token may have been intercepted."""
 
 
 class Caller(NamedTuple):
-    """What credentials prove at one moment. Times are milliseconds since 1970; 0 is never."""
+    """The result of authenticating a caller. Expiry times are milliseconds since 1970, and 0 means never."""
 
     grant: Grant = NOBODY
     problem: str = ""
-    """Why the caller is not authenticated. If it has a grant all the same, it may only renew and keep."""
+    """The reason why authentication failed, or "" if it succeeded.
+
+    A caller whose credential expired recently has both a problem and a grant. It may only renew leases and keep
+    resources.
+    """
     expires_ms: int = 0
     certificate_expires_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class AccessFacts:
-    """See `AccessStatus` in access.proto."""
+    """A node's report on its grants and certificates. `AccessStatus` in access.proto documents the fields."""
 
     mode: str
     grants_digest: str = ""
     grants_problem: str = ""
     refusals: tuple[tuple[str, str, int, int], ...] = ()
-    """(grant, method, count, last_wall_ms)"""
+    """The counters of refused calls, as (grant, method, count, time of the last refusal)."""
     expiries: tuple[tuple[str, int], ...] = ()
-    """(name, expires_wall_ms)"""
+    """The expiry of each credential, as (name, milliseconds since 1970)."""
     tls_problem: str = ""
     certificate_invalid: bool = False
-    """The API's certificate, an authority above it, or every authority of clients has expired or is not valid yet."""
+    """True if the API's certificate, a CA above it, or every client CA is expired or not yet valid."""
     authority_removed: bool = False
-    """A client authority was removed recently."""
+    """True if a client CA was removed within the last `RECENT_MS`."""
     lifetimes: tuple[tuple[str, int], ...] = ()
-    """(name, lifetime_ms) for the certificates among `expiries`. Empty before version 0.7."""
+    """The lifetime of each certificate in `expiries`, as (name, milliseconds). Empty before version 0.7."""
 
     def validities(self) -> list[tuple[str, Validity]]:
-        """Each of `expiries` with its lifetime."""
+        """Return (name, validity period) for each credential in `expiries`."""
         lifetimes = dict(self.lifetimes)
         return [(name, Validity(expires_ms, lifetimes.get(name, 0))) for name, expires_ms in self.expiries]
 
 
 class Access:
-    """`load`, `refresh`, `follow_links` and `warnings_of` block, and may run on any thread.
+    """Holds a node's grants and certificates, reloads them when their files change, and authenticates callers.
 
-    The rest runs on the node's main loop.
+    `load`, `refresh`, `follow_links` and `find_useless_entries` do blocking I/O, and may run on any thread. All other
+    methods run on the node's main loop.
     """
 
     def __init__(
@@ -116,15 +124,16 @@ class Access:
         history: Path | None = None,
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
-        """`other_certificates`, by name, are only watched for their expiry.
+        """Set up the state without reading any file. Call `load` next.
 
-        `last_authority` is where the node keeps a copy of the clients' authorities in force, and `history` where it
-        remembers earlier grants and authorities.
+        `other_certificates` maps names to certificate files that are only monitored for expiry. `last_authority` is the
+        file in which the node saves a copy of the current client CAs. `history` is the file in which it records earlier
+        grants and CAs.
         """
         self.mode = Mode(mode)
         self.tls = tls
         self.wall_ms = wall_ms
-        self.looks_at_callers = self.mode is not Mode.OFF or tls is not None
+        self.identifies_callers = self.mode is not Mode.OFF or tls is not None
         self.grants = Grants({}, {}, "")
         self.certificates: Certificates | None = None
         self._path = grants
@@ -132,13 +141,16 @@ class Access:
         self.history = History(history)
         self._authority_removed_ms = 0
         self._lapsed = frozenset[str]()
-        """Client authorities that are valid by the last run's file, but not by this one. They count as removed."""
-        self._others = other_certificates or {}
-        self._lasting: dict[Credentials, Caller] = {}
-        """What `identify` answers for the tokens that never expire."""
+        """The client CAs that were valid in the previous run's CA file, but are not valid in the current file.
+
+        They are treated as removed.
+        """
+        self._other_certificates = other_certificates or {}
+        self._callers_by_permanent_token: dict[Credentials, Caller] = {}
+        """The precomputed results of `identify` for the tokens that never expire."""
         self._spellings = Spellings()
-        self._changing = threading.Lock()
-        """Grants and links change on a thread, and stores on the main loop."""
+        self._update_lock = threading.Lock()
+        """Serializes updates of the grants: a thread reloads files and symlinks, while the main loop updates stores."""
         self._warned: tuple[Grants | None, Sequence[str]] = (None, ())
         self._content: bytes | None = None
         self._grants_problem = self._tls_problem = ""
@@ -152,55 +164,68 @@ class Access:
     # -- Files ---------------------------------------------------------------------------------------------------------
 
     def load(self) -> None:
-        """Raises `OSError` for unusable TLS files. Without grants a node still starts, and records signs of life."""
+        """Read all files for the first time. Raise `OSError` if the TLS files are unusable.
+
+        An unusable grants file does not raise, so that the node still starts and can record that refused holders are
+        alive.
+        """
         before: frozenset[str] = frozenset()
         with suppress(OSError, ValueError):
             if self._last_authority and self.tls and self.tls.client_authority:
                 last = self._last_authority.read_bytes()
-                before, self._lapsed = frozenset(signers(last)), valid_signers(last, self.wall_ms())
+                before, self._lapsed = frozenset(parse_authorities(last)), valid_authority_ids(last, self.wall_ms())
         self.history.load(before)
         if self.tls is not None:
-            self._use(load_certificates(self.tls))
+            self._install_certificates(load_certificates(self.tls))
         self.refresh()
 
     async def follow(
         self, run_blocking: Callable[[Callable[[], None]], Awaitable[None]], has_caught_up: Callable[[], bool]
     ) -> None:
-        """Refresh until cancelled. Returns at once if there are no files.
+        """Reload the files periodically until cancelled. Return immediately if there are no files to monitor.
 
-        Grants are compared with the stores once the node has caught up, since only the log tells which have moved.
+        Warnings about useless `cleanups` entries wait until the node has caught up with the Raft log, because only the
+        log records which stores have moved.
         """
-        while self._path or self.tls or self._others or self.history.has_authorities:
+        while self._path or self.tls or self._other_certificates or self.history.has_authorities:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await run_blocking(self.refresh)
             self.review_expiries()
             if self._warned[0] is not self.grants and has_caught_up():
-                self._warn()
+                self._log_grant_warnings()
 
     def refresh(self) -> None:
-        """Read the files again."""
+        """Reload the grants and certificates from their files, and update the history and the expiry times."""
         if self._path is not None:
-            self._grants_problem = _logged("grants_not_taken", self._take_grants(self._path), self._grants_problem)
+            self._grants_problem = _log_new_problem(
+                "grants_not_taken", self._reload_grants(self._path), self._grants_problem
+            )
             self.follow_links()
         if self.tls is not None:
-            self._tls_problem = _logged("api_tls_not_taken", self._take_certificates(self.tls), self._tls_problem)
+            self._tls_problem = _log_new_problem(
+                "api_tls_not_taken", self._reload_certificates(self.tls), self._tls_problem
+            )
         authorities = self.certificates.client_authority if self.certificates else None
-        self._lapsed -= valid_signers(authorities, self.wall_ms())
-        self.history.take_authorities(frozenset(signers(authorities)) - self._lapsed)
+        self._lapsed -= valid_authority_ids(authorities, self.wall_ms())
+        self.history.record_authorities(frozenset(parse_authorities(authorities)) - self._lapsed)
         self.history.forget_old_grants(self.wall_ms())
         self.history.save()
-        known = {name: each for name, each in self._own_expiries.items() if name in self._others}
+        known = {name: each for name, each in self._own_expiries.items() if name in self._other_certificates}
         self._own_expiries = known | self._peer_expiries() | self._api_expiries()
 
     def _peer_expiries(self) -> dict[str, Validity]:
-        """The validity of the readable files for TLS between nodes. A replaced CA may stay in its file for a while."""
+        """Return the validity period of each readable certificate file for TLS between nodes, by name.
+
+        A replaced CA may stay in the CA file for a while, so the CAs that issued the node's certificates take
+        precedence.
+        """
         now_ms = self.wall_ms()
         found: dict[str, Validity] = {}
         contents: dict[str, bytes] = {}
-        for name, path in self._others.items():
-            with suppress(OSError, ValueError):  # the part that uses the file reports it
+        for name, path in self._other_certificates.items():
+            with suppress(OSError, ValueError):  # The component that uses the file reports such errors.
                 content = read_pem(path)
-                found[name] = weakest_link(validities_of(content), now_ms)
+                found[name] = most_urgent_in_chain(read_validities(content), now_ms)
                 contents[name] = content
         if authorities := contents.pop(PEER_AUTHORITY, None):
             issuers = [issuer_validity(chain, authorities) for chain in contents.values()]
@@ -209,37 +234,41 @@ class Access:
         return found
 
     def _api_expiries(self) -> dict[str, Validity]:
-        """The validity of the API's certificates in force."""
+        """Return the validity periods of the API's current certificate and of the relevant CAs, by display name."""
         if self.certificates is None:
             return {}
         now_ms = self.wall_ms()
         served = self.certificates.served.validities
         found = {"the API's certificate": min(served)}
-        weakest = weakest_link(served, now_ms)
+        weakest = most_urgent_in_chain(served, now_ms)
         if weakest != served[0]:
             found["an authority above the API's certificate"] = weakest
-        if chains := signers(self.certificates.client_authority).values():
-            found["the clients' authority"] = max(weakest_link(each.validities, now_ms) for each in chains)
+        if chains := parse_authorities(self.certificates.client_authority).values():
+            found["the clients' authority"] = max(most_urgent_in_chain(each.validities, now_ms) for each in chains)
         return found
 
-    def _expiries(self) -> dict[str, Validity]:
-        return self._own_expiries | dict(self._caller_expiries.in_use(self.wall_ms())[:ROWS_MAX])
+    def _all_expiries(self) -> dict[str, Validity]:
+        return self._own_expiries | dict(self._caller_expiries.credentials_in_use(self.wall_ms())[:ROWS_MAX])
 
     def review_expiries(self) -> None:
-        """Log each credential whose expiry has become more urgent, and forget unused ones. It acts once a minute."""
+        """Log each credential whose expiry has become more urgent, and drop the records of unused credentials.
+
+        This does nothing if it already ran within the last minute.
+        """
         now_ms = self.wall_ms()
         if 0 <= now_ms - self._reviewed_ms < LOG_INTERVAL_MS:
             return
         self._reviewed_ms = now_ms
         self._caller_expiries.forget_unused(now_ms)
-        expiries = self._expiries()
+        expiries = self._all_expiries()
         urgencies = {name: each.urgency(now_ms) for name, each in expiries.items()}
         for name, urgency in urgencies.items():
             if urgency > self._logged_urgencies.get(name, Urgency.NONE):
                 _log.warning("credential_expires", credential=name, left_ms=expiries[name].expires_ms - now_ms)
         self._logged_urgencies = urgencies
 
-    def _take_grants(self, path: Path) -> str:
+    def _reload_grants(self, path: Path) -> str:
+        """Load the grants file if it has changed. Return an error message if it is unusable, or else ""."""
         try:
             content = read_grants(path)
             if content == self._content:
@@ -251,105 +280,119 @@ class Access:
             return str(error)
         except GrantsError as error:
             return f"{path}: {error}"
-        self.history.take_grants(grants, self.wall_ms())
+        self.history.record_grants(grants, self.wall_ms())
         self.follow_links(grants)
         _log.info("grants_taken", grants=len(self.grants.by_name), digest=self.grants.digest)
         return ""
 
     def follow_links(self, new: Grants | None = None) -> None:
-        """Look where the paths in the grants lead now. Put `new` grants in force, if given."""
+        """Resolve the symlinks in the grants' paths again. If `new` is given, make it the current grants."""
         known = self._spellings
         routes = known.with_routes(new or self.grants).routes if known.stores else {}
-        with self._changing:
+        with self._update_lock:
             if new or routes != self._spellings.routes:
-                self._spell(new or self.grants, replace(self._spellings, routes=routes))
+                self._install_grants(new or self.grants, replace(self._spellings, routes=routes))
 
     def take_stores(self, stores: Mapping[str, Sequence[StoreRecord]]) -> None:
-        """The handlers' stores, as `Spellings` has them."""
-        with self._changing:
+        """Update the known stores of each handler, and recompute the grants' targets if the stores have changed."""
+        with self._update_lock:
             if stores != self._spellings.stores:
-                self._spell(self.grants, replace(self._spellings, stores=stores))
+                self._install_grants(self.grants, replace(self._spellings, stores=stores))
 
-    def _spell(self, grants: Grants, spellings: Spellings) -> None:
+    def _install_grants(self, grants: Grants, spellings: Spellings) -> None:
+        """Resolve the `cleanups` entries of `grants` to canonical targets, and make the result the current grants."""
         grants = spellings.applied(grants)
         proofs = grants.by_proof.items()
-        self._lasting = {Credentials(proof): Caller(each.grant) for proof, each in proofs if not each.expires_ms}
+        self._callers_by_permanent_token = {
+            Credentials(proof): Caller(each.grant) for proof, each in proofs if not each.expires_ms
+        }
         self.grants = grants
         self._spellings = spellings
 
-    def warnings_of(self, grants: Grants) -> list[str]:
-        """Which entries of these grants would allow nothing here."""
+    def find_useless_entries(self, grants: Grants) -> list[str]:
+        """Return a warning for each `cleanups` entry of these grants that would allow nothing on this node."""
         return list(islice(self._spellings.with_routes(grants).warnings(grants), WARNINGS_MAX))
 
-    def _warn(self) -> None:
+    def _log_grant_warnings(self) -> None:
+        """Log each `cleanups` entry that allows nothing, unless the previous check has already reported it."""
         grants = self.grants
         warnings = list(islice(self._spellings.warnings(grants), WARNINGS_MAX))
         for each in (each for each in warnings if each not in self._warned[1]):
             _log.warning("grant_allows_nothing", reason=each)
         self._warned = (grants, warnings)
 
-    def _take_certificates(self, tls: ApiTls) -> str:
+    def _reload_certificates(self, tls: ApiTls) -> str:
+        """Reload the API's TLS files. Return an error message if they are unusable, or else ""."""
         before = self.certificates
         now_ms = self.wall_ms()
         try:
             found = load_certificates(tls)
             if problem := found.why_invalid(tls, now_ms):
                 return problem
-            for name in valid_signers(before.client_authority if before else None, now_ms):
-                if (chain := signers(found.client_authority).get(name)) and (link := chain.invalid_at(now_ms)):
+            for name in valid_authority_ids(before.client_authority if before else None, now_ms):
+                if (chain := parse_authorities(found.client_authority).get(name)) and (
+                    link := chain.first_invalid_at(now_ms)
+                ):
                     return f'api_tls.client_authority: "{link.name}" in {tls.client_authority} {OUT_OF_DATE}'
-            self._use(found)
+            self._install_certificates(found)
         except OSError as error:
             return str(error)
         if found != before:
             _log.info("api_tls_taken", certificate=str(tls.certificate))
         return ""
 
-    def _use(self, found: Certificates) -> None:
+    def _install_certificates(self, found: Certificates) -> None:
+        """Make these certificates the current ones. Raise `OSError` if they drop all previous client CAs."""
         if found.client_authority and self._last_authority:
-            follow_authorities(found.client_authority, self._last_authority)
+            update_saved_authorities(found.client_authority, self._last_authority)
         if found != self.certificates:
             self.certificates = found
 
     @property
     def certificate_valid(self) -> bool:
-        """False while the dates of certificates keep all clients from connecting to one of the API's ports."""
+        """False if an expired or not yet valid certificate prevents all clients from connecting to an API port."""
         if self.tls is None or self.certificates is None or not self.tls.serves_api:
             return True
         return not self.certificates.why_invalid(self.tls, self.wall_ms())
 
     def note_removal_told(self, authorities: frozenset[str]) -> None:
-        """The cluster knows now that these client authorities were removed."""
-        self.history.note_told(authorities)
+        """Record that the removal of these client CAs has been committed to the cluster's state."""
+        self.history.mark_reported(authorities)
         self._authority_removed_ms = self.wall_ms()
         _log.warning("client_authority_removed", authorities=sorted(authorities))
 
     # -- Callers -------------------------------------------------------------------------------------------------------
 
     def identify(self, credentials: Credentials, *, is_use: bool = True) -> Caller:
-        """Find out who calls. If a call has both a token and a certificate, the token decides.
+        """Authenticate a caller by its credentials. If it has both a token and a certificate, the token selects the
+        grant.
 
-        `is_use`: whether this shows that the caller still depends on these credentials.
+        If `is_use` is True, also record that the credentials are still in use, for the expiry warnings.
         """
-        if known := self._lasting.get(credentials):
+        if known := self._callers_by_permanent_token.get(credentials):
             return known
-        certificate = self._certificate(credentials)
-        caller = self._identify(credentials, certificate, is_use=is_use)
+        certificate = self._parse_client_certificate(credentials)
+        caller = self._look_up_caller(credentials, certificate, is_use=is_use)
         if certificate.authority_missing and (self._authority_removed_ms or self.history.removed_authorities):
-            # Its connection is older than the removal, and is its last.
+            # The client connected before its CA was removed, and will not be able to reconnect.
             return caller._replace(certificate_expires_ms=AUTHORITY_MISSING)
         return caller
 
     def known_grants(self, credentials: Credentials) -> list[Grant]:
-        """The namespaces and holders that these credentials give, or gave lately."""
+        """Return the current and recent grants of these credentials, reduced to their namespaces and holder names."""
         token = credentials.token_proof
-        return self.history.grants_of((token,) if token else self._certificate(credentials).proofs)
+        return self.history.grants_of((token,) if token else self._parse_client_certificate(credentials).proofs)
 
-    def _certificate(self, credentials: Credentials) -> ClientCertificate:
+    def _parse_client_certificate(self, credentials: Credentials) -> ClientCertificate:
         authorities = self.certificates.client_authority if self.certificates else None
-        return read_client(credentials.certificate, authorities) if credentials.certificate else ClientCertificate()
+        return (
+            parse_client_certificate(credentials.certificate, authorities)
+            if credentials.certificate
+            else ClientCertificate()
+        )
 
-    def _identify(self, credentials: Credentials, certificate: ClientCertificate, *, is_use: bool) -> Caller:
+    def _look_up_caller(self, credentials: Credentials, certificate: ClientCertificate, *, is_use: bool) -> Caller:
+        """Look up the grant of the token or certificate. On failure, return a `Caller` with the reason."""
         kind = "certificate"
         proofs = certificate.proofs
         by_proof = self.grants.by_proof
@@ -368,34 +411,47 @@ class Access:
         else:
             if is_use:
                 proof = next(each for each in proofs if each in by_proof)
-                self._note_use(*found[0], proof, certificate, kind)
-            return self._proven(*found[0], certificate.expires_ms, kind)
+                self._record_credential_use(*found[0], proof, certificate, kind)
+            return self._caller_after_expiry_check(*found[0], certificate.expires_ms, kind)
         return Caller(NOBODY, problem, 0, certificate.expires_ms)
 
-    def _note_use(self, grant: Grant, proof_ms: int, proof: str, certificate: ClientCertificate, kind: str) -> None:
+    def _record_credential_use(
+        self, grant: Grant, proof_ms: int, proof: str, certificate: ClientCertificate, kind: str
+    ) -> None:
+        """Record that a credential which can expire was used. `proof_ms` is the proof's expiry, or 0 for never."""
         chain = certificate.validities
         if proof_ms:
             chain += (Validity(proof_ms),)
         if not chain:
             return
         now_ms = self.wall_ms()
-        weakest = weakest_link(chain, now_ms)
+        weakest = most_urgent_in_chain(chain, now_ms)
         if weakest in certificate.validities:
             kind = "certificate"
-        self._caller_expiries.note_call(f'a {kind} of grant "{grant.name}"', proof, weakest, now_ms)
+        self._caller_expiries.record_call(f'a {kind} of grant "{grant.name}"', proof, weakest, now_ms)
 
-    def _proven(self, grant: Grant, proof_ms: int, certificate_ms: int, kind: str) -> Caller:
+    def _caller_after_expiry_check(self, grant: Grant, proof_ms: int, certificate_ms: int, kind: str) -> Caller:
+        """Return the `Caller` for a recognized credential, taking the expiry of its proof and certificate into account.
+
+        `proof_ms` and `certificate_ms` are the two expiry times, where 0 means never.
+        """
         ends_ms = min(proof_ms or certificate_ms, certificate_ms or proof_ms)
         if not ends_ms:
             return Caller(grant)
-        kind = kind if ends_ms == proof_ms else "certificate"
+        if ends_ms != proof_ms:
+            kind = "certificate"
         now_ms = self.wall_ms()
         name = f'a {kind} of grant "{grant.name}"'
         problem = f"{name} has expired; replace it" if now_ms >= ends_ms else ""
-        return Caller(grant if now_ms < ends_ms + LATE_RENEWALS_MS else NOBODY, problem, ends_ms, certificate_ms)
+        if now_ms >= ends_ms + LATE_RENEWALS_MS:
+            grant = NOBODY
+        return Caller(grant, problem, ends_ms, certificate_ms)
 
     def take_request(self, grant: Grant) -> bool:
-        """Whether the grant's rate allows one more request. It may use one second's worth at once."""
+        """Count one request against the grant's rate limit, and return False if the limit is exceeded.
+
+        The limit is a token bucket that allows a burst of one second's worth of requests.
+        """
         rate = grant.requests_per_second
         now_ms = self.wall_ms()
         left, at_ms = self._buckets.get(grant.name, (rate, now_ms))
@@ -412,11 +468,13 @@ class Access:
             _log.warning(event, grant=grant, method=method, reason=message, count=count + 1)
 
     def status(self) -> AccessFacts | None:
-        """None for a node without access control and certificates."""
-        if not (self.looks_at_callers or self._path or self._others):
+        """Return the access control part of the node's status, or None if the node has no grants and no
+        certificates.
+        """
+        if not (self.identifies_callers or self._path or self._other_certificates):
             return None
         since_ms = self.wall_ms() - RECENT_MS
-        expiries = self._expiries()
+        expiries = self._all_expiries()
         return AccessFacts(
             self.mode.value,
             self.grants.digest,
@@ -430,7 +488,8 @@ class Access:
         )
 
 
-def _logged(event: str, problem: str, before: str) -> str:
+def _log_new_problem(event: str, problem: str, before: str) -> str:
+    """Log `problem` as a warning unless it is empty or equals the previous problem, `before`. Return `problem`."""
     if problem and problem != before:
         _log.warning(event, reason=problem)
     return problem

@@ -1,7 +1,7 @@
-"""Tries a certificate in a real handshake, between a gRPC server and a gRPC client on loopback.
+"""Tests a certificate with a real TLS handshake between a gRPC server and a gRPC client on loopback.
 
-gRPC has its own TLS library, which accepts fewer keys than Python's. A node does not see failed handshakes, so with
-such a certificate every holder would look dead (I12).
+gRPC has its own TLS library, which accepts fewer key types than Python's. A node does not see failed handshakes, so
+with an unsupported certificate every holder would appear to be dead (I12).
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -10,11 +10,14 @@ import grpc
 
 HANDSHAKE_S_MAX = 10.0
 CLIENT_REFUSED = "CERTIFICATE_VERIFY_FAILED"
-"""Part of the reason when the server could use the certificate, and the client did not accept it."""
+"""The text in gRPC's error when the server could use the certificate, but the client rejected it."""
 
 
 def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None, host: str, trusted: bytes) -> str:
-    """Empty if a client with the authorities `trusted` reaches `host`. Blocks for about 10 ms."""
+    """Run a test handshake, and return the error message, or "" if it succeeds. This blocks for about 10 ms.
+
+    The client trusts the CAs in `trusted`, and expects the server name `host`.
+    """
     with ThreadPoolExecutor(1) as threads:
         server = grpc.server(threads, options=[("grpc.so_reuseport", 0)])
         try:
@@ -26,10 +29,10 @@ def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None
         try:
             credentials = grpc.ssl_channel_credentials(trusted)
             with grpc.secure_channel(f"ipv4:127.0.0.1:{port}", credentials, options) as channel:
-                ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/garbagetruck/Handshake")
-                ask(b"", timeout=HANDSHAKE_S_MAX)
+                rpc: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/garbagetruck/Handshake")
+                rpc(b"", timeout=HANDSHAKE_S_MAX)
         except grpc.RpcError as error:
-            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # the server has no methods
+            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # UNIMPLEMENTED means that the handshake worked.
                 return (error.details() or error.code().name).rpartition(f":{port}: ")[2]
         finally:
             server.stop(None).wait()

@@ -1,7 +1,8 @@
-"""What a node remembers of earlier grants and client authorities, also across restarts.
+"""A node's record of earlier grants and client CAs, which is saved in a file so that it survives restarts.
 
-Holders depend on both. A token that was valid shows whose leases a refused caller has, and an authority that is gone
-shows that some holders cannot connect (I12). Nothing here ever allows a call.
+The record protects holders from changes in access control (I12). If a caller is refused, its formerly valid token shows
+which leases belong to it. If a CA was removed, some holders can no longer connect. The record is never used to allow a
+call.
 """
 
 import hashlib
@@ -17,36 +18,45 @@ from garbagetruck.base.files import PRIVATE, replace_file
 from garbagetruck.cluster.access.grants import LEASE, Grant, Grants
 
 FORMER_MS = 31 * 86_400_000
-"""How long a grant is remembered after it has changed: longer than the longest TTL."""
+"""How long an old grant is kept after it was changed or removed. This is longer than the longest TTL."""
 FORMER_MAX = 20_000
-"""So many changed grants are remembered. Beyond that the oldest are forgotten."""
+"""The most old grants that are kept. Beyond this limit, the oldest are dropped."""
 
 _log = structlog.get_logger(__name__)
 
 
 class _File(msgspec.Struct, frozen=True):
     grants: tuple[tuple[str, Grant, int], ...] = ()
-    """(fingerprint of a proof, grant, when that ended in milliseconds since 1970; 0 while it is in force)"""
+    """Rows of (hash of a proof, its grant, end time).
+
+    The end time is when the grant was changed or removed, in milliseconds since 1970. It is 0 for a current grant.
+    """
     authorities: frozenset[str] = frozenset()
-    """Those in force, and removed ones that the cluster has not been told of."""
+    """The current client CAs, and the removed CAs whose removal has not been reported to the cluster yet."""
 
 
 def _fingerprint(proof: str) -> str:
-    """Only the grants file has the proofs themselves."""
+    """Return the hash under which a proof is recorded, so that only the grants file contains the proof itself."""
     return hashlib.sha256(proof.encode()).hexdigest()
 
 
 class History:
-    """One thread at a time loads, changes and saves it. The main loop reads it meanwhile, and calls `note_told`."""
+    """The current and earlier grants and client CAs of one node.
+
+    Only one thread at a time may load, change or save the history. The main loop may concurrently read it, and call
+    `mark_reported`.
+    """
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._known = self._saved = _File()
         self._by_proof: dict[str, list[Grant]] = {}
-        self._in_force = self._told = frozenset[str]()
+        self._current_authorities = self._reported_removed = frozenset[str]()
 
     def load(self, authorities: frozenset[str]) -> None:
-        """`authorities` were in force at the last run, according to another source."""
+        """Read the history file, and add `authorities`, the client CAs that the node's previous run is known to have
+        used.
+        """
         try:
             self._saved = msgspec.json.decode(self._path.read_bytes(), type=_File) if self._path else _File()
         except FileNotFoundError:
@@ -54,15 +64,18 @@ class History:
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             _log.warning("access_history_not_read", path=str(self._path), reason=str(error))
         self._known = _File((), self._saved.authorities | authorities)
-        self._remember(self._saved.grants)
+        self._set_grants(self._saved.grants)
 
     def save(self) -> None:
         if self._path is not None and self._known != self._saved:
-            with suppress(OSError):  # a full disk stops no change of access; the next call tries again
+            with suppress(OSError):  # A full disk must not block an access change. The next call retries.
                 replace_file(self._path, msgspec.json.encode(self._known), mode=PRIVATE)
                 self._saved = self._known
 
-    def take_grants(self, grants: Grants, now_ms: int) -> None:
+    def record_grants(self, grants: Grants, now_ms: int) -> None:
+        """Record the current grants that may lease, and give an end time to each recorded grant that is no longer
+        current.
+        """
         current = dict.fromkeys(
             (_fingerprint(proof), Grant(grant.name, "client", grant.namespaces, grant.holders))
             for proof, (grant, _) in grants.by_proof.items()
@@ -72,14 +85,15 @@ class History:
             ((proof, grant, ms or now_ms) for proof, grant, ms in self._known.grants if (proof, grant) not in current),
             key=lambda each: each[2],
         )
-        self._remember((*former[-FORMER_MAX:], *((*each, 0) for each in current)))
+        self._set_grants((*former[-FORMER_MAX:], *((*each, 0) for each in current)))
         self.forget_old_grants(now_ms)
 
     def forget_old_grants(self, now_ms: int) -> None:
-        if self._known.grants and 0 < self._known.grants[0][2] < now_ms - FORMER_MS:  # the oldest is first
-            self._remember(tuple(each for each in self._known.grants if not 0 < each[2] < now_ms - FORMER_MS))
+        if self._known.grants and 0 < self._known.grants[0][2] < now_ms - FORMER_MS:  # The oldest row is first.
+            self._set_grants(tuple(each for each in self._known.grants if not 0 < each[2] < now_ms - FORMER_MS))
 
-    def _remember(self, grants: tuple[tuple[str, Grant, int], ...]) -> None:
+    def _set_grants(self, grants: tuple[tuple[str, Grant, int], ...]) -> None:
+        """Replace the recorded grants, and rebuild their index by proof."""
         by_proof = defaultdict(list)
         for proof, grant, _ in grants:
             by_proof[proof].append(grant)
@@ -87,13 +101,14 @@ class History:
         self._by_proof = by_proof
 
     def grants_of(self, proofs: Iterable[str]) -> list[Grant]:
-        """The namespaces and holders that these proofs give, or gave."""
+        """Return the current and earlier grants of these proofs, reduced to their namespaces and holder names."""
         return [grant for proof in proofs for grant in self._by_proof.get(_fingerprint(proof), ())]
 
-    def take_authorities(self, in_force: frozenset[str]) -> None:
-        self._in_force = in_force
-        self._known = _File(self._known.grants, (self._known.authorities - self._told) | in_force)
-        self._told &= self._known.authorities - in_force
+    def record_authorities(self, current: frozenset[str]) -> None:
+        """Record the current client CAs, and drop the removed CAs that have been reported to the cluster."""
+        self._current_authorities = current
+        self._known = _File(self._known.grants, (self._known.authorities - self._reported_removed) | current)
+        self._reported_removed &= self._known.authorities - current
 
     @property
     def has_authorities(self) -> bool:
@@ -101,8 +116,9 @@ class History:
 
     @property
     def removed_authorities(self) -> frozenset[str]:
-        """Those whose removal the cluster does not know yet."""
-        return self._known.authorities - self._in_force - self._told
+        """The client CAs that were removed, but whose removal has not been reported to the cluster yet."""
+        return self._known.authorities - self._current_authorities - self._reported_removed
 
-    def note_told(self, removed: frozenset[str]) -> None:
-        self._told = removed
+    def mark_reported(self, removed: frozenset[str]) -> None:
+        """Record that the removal of these CAs has been reported to the cluster."""
+        self._reported_removed = removed

@@ -1,1 +1,4 @@
-"""The public gRPC API: servicers that translate and nothing else."""
+"""The public gRPC API.
+
+Its methods only translate between protobuf messages and the cluster's operations and queries.
+"""

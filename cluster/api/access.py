@@ -1,7 +1,10 @@
-"""The checks of access that need the state, and AccessService.
+"""The access checks that depend on the cluster's state, and the methods of AccessService.
 
-A lease or session belongs to whoever may use its holder's name. Its holder never changes, so the receiving node can
-compare it before the operation enters the log.
+A lease or session belongs to every caller that may use its holder name. The holder of a lease or session never changes,
+so the receiving node can check it before the operation enters the Raft log.
+
+A "sign of life" is a `NoteRefusal` operation. It records that a holder's call was refused, which shows that the holder
+is alive. The holder's resources then get a hold when its leases expire, instead of being deleted.
 """
 
 import asyncio
@@ -40,7 +43,10 @@ from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2, session_pb2
 
 LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
-"""Each new holder is compared with every proof, so large files get shorter slices."""
+"""The most holder-to-proof comparisons that `CheckGrants` makes before it yields to the event loop.
+
+Each new holder is compared with every proof, so with a large grants file fewer leases are checked at a time.
+"""
 CHANGES_MAX = 1_000
 NOT_RENEWED = Refused(
     Reason.PERMISSION_DENIED, "no grant may renew a ticket; to keep its thing longer, use `resource hold --for`"
@@ -49,153 +55,176 @@ PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "roo
 
 
 async def authorize(call: Call, request: Any) -> None:
-    """Judge a request by its method's row.
+    """Check the caller's access to the method, and its rate limit. Raise `CallError` if the call is refused.
 
-    A refused renewal is a sign of life. So is a refused `keep_resource`, whose lease would otherwise end in a cleanup,
-    and so are the other calls by which a holder stays alive. A ticket has no holder that could be alive.
+    Some refused calls are first recorded as signs that the holder is alive: renewals, releases with `keep_resource`
+    (whose lease would otherwise end in a cleanup), and the other calls that a holder uses to stay alive. Calls for the
+    reserved holder of tickets are never recorded, because that name does not belong to a running program.
     """
     rights = call.rights
     try:
-        rights.need_method(request)
+        rights.check_method_access(request)
         if rights.right.verbs == (LEASE,):
-            rights.need_holder(getattr(request, "holder", ""))
+            rights.check_holder_name(getattr(request, "holder", ""))
     except CallError:
         if is_reserved(getattr(request, "holder", "")):
             raise
-        if rights.protects(request):
-            named = {f"{field}s": _ids(request, field) for field in ("lease_id", "session_id")}
-            await recorded(call, sign_of_life(call, holder=getattr(request, "holder", ""), **named))
+        if rights.is_renewal_or_keep(request):
+            named = {f"{field}s": _ids_in_field(request, field) for field in ("lease_id", "session_id")}
+            await wait_until_recorded(call, queue_sign_of_life(call, holder=getattr(request, "holder", ""), **named))
         elif rights.right.sustains:
-            signs = (*_signs_by_name(call, request), *_signs_by_grant(call, request))
+            signs = (*_signs_for_named_items(call, request), *_signs_for_former_grants(call, request))
             for sign in [call.node.signs.add(each) for each in signs]:
-                await recorded(call, sign)
+                await wait_until_recorded(call, sign)
         elif isinstance(request, worker_pb2.PollRequest):
-            await worker.note_refused(call, request)
+            await worker.report_refused_worker(call, request)
         raise
-    if not passes_limits(call, request):
-        rights.need_rate()
+    if not is_exempt_from_limits(call, request):
+        rights.check_rate_limit()
 
 
-def passes_limits(call: Call, request: Any) -> bool:
-    """Whether no limit may refuse the request, as far as this node knows (I12).
+def is_exempt_from_limits(call: Call, request: Any) -> bool:
+    """Return True if the request is exempt from rate and load limits, according to this node's state (I12).
 
-    Such a request only takes back what expired, or receives the thing of an open ticket.
+    A request is exempt if it only regains expired leases or sessions, or uses a ticket that is still valid.
     """
     machine = call.node.machine
     namespace = getattr(request, "namespace", "") or DEFAULT_NAMESPACE
 
-    def is_admitted(ticket: str, resource: str | None = None, session_id: str = "") -> bool:
+    def is_exempt_by_ticket(ticket: str, resource: str | None = None, session_id: str = "") -> bool:
         return bool(ticket) and machine.ticket_admits(namespace, tickets.lease_id_of(ticket), resource, session_id)
 
     if isinstance(request, session_pb2.OpenSessionRequest):
-        return resumes(call, request) or is_admitted(request.ticket)
+        return resumes_expired_session(call, request) or is_exempt_by_ticket(request.ticket)
     if isinstance(request, temporary_pb2.FindOwnerRequest):
-        return is_admitted(request.ticket)
+        return is_exempt_by_ticket(request.ticket)
     if not isinstance(request, lease_pb2.AcquireRequest | lease_pb2.BatchAcquireRequest):
         return False
-    return all(
-        (
-            each.generation
-            and machine.is_comeback_attempt(namespace, each.resource, each.generation, each.holder, each.session_id)
+
+    def is_reacquire(item: Any) -> bool:
+        return bool(item.generation) and machine.(
+            namespace, item.resource, item.generation, item.holder, item.session_id
         )
-        or is_admitted(each.ticket, each.resource, each.session_id)
-        for each in (request.items if isinstance(request, lease_pb2.BatchAcquireRequest) else [request])
-    )
+
+    items = request.items if isinstance(request, lease_pb2.BatchAcquireRequest) else [request]
+    return all(is_reacquire(each) or is_exempt_by_ticket(each.ticket, each.resource, each.session_id) for each in items)
 
 
-def resumes(call: Call, request: session_pb2.OpenSessionRequest) -> bool:
-    """Whether the session replaces one that expired, as far as this node knows."""
+def resumes_expired_session(call: Call, request: session_pb2.OpenSessionRequest) -> bool:
+    """Return True if the requested session replaces an expired session, according to this node's state."""
     may_resume = request.resumes or not request.HasField("resumes")
     return may_resume and call.node.machine.needs_session_for_comeback(
         request.namespace or DEFAULT_NAMESPACE, request.holder
     )
 
 
-def _signs_by_name(call: Call, request: Any) -> Iterator[NoteRefusal]:
-    """What anybody's refused call keeps: the resources that it acquires, its ticket, or the leases that it lists."""
+def _signs_for_named_items(call: Call, request: Any) -> Iterator[NoteRefusal]:
+    """Yield the signs of life for what a refused request names: its resources, its ticket, or the leases that it lists.
+
+    Unlike `_signs_for_former_grants`, this also applies to callers whose credentials were never valid.
+    """
     if isinstance(request, lease_pb2.AcquireRequest):
-        yield _acquiring(call, (request,))
+        yield _sign_for_acquires(call, (request,))
     elif isinstance(request, lease_pb2.BatchAcquireRequest):
-        yield _acquiring(call, request.items[:ITEMS_PER_OPERATION_MAX])
+        yield _sign_for_acquires(call, request.items[:ITEMS_PER_OPERATION_MAX])
     elif isinstance(request, temporary_pb2.KeepRequest) and is_lost_keep(call, request):
         yield from signs_of_lost_keep(call, request)
     elif isinstance(request, temporary_pb2.FindOwnerRequest) and request.ticket:
         yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, (tickets.lease_id_of(request.ticket),))
     elif isinstance(request, lease_pb2.ListLeasesRequest):
         blank = NoteRefusal(0, call.namespace, call.rights.caller.grant.name)
-        if not (call.rights.caller.problem or call.rights.was_known):
-            return  # a grant that never leased only looks
+        if not (call.rights.caller.problem or call.rights.had_lease_grant):
+            return  # An authenticated caller that was never allowed to lease is not a holder.
         if request.session_id:
             yield replace(blank, session_ids=(request.session_id,))
         elif request.resource:
-            yield _acquiring(call, (request,))
+            yield _sign_for_acquires(call, (request,))
         elif request.holder:
             yield replace(blank, holder=request.holder)
 
 
-def _signs_by_grant(call: Call, request: Any) -> Iterator[NoteRefusal]:
-    """What credentials keep that were valid: the holder that the call names, or else all holders of their grant."""
-    if not call.rights.was_known:
+def _signs_for_former_grants(call: Call, request: Any) -> Iterator[NoteRefusal]:
+    """Yield the signs of life for a refused caller whose credentials used to be allowed to lease.
+
+    The signs cover the holders that the request names. If it names none, they cover all holders of the former grant.
+    """
+    if not call.rights.had_lease_grant:
         return
     items = request.items[:ITEMS_PER_OPERATION_MAX] if isinstance(request, lease_pb2.BatchAcquireRequest) else [request]
     holders = dict.fromkeys(getattr(each, "holder", "") for each in items)
     everywhere = call.rights.right.scope is Scope.ANYWHERE or getattr(request, "all_namespaces", False)
-    for namespace in [each.name for each in call.node.machine.namespaces()] if everywhere else [call.namespace]:
+    namespaces = [each.name for each in call.node.machine.namespaces()] if everywhere else [call.namespace]
+    for namespace in namespaces:
         for holder in holders:
-            for grant in call.rights.lost_grants(namespace, holder):
-                prefixes = () if holder else tuple(each[:-1] for each in grant.holders if each.endswith(ALL))
-                for name in (holder,) if holder else (each for each in grant.holders if not each.endswith(ALL)):
-                    yield NoteRefusal(0, namespace, grant.name, holder=name, proven=bool(holder))
+            for grant in call.rights.former_grants(namespace, holder):
+                if holder:
+                    yield NoteRefusal(0, namespace, grant.name, holder=holder, proven=True)
+                    continue
+                for name in grant.holders:
+                    if not name.endswith(ALL):
+                        yield NoteRefusal(0, namespace, grant.name, holder=name, proven=False)
+                prefixes = tuple(each[:-1] for each in grant.holders if each.endswith(ALL))
                 if prefixes:
                     yield NoteRefusal(0, namespace, grant.name, prefixes=prefixes)
 
 
-def _acquiring(call: Call, items: Sequence[Any]) -> NoteRefusal:
-    """A name that is too long is cut, so that a sign that waits takes little memory."""
+def _sign_for_acquires(call: Call, items: Sequence[Any]) -> NoteRefusal:
+    """Build the sign of life for refused acquires. Overlong names are truncated, so that a queued sign stays small."""
     named = tuple((each.resource[: RESOURCE_BYTES_MAX + 1], each.holder[: HOLDER_BYTES_MAX + 1]) for each in items)
-    lost = _lost(call, (each.resource for each in items if getattr(each, "lost_generation", 0)))
+    lost = _names_lost_in_restore(call, (each.resource for each in items if getattr(each, "lost_generation", 0)))
     return NoteRefusal(0, call.namespace, call.rights.caller.grant.name, resources=named, lost=lost)
 
 
 def is_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> bool:
+    """Return True if the request repeats a keep that was lost when the cluster was restored from a backup."""
     key = (call.namespace, request.resource)
     token = request.earlier_token
     return token > 0 and call.node.machine.was_keep_lost_in_restore(token, request.earlier_lease_id, key)
 
 
 def signs_of_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> Iterator[NoteRefusal]:
-    if lost := _lost(call, (request.resource,)):
+    """Yield the sign of life that puts a hold on a resource whose repeated keep was refused, if the caller
+    qualifies.
+    """
+    if lost := _names_lost_in_restore(call, (request.resource,)):
         yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, keep=True, lost=lost)
 
 
-def _lost(call: Call, names: Iterable[str]) -> tuple[str, ...]:
-    """The names that get a hold, because a restore may have lost the caller's claim on them.
+def _names_lost_in_restore(call: Call, names: Iterable[str]) -> tuple[str, ...]:
+    """Return the resource names that should get a hold, because a recent restore may have lost their lease or keep.
 
-    The state cannot confirm that claim, so the caller has to have a grant in the namespace, or to have had one.
+    The state cannot confirm what the caller lost, so the caller must have, or once have had, a grant for the namespace.
     """
     rights = call.rights
-    is_known = rights.grant.enters(call.namespace) or rights.lost_grants(call.namespace, "")
+    is_known = rights.grant.enters(call.namespace) or rights.former_grants(call.namespace, "")
     if not (is_known and call.node.machine.was_restored_recently):
         return ()
     return tuple(each for each in names if 0 < len(each) <= RESOURCE_BYTES_MAX)
 
 
-async def note_denied_acquires(call: Call, items: Sequence[Any], *, others_go_on: bool) -> None:
-    """Record signs of life for acquires that the grant does not allow. Allowed ones neither wait nor fail with that."""
-    if not others_go_on:
-        await recorded(call, call.node.signs.add(_acquiring(call, items)))
+async def record_denied_acquires(call: Call, items: Sequence[Any], *, has_allowed_items: bool) -> None:
+    """Record a sign of life for the acquires that the caller's grant does not allow.
+
+    If the batch also has allowed items, do not wait for the sign, so that it can neither delay them nor make them fail.
+    """
+    if not has_allowed_items:
+        await wait_until_recorded(call, call.node.signs.add(_sign_for_acquires(call, items)))
     else:
         with suppress(Overloaded):
-            call.node.signs.add(_acquiring(call, items))
+            call.node.signs.add(_sign_for_acquires(call, items))
 
 
-def _ids(request: Any, field: str) -> tuple[str, ...]:
+def _ids_in_field(request: Any, field: str) -> tuple[str, ...]:
+    """Return the ids in a request's singular field, such as `lease_id`, or else in its plural field, `lease_ids`."""
     one = getattr(request, field, "")
     return (one,) if one else tuple(getattr(request, f"{field}s", ())[:ITEMS_PER_OPERATION_MAX])
 
 
-def sign_of_life(call: Call, owns: Owns | None = None, /, **named: Any) -> asyncio.Event:
-    """A call that leaves a sign either renews or keeps."""
+def queue_sign_of_life(call: Call, owns: Owns | None = None, /, **named: Any) -> asyncio.Event:
+    """Queue a sign of life for a refused renewal or keep, and return an event that is set once it is committed.
+
+    `named` has the fields of `NoteRefusal` that name the leases, sessions or holder. Renewals of tickets are left out.
+    """
     grant = call.rights.caller.grant.name
     keep = not call.rights.right.renews
     if not keep and "lease_ids" in named:
@@ -208,8 +237,11 @@ def _is_ticket(call: Call, lease_id: str) -> bool:
     return lease is not None and lease.kind is LeaseKind.TICKET
 
 
-async def recorded(call: Call, sign: asyncio.Event) -> None:
-    """A node that cannot record the sign is unavailable, so that the caller tries one that can."""
+async def wait_until_recorded(call: Call, sign: asyncio.Event) -> None:
+    """Wait until a sign of life is committed.
+
+    At the call's deadline raise `NoLeader`, so the caller tries another node.
+    """
     try:
         async with asyncio.timeout_at(call.deadline):
             await sign.wait()
@@ -217,32 +249,39 @@ async def recorded(call: Call, sign: asyncio.Event) -> None:
         raise NoLeader("no leader recorded the call in time; ask another node") from None
 
 
-def completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
-    """The cleanup with its canonical target. An error tells only what the caller may know of the handlers."""
+def resolve_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
+    """Validate a cleanup through its handler, and return it with its canonical target.
+
+    Raise `CallError` if it is invalid. The error's message omits any details of handlers that the caller may not see.
+    """
     handler = spec.handler
     parameters = spec.parameters
     check_count("cleanup.parameters", parameters, PARAMETERS_MAX)
     try:
         return call.node.cleanups.resolve_cleanup(handler, {key: parameters[key] for key in parameters})
     except CallError as error:
-        sight, unknown = call.rights.sight, error.answer.reason == "UNKNOWN_HANDLER"
-        is_own = handler in sight.handlers and not unknown
-        if (sight.handlers and not is_own) or (
-            ALL not in sight.cleanups and (not is_own or error.field in PLACE_FIELDS)
-        ):
+        effective_grant = call.rights.effective_grant
+        unknown = error.answer.reason == "UNKNOWN_HANDLER"
+        is_own = handler in effective_grant.handlers and not unknown
+        is_other_handler = effective_grant.handlers and not is_own
+        may_reveal_places = ALL not in effective_grant.cleanups and (not is_own or error.field in PLACE_FIELDS)
+        if is_other_handler or may_reveal_places:
             # The message may list other handlers, or the roots, buckets and prefixes of other tenants.
             problem = "is not registered" if unknown else "does not accept it"
             error.message = f"{error.field or 'cleanup'}: the handler {handler!r} {problem}; ask the operator"
         raise
 
 
-async def foreign(call: Call, ids: Sequence[str]) -> list[int]:
-    """The positions of the leases or sessions of other holders. An id that does not exist is left to the machine."""
+async def find_foreign_positions(call: Call, ids: Sequence[str]) -> list[int]:
+    """Return the positions in `ids` of the leases or sessions whose holder name the caller may not use.
+
+    Unknown ids are not included: the state machine refuses them later.
+    """
     if not call.rights.checked:
         return []
     holders = call.node.machine.holders_by_id(call.namespace, ids)
     names = set(holders)
-    if None in names:  # it may not have reached this node yet
+    if None in names:  # A new lease or session may not have been replicated to this node yet.
         holders = (await call.read()).machine.holders_by_id(call.namespace, ids)
         names = set(holders)
     others = {name for name in names if name is not None and not call.rights.owns(name)}
@@ -250,22 +289,25 @@ async def foreign(call: Call, ids: Sequence[str]) -> list[int]:
     return [position for position, name in enumerate(holders) if name in others] if others else []
 
 
-async def denied_renewals(call: Call, field: str, ids: tuple[str, ...]) -> dict[int, Refused]:
-    """The refusals of other holders' ids, by position. Each is a sign of life."""
+async def refuse_foreign_renewals(call: Call, field: str, ids: tuple[str, ...]) -> dict[int, Refused]:
+    """Return a refusal, by position, for each id that the caller may not renew. Record these ids as signs of life."""
     try:
-        positions = await foreign(call, ids)
-    except asyncio.CancelledError:  # the caller hung up before it was judged
+        positions = await find_foreign_positions(call, ids)
+    except asyncio.CancelledError:  # The caller disconnected before the access check was finished.
         if call.rights.enforced:
             with suppress(Overloaded):
-                sign_of_life(call, call.rights.owns, **{field: ids})
+                queue_sign_of_life(call, call.rights.owns, **{field: ids})
         raise
-    denied = _denied(call, "renew", positions)
-    await note_denied(call, field, ids, denied)
+    denied = _deny_positions(call, "renew", positions)
+    await record_denied_ids(call, field, ids, denied)
     return {at: NOT_RENEWED if _is_ticket(call, ids[at]) else refusal for at, refusal in denied.items()}
 
 
-def denied_releases(call: Call, ids: tuple[str, ...], positions: list[int]) -> dict[int, Refused]:
-    """Of other holders' leases at `positions`, the refusals of those that the caller may not operate."""
+def refuse_foreign_releases(call: Call, ids: tuple[str, ...], positions: list[int]) -> dict[int, Refused]:
+    """Return a refusal, by position, for each lease of another holder that the caller may not release as an operator.
+
+    `positions` are the positions of other holders' leases in `ids`.
+    """
     grant = call.rights.grant
     machine = call.node.machine
     operates = grant.can(OPERATE) and not call.rights.caller.problem
@@ -274,13 +316,15 @@ def denied_releases(call: Call, ids: tuple[str, ...], positions: list[int]) -> d
         lease = machine.lease(lease_id, machine.clock_ms)
         return operates and grant.covers(call.namespace, lease.resource if lease is not None else "")
 
-    return _denied(call, "release", [position for position in positions if not may_operate(ids[position])])
+    return _deny_positions(call, "release", [position for position in positions if not may_operate(ids[position])])
 
 
-def unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
-    """The refusals of the ids that `foreign` has just not found, by position.
+def refuse_unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
+    """Return a "not found" refusal, by position, for each lease id that this node does not know.
 
-    They must not reach the machine: a lease's id can be derived in advance, and its acquire may get there first.
+    Call `find_foreign_positions` first, which catches up with the leader. An unknown id must not be sent to the state
+    machine, because its holder could not be checked. A lease id can be derived in advance, so another holder's acquire
+    could create that lease just before the release is applied.
     """
     if not call.rights.enforced:
         return {}
@@ -289,7 +333,8 @@ def unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
     return {at: lease_not_found(ids[at], call.namespace) for at in unknown}
 
 
-def _denied(call: Call, action: str, positions: list[int]) -> dict[int, Refused]:
+def _deny_positions(call: Call, action: str, positions: list[int]) -> dict[int, Refused]:
+    """Return a PERMISSION_DENIED refusal for each position. If access is not enforced, only count the refusal."""
     try:
         if positions:
             call.rights.deny(f"{action} for this holder", call.rights.grant.holders)
@@ -298,23 +343,29 @@ def _denied(call: Call, action: str, positions: list[int]) -> dict[int, Refused]
     return {}
 
 
-async def note_denied(call: Call, field: str, ids: tuple[str, ...], denied: dict[int, Refused]) -> None:
-    """Record signs of life. The allowed items of a batch neither wait for that nor fail with it."""
+async def record_denied_ids(call: Call, field: str, ids: tuple[str, ...], denied: dict[int, Refused]) -> None:
+    """Record a sign of life for the denied ids.
+
+    If the batch also has allowed ids, do not wait for the sign, so that it can neither delay them nor make them fail.
+    """
     if len(denied) == len(ids):
-        await recorded(call, sign_of_life(call, **{field: ids}))
+        await wait_until_recorded(call, queue_sign_of_life(call, **{field: ids}))
     elif denied:
         with suppress(Overloaded):
-            sign_of_life(call, **{field: tuple(ids[position] for position in denied)})
+            queue_sign_of_life(call, **{field: tuple(ids[position] for position in denied)})
 
 
-def note_last_renewal(call: Call, field: str, ids: tuple[str, ...]) -> None:
-    """Below feature level 7 no expiry is recorded, so a renewal that outlasts its certificate counts as refused."""
+def record_if_certificate_expires(call: Call, field: str, ids: tuple[str, ...]) -> None:
+    """Record a sign of life if the caller's certificate will expire within the TTL of a renewed lease or session.
+
+    This is needed below feature level 7, where the state does not record when a holder's certificate expires.
+    """
     machine = call.node.machine
     left_ms = call.rights.caller.certificate_expires_ms - call.node.access.wall_ms()
     views = (machine.lease(each, 0) or machine.session(each, 0) for each in ids)
     if any(each is not None and each.ttl_ms >= left_ms for each in views):
         with suppress(Overloaded):
-            sign_of_life(call, **{field: ids})
+            queue_sign_of_life(call, **{field: ids})
 
 
 # -- AccessService -----------------------------------------------------------------------------------------------------
@@ -330,16 +381,19 @@ async def who_am_i(call: Call, _request: access_pb2.WhoAmIRequest) -> access_pb2
 
 
 async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> access_pb2.CheckGrantsResponse:
+    """Report what would change, and which leases could no longer be renewed, if a new grants file were installed."""
     try:
-        old, new = call.node.access.grants, await asyncio.to_thread(parse_grants, request.content)
+        old = call.node.access.grants
+        new = await asyncio.to_thread(parse_grants, request.content)
     except GrantsError as error:
         raise errors.invalid("content", str(error)) from None
-    warnings = await asyncio.to_thread(call.node.access.warnings_of, new)
-    leases, resources = await _stranded(call, old, new)
-    changes = dict(_changes(old, new))
+    warnings = await asyncio.to_thread(call.node.access.find_useless_entries, new)
+    leases, resources = await _find_unrenewable_leases(call, old, new)
+    changes = dict(_describe_changes(old, new))
     for name, by_holder in leases.items():
+        change = changes.get(name) or f"no grant has holders such as {min(by_holder)!r}"
         changes[name] = (
-            f"{changes.get(name) or f'no grant has holders such as {min(by_holder)!r}'}: "
+            f"{change}: "
             f"{counted(by_holder.total(), 'lease')} of {counted(len(by_holder), 'holder')} cannot be renewed; "
             f"{counted(len(resources[name]), 'resource')} would be held"
         )
@@ -351,16 +405,18 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
     )
 
 
-def _proofs(grants: Grants) -> defaultdict[str, dict[str, int]]:
+def _proofs_by_grant(grants: Grants) -> defaultdict[str, dict[str, int]]:
+    """Return each grant's proofs with their expiry times, by grant name."""
     found: defaultdict[str, dict[str, int]] = defaultdict(dict)
     for proof, (grant, expires_ms) in grants.by_proof.items():
         found[grant.name][proof] = expires_ms
     return found
 
 
-def _changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
-    old_proofs = _proofs(old)
-    new_proofs = _proofs(new)
+def _describe_changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
+    """Yield (grant name, description) for each grant that is added, removed or changed in `new`."""
+    old_proofs = _proofs_by_grant(old)
+    new_proofs = _proofs_by_grant(new)
     for name in sorted({*old.by_name, *new.by_name}):
         before = old.by_name.get(name)
         after = new.by_name.get(name)
@@ -368,30 +424,39 @@ def _changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
             yield name, f"{name} {'is new' if before is None else 'goes'}"
             continue
         keys = [each.name for each in fields(Grant) if each.compare]
-        keys = [each for each in keys if _setting(before, each) != _setting(after, each)]
+        keys = [each for each in keys if _comparable_field(before, each) != _comparable_field(after, each)]
         keys = list(dict.fromkeys("holders" if each == "longer" else each for each in keys))
-        keys += ["proofs"] if old_proofs[name] != new_proofs[name] else []
+        if old_proofs[name] != new_proofs[name]:
+            keys.append("proofs")
         lost = len(old_proofs[name].keys() - new_proofs[name].keys())
         if keys:
             losing = f", and loses {counted(lost, 'proof')}" if lost else ""
             yield name, f"{name} changes its {', '.join(keys)}{losing}"
 
 
-def _setting(grant: Grant, key: str) -> object:
-    return (
-        {(each.name, each.namespaces, each.holders) for each in grant.longer}
-        if key == "longer"
-        else getattr(grant, key)
-    )
+def _comparable_field(grant: Grant, key: str) -> object:
+    """Return a field of the grant, reduced to the parts that matter when two versions of the grant are compared."""
+    if key == "longer":
+        return {(each.name, each.namespaces, each.holders) for each in grant.longer}
+    return getattr(grant, key)
 
 
-async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Counter[str]], dict[str, set[int]]]:
-    """By present grant: the leases of each holder that `new` would refuse, and the generations of their resources."""
+async def _find_unrenewable_leases(
+    call: Call, old: Grants, new: Grants
+) -> tuple[dict[str, Counter[str]], dict[str, set[int]]]:
+    """Find the leases that could not be renewed under the `new` grants.
+
+    Return two mappings, both by the name of the current grant: the number of such leases for each holder, and the
+    generations of their resources that have a cleanup to run.
+    """
     machine = (await call.read()).machine
     now_ms = call.node.access.wall_ms()
 
-    def renewing(grants: Grants, namespace: str, holder: str) -> dict[str, Grant]:
-        """By proof. An admin that may use every name does not stand in for the holder's own grant."""
+    def grants_allowing_renewal(grants: Grants, namespace: str, holder: str) -> dict[str, Grant]:
+        """Return the grants that may renew this holder's leases, by unexpired proof.
+
+        In the old grants, an admin that may use every name is ignored if the holder has a grant of its own.
+        """
         found = {
             proof: grant
             for proof, (grant, expires_ms) in grants.by_proof.items()
@@ -400,12 +465,19 @@ async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Cou
             and grant.owns(namespace, holder)
             and not 0 < expires_ms <= now_ms
         }
-        return (grants is old and {proof: each for proof, each in found.items() if not each.can(OPERATE)}) or found
+        if grants is not old:
+            return found
+        without_admins = {proof: each for proof, each in found.items() if not each.can(OPERATE)}
+        return without_admins or found
 
     @cache
-    def loser(namespace: str, holder: str) -> str | None:
-        before = renewing(old, namespace, holder)
-        after = renewing(new, namespace, holder)
+    def locked_out_grant_name(namespace: str, holder: str) -> str | None:
+        """Return the name of the holder's current grant if the holder could not renew under `new`, or else None.
+
+        Return "" if neither the old nor the new grants let the holder renew.
+        """
+        before = grants_allowing_renewal(old, namespace, holder)
+        after = grants_allowing_renewal(new, namespace, holder)
         if not before:
             return None if after else ""
         return None if before.keys() & after.keys() else min(grant.name for grant in before.values())
@@ -420,7 +492,10 @@ async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Cou
             page = machine.leases(LeaseFilter(namespace.name), after or 0, size, machine.clock_ms)
             after = page.next_after
             for lease in page.items:
-                if lease.kind is not LeaseKind.TICKET and (name := loser(lease.namespace, lease.holder)) is not None:
+                if (
+                    lease.kind is not LeaseKind.TICKET
+                    and (name := locked_out_grant_name(lease.namespace, lease.holder)) is not None
+                ):
                     leases[name][lease.holder] += 1
                     resource = machine.resource(lease.namespace, lease.resource)
                     if isinstance(resource, Resource) and machine.will_be_cleaned(resource):

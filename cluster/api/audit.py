@@ -1,9 +1,9 @@
-"""Writes one line of the log for each call of an operator: who asked for what, and how it ended.
+"""The audit log: writes one log line for each operator call, with the caller, the arguments and the outcome.
 
 Invariants:
-- A method that needs `operate` or `admin` is logged, unless its row in `server.py` says otherwise.
-- No line is left out, whatever the log's level. Its length is bounded, whatever the request.
-- No line has what would let its reader act for a holder: the id of a lease, session or request, or a ticket.
+- A method that needs the `operate` or `admin` verb is logged, unless its `Right` in `server.py` exempts it.
+- Audit lines are written at any log level. Their length is bounded, whatever the request contains.
+- A line never contains a ticket, or the id of a lease, session or request, since these let a reader act for a holder.
 """
 
 import logging
@@ -27,10 +27,13 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.v1.lease_pb2 import AcquireRequest, BatchAcquireRequest
 
 CANCELLED = object()
-"""The result of a call that got no answer. It may have taken effect."""
-ITEMS_MAX, CHARACTERS_MAX = 10, 512
-"""A longer list or text is cut."""
+"""The placeholder result of a call that was cancelled before it had a response. The call may have taken effect."""
+ITEMS_MAX = 10
+"""The most items of a list that are logged."""
+CHARACTERS_MAX = 512
+"""The most characters of a string that are logged."""
 LEFT_OUT = re.compile(r"request_id|ticket|secret|token|labels|parameters|cleanups")
+"""Matches the names of the request fields that are never logged."""
 DENIED = ("PERMISSION_DENIED", "UNAUTHENTICATED")
 UNKNOWN = ("OUTCOME_UNKNOWN", "INTERNAL")
 
@@ -39,76 +42,91 @@ _log = structlog.wrap_logger(
 )
 
 
-def selector(right: Right, request_type: type) -> Callable[[Call, Any], object] | None:
-    """What tells whether a call of this method is logged; None if none is. A request that was not read is None."""
+def audit_filter(right: Right, request_type: type) -> Callable[[Call, Any], object] | None:
+    """Return a predicate that decides whether a call of this method is audited, or None if its calls never are.
+
+    The predicate takes the call and the request. The request is None if the call failed before it was parsed.
+    """
     if right.routine:
-        return _is_for_others
+        return _acts_for_other_holder
     if {OPERATE, ADMIN}.intersection(right.verbs) and not right.reads:
         return lambda _call, _request: True
     if request_type in (AcquireRequest, BatchAcquireRequest):
-        return lambda _call, request: request is not None and _unkeeps(request)
+        return lambda _call, request: request is not None and _items_with_unkeep(request)
     return None
 
 
 def log_call(call: Call, method: str, peer: str, request: Any, result: object) -> None:
-    """`result` is the response, a `CallError`, or `CANCELLED`. An error's message is left out, as it may quote ids."""
-    outcome = _outcome(request, result)
+    """Write the audit line for a finished call.
+
+    `result` is the response, a `CallError`, or `CANCELLED`. An error's message is not logged, because it may quote ids.
+    """
+    outcome = _outcome_fields(request, result)
     if isinstance(request, BatchAcquireRequest):
-        request = BatchAcquireRequest(namespace=request.namespace, items=_unkeeps(request))
-    arguments = None if request is None else _fields(request, call.node.machine)
+        request = BatchAcquireRequest(namespace=request.namespace, items=_items_with_unkeep(request))
+    arguments = None if request is None else _loggable_fields(request, call.node.machine)
     grant = call.rights.caller.grant.name or None
     _log.info("operator_call", method=method, grant=grant, peer=peer, arguments=arguments, **outcome)
 
 
-def _is_for_others(call: Call, request: Any) -> bool:
+def _acts_for_other_holder(call: Call, request: Any) -> bool:
+    """Return True if the call acts on behalf of another holder, or on all leases of a holder."""
     return bool(call.rights.for_others or getattr(request, "on_behalf", False) or getattr(request, "holder", ""))
 
 
-def _unkeeps(request: Any) -> list[Any]:
+def _items_with_unkeep(request: Any) -> list[Any]:
+    """Return the items of an acquire request that make a kept target temporary again."""
     items = request.items if isinstance(request, BatchAcquireRequest) else (request,)
     return [each for each in items if each.unkeep or each.unkeep_all]
 
 
-def _outcome(request: Any, result: Any) -> dict[str, object]:
+def _outcome_fields(request: Any, result: Any) -> dict[str, object]:
+    """Return the log fields that describe how the call ended."""
     if result is CANCELLED:
         return {"outcome": "cancelled"}
     if isinstance(result, CallError):
-        return {"outcome": _failure(result.answer.reason), "reason": result.answer.reason}
+        return {"outcome": _classify_failure(result.answer.reason), "reason": result.answer.reason}
     failed = [each.status for each in getattr(result, "errors", ())]
     failed += [each.error for each in getattr(result, "results", ()) if each.HasField("error")]
     if not failed:
         return {"outcome": "ok"}
     reasons = Counter(ErrorInfo.FromString(each.details[0].value).reason for each in failed)
     is_partly = any(is_repeated(field) and len(items) > len(failed) for field, items in request.ListFields())
-    outcome = "partly" if is_partly else _failure(reasons.most_common()[0][0])
+    outcome = "partly" if is_partly else _classify_failure(reasons.most_common()[0][0])
     return {"outcome": outcome, "items_refused": dict(reasons)}
 
 
-def _failure(reason: str) -> str:
-    return "denied" if reason in DENIED else "unknown" if reason in UNKNOWN else "refused"
+def _classify_failure(reason: str) -> str:
+    if reason in DENIED:
+        return "denied"
+    if reason in UNKNOWN:
+        return "unknown"
+    return "refused"
 
 
-def _fields(message: Message, machine: Machine) -> dict[str, object]:
+def _loggable_fields(message: Message, machine: Machine) -> dict[str, object]:
+    """Return the request's fields for the log, without secrets, and with long lists truncated."""
     shown: dict[str, object] = {}
     for field, value in message.ListFields():
         if LEFT_OUT.search(field.name) or field.type == field.TYPE_BYTES:
             continue
         if is_repeated(field):
-            shown[field.name] = [_value(field, each, machine) for each in value[:ITEMS_MAX]]
+            shown[field.name] = [_loggable_value(field, each, machine) for each in value[:ITEMS_MAX]]
             shown[f"{field.name}_count"] = len(value)
         else:
-            shown[field.name] = _value(field, value, machine)
+            shown[field.name] = _loggable_value(field, value, machine)
     return shown
 
 
-def _value(field: FieldDescriptor, value: Any, machine: Machine) -> object:
+def _loggable_value(field: FieldDescriptor, value: Any, machine: Machine) -> object:
+    """Return one field's value for the log. A lease or session id is replaced by its holder and resource."""
     if field.name.startswith(("lease_id", "session_id")):
         known = machine.lease(value, 0) or machine.session(value, 0)
         return {name: getattr(known, name) for name in ("holder", "resource") if hasattr(known, name)}
     if isinstance(value, Message):
-        return _fields(value, machine)
+        return _loggable_fields(value, machine)
     if field.enum_type is not None and value in field.enum_type.values_by_number:
         return field.enum_type.values_by_number[value].name
     if isinstance(value, float) and not math.isfinite(value):
-        return None  # JSON has no such number
+        return None  # JSON cannot represent NaN or infinity.
     return value[:CHARACTERS_MAX] if isinstance(value, str) else value

@@ -1,6 +1,6 @@
-"""What a method works with: its `Call`, and through it the node (`Backend`).
+"""The context that every API method receives: a `Call` for the request, and the node's shared `Backend`.
 
-Invariant: an operation passes `Call.check` before it is committed, so an invalid one never enters the log.
+Invariant: an operation passes `Call.check` before it is committed, so an invalid operation never enters the Raft log.
 
 Must not know: gRPC, how operations reach the leader, or what they do.
 """
@@ -49,18 +49,27 @@ OperationT = TypeVar("OperationT", bound=WithCaller)
 
 STALE = header_pb2.READ_CONSISTENCY_STALE
 ITEMS_PER_SLICE = 64
-"""How many items of a batch are translated before other calls get their turn on the loop."""
+"""How many items of a batch are processed before the call yields the event loop to other calls."""
 BATCHED_ITEMS_MAX = 3_000
-"""Items of large batches that one node works on at once. Five nodes' worth fit into the default commit queue."""
+"""The most items of large batches that one node processes concurrently.
+
+The default commit queue has room for this many items from each of five nodes.
+"""
 TIMEOUT_S_MIN = 0.001
 TIMEOUT_ROUNDING = 0.02
-"""gRPC rounds a timeout up by about a hundredth, so the server's deadline is later than the caller's."""
+"""The fraction of a timeout that is subtracted to allow for rounding.
+
+gRPC rounds a timeout up by about 1%, so the server's deadline is later than the caller's.
+"""
 DEADLINE_MARGIN_S = 0.05
-"""The node gives up this long before the caller's deadline, so that its error still arrives."""
+"""The node times out this long before the caller's deadline, so that its error still reaches the caller."""
 
 
 class BatchRoom:
-    """Makes large batches wait in line before any work is spent on them. Renewals then queue behind few items."""
+    """Limits how many items of large batches are in progress, so that renewals never queue behind many items.
+
+    A large batch waits for capacity before any work is spent on it.
+    """
 
     def __init__(self) -> None:
         self._items = 0
@@ -68,8 +77,8 @@ class BatchRoom:
         self._freed = asyncio.Event()
 
     @asynccontextmanager
-    async def taken(self, items: int, timeout_s: float) -> AsyncIterator[None]:
-        """Raises `Overloaded` if there is no room in time."""
+    async def reserve(self, items: int, timeout_s: float) -> AsyncIterator[None]:
+        """Reserve capacity for a batch while the block runs. Raise `Overloaded` if none is free within the timeout."""
         items = min(items, BATCHED_ITEMS_MAX) if items > ITEMS_PER_SLICE else 0
         if items:
             try:
@@ -97,9 +106,9 @@ class ApiLimits:
     timeout_ms: int = 5_000
     timeout_ms_max: int = 10_000
     connections_max: int = 1_000_000
-    """For each port. More are closed at once, and their clients go to another node."""
+    """The most connections on each port. Further connections are closed, so their clients try another node."""
     handshake_ms_max: int = 5_000
-    """A connection that has not begun HTTP/2 by then is closed, so that silent ones do not keep clients out."""
+    """The timeout for a new connection to begin HTTP/2, so that idle connections cannot use up the limit."""
     items_per_request_max: int = 1_000
     watch_idle_ms_max: int = 5_000
     """An idle watch sends an empty response after this long."""
@@ -107,11 +116,14 @@ class ApiLimits:
 
 @dataclass(slots=True, kw_only=True)
 class Backend:
-    """What all calls of one node share. Runs on the node's main loop."""
+    """The parts of a node that all API calls share. Used only on the node's main loop."""
 
     gateway: Gateway
     machine: Machine
-    """This node's own state, which may be a moment behind: for hints and feature levels, never for an answer."""
+    """This node's local state machine, which may lag behind the leader.
+
+    Use it for hints and feature levels. Responses must be based on `Call.read` instead.
+    """
     cleanups: CleanupResolver
     peers: PeerStatus
     streams: MemberStreams
@@ -119,21 +131,21 @@ class Backend:
     members: MemberCheck
     snapshots: SnapshotSource
     history: HistorySource | None = None
-    """None: the node has no storage."""
+    """The source of the cleanup history, or None if the node has no storage."""
     draw_id: Callable[[], str]
-    """26 unguessable characters, 128 bits or more."""
+    """Returns a new random id of 26 characters, with at least 128 bits of entropy."""
     limits: ApiLimits
     has_caught_up: Callable[[], bool] = lambda: True
-    """Whether `machine` has been current at some moment since the node's start."""
+    """Returns True if `machine` has caught up with the leader at least once since the node started."""
     access: Access = field(default_factory=Access)
     budget: TurnBudget = field(default_factory=TurnBudget)
     last_heard: dict[str, NodeStatus] = field(default_factory=dict)
-    """The last status of each current member."""
+    """The last status that each current member has reported, by node id."""
     batches: BatchRoom = field(default_factory=BatchRoom)
     session_streams: set["Call"] = field(default_factory=set, init=False)
-    """The calls of `AttachSession`. They have their own limit, and a node that stops does not wait for them."""
+    """The open `AttachSession` calls. They have a separate limit, and a stopping node does not wait for them."""
     worker_machines: dict[str, tuple[float, set[str]]] = field(default_factory=dict, init=False)
-    """By host: when the leader was asked for the roots of its workers, and the answer."""
+    """A cache of the leader's information on workers' roots: (time of the request, machine identities) by host id."""
     feed: EventFeed = field(init=False)
     signs: SignsOfLife = field(init=False)
     stream_closes: StreamCloses = field(init=False)
@@ -145,9 +157,10 @@ class Backend:
 
 
 class Call:
-    """One call. Its methods raise `CallError` and `OperatingError`, which the server turns into a status.
+    """The context of one API call: its deadline, namespace and access rights, and methods to read and write the state.
 
-    `remaining_s` gives the time until the caller's deadline, or None if it has none.
+    The methods raise `CallError` and `OperatingError`, which the server converts to a gRPC status. `remaining_s`
+    returns the time until the caller's deadline, or None if the caller has set none.
     """
 
     __slots__ = ("_remaining_s", "_view", "deadline", "namespace", "node", "request_id", "rights", "wrote")
@@ -156,17 +169,23 @@ class Call:
         self.node = node
         self.rights = UNCHECKED
         self.wrote = False
-        """Whether the call may have had an effect."""
+        """True once the call has attempted a write, so that it may have had an effect."""
         self._remaining_s = remaining_s
         self._view: ReadView | None = None
 
     def begin(self, request: object) -> None:
-        """Start the work on a request, or on the next message of a stream."""
+        """Take the namespace and request id from a request, and start the timeout.
+
+        A stream calls this for each message.
+        """
         self.namespace: str = getattr(request, "namespace", "") or DEFAULT_NAMESPACE
         self.request_id: str = getattr(request, "request_id", "")
         self.restart_timeout()
 
     def restart_timeout(self) -> None:
+        """Set `deadline` from the caller's remaining time, or from the default timeout if the caller has no
+        deadline.
+        """
         limits = self.node.limits
         remaining_s = self._remaining_s()
         if remaining_s is None:
@@ -186,15 +205,19 @@ class Call:
 
     @property
     def entered_ms(self) -> int:
-        """The cluster time to stamp an operation of this moment with."""
+        """The current cluster time, for the `entered_ms` field of a new operation."""
         return self.node.gateway.entered_ms()
 
     def actor(self, claimed: str = "") -> str:
-        """Who events name: the caller's grant, or without one the name that it gave."""
+        """Return the name under which events record the caller: its grant's name, or else the name that it claimed."""
         return self.rights.grant.name or claimed
 
-    def with_certificate(self, operation: OperationT) -> OperationT:
-        """Add the expiry of the caller's certificate: after it, the caller cannot even connect to be refused."""
+    def with_certificate_expiry(self, operation: OperationT) -> OperationT:
+        """Return the operation with the expiry time of the caller's client certificate added, if it has one.
+
+        The state machine needs this time, because afterwards the caller cannot connect, so no refusal shows that it is
+        alive.
+        """
         caller = self.rights.caller
         if not caller.certificate_expires_ms or not self.node.machine.features.callers:
             return operation
@@ -203,12 +226,13 @@ class Call:
         )
 
     def check(self, operation: ClientOperation) -> None:
-        """Refuse arguments that the machine would refuse."""
+        """Raise `CallError` if the state machine would refuse the operation's arguments as invalid."""
         refused = check_operation(operation, self.node.machine.bounds)
         if refused is not None:
             raise errors.of_refusal(refused)
 
     def check_items(self, name: str, count: int) -> None:
+        """Raise `CallError` if the request's list `name` is empty, or has too many items."""
         most = self.node.limits.items_per_request_max
         if count == 0:
             raise errors.invalid(name, "is empty; name at least one")
@@ -216,10 +240,10 @@ class Call:
             raise errors.invalid(name, f"has {count} items; at most {most} go into one request")
 
     async def require_namespace(self) -> None:
-        """Refuse an unknown namespace.
+        """Raise `CallError` if the call's namespace does not exist.
 
-        A new namespace may not have reached this node, so a miss is confirmed by a linearizable read. A node that has
-        applied nothing yet also reads, because even an empty machine has the default namespace.
+        A new namespace may not have been replicated to this node yet, so a miss is confirmed by a linearizable read. A
+        node that has applied no entries yet also reads, because even an empty state machine has the default namespace.
         """
         name = self.namespace
         machine = self.node.machine
@@ -229,17 +253,21 @@ class Call:
             raise errors.of_refusal(namespaces.not_found_refusal(name))
 
     async def catch_up(self) -> None:
-        """Call it before targets are derived for a write. How they are spelled follows from the recorded stores."""
+        """Wait until this node has caught up with the leader, unless it has already done so since it started.
+
+        Call this before deriving targets for a write, because their canonical form depends on the stores recorded in
+        the state.
+        """
         if not self.node.has_caught_up():
             await self.read()
 
     async def submit(self, operation: ClientOperation, expected: type[OutcomeT]) -> OutcomeT:
-        """Check and commit one operation, and return its outcome. A refusal is raised."""
+        """Validate and commit one operation, and return its outcome. Raise `CallError` if it is refused."""
         self.check(operation)
         if operation.namespace:
             await self.require_namespace()
         (outcome,) = await self.commit((operation,))
-        return accepted(outcome, expected)
+        return expect_outcome(outcome, expected)
 
     async def commit(self, operations: Sequence[ClientOperation]) -> Sequence[Outcome]:
         """Commit operations that have passed `check`. Returns one outcome for each, refusals included."""
@@ -247,7 +275,11 @@ class Call:
         return await self.node.gateway.submit(operations, timeout_s=self.timeout_s) if operations else ()
 
     async def commit_items(self, operations: Sequence[ClientOperation]) -> Sequence[Outcome]:
-        """As `commit`, for a batch. If this node lags too far for every item, the call fails, so clients move on."""
+        """Commit the operations of a batch, and return one outcome for each.
+
+        If all of them are refused as too old because this node lags, raise `CallError`, so that the client tries
+        another node.
+        """
         outcomes = await self.commit(operations)
         too_old = [each for each in outcomes if isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD]
         if too_old and len(too_old) == len(outcomes):
@@ -255,15 +287,19 @@ class Call:
         return outcomes
 
     async def read(self, consistency: int = header_pb2.READ_CONSISTENCY_LINEARIZABLE) -> ReadView:
-        """A view to answer from, before the next await."""
+        """Return a view of the state with the requested consistency. The view is valid only until the next `await`."""
         if consistency not in header_pb2.ReadConsistency.values():
             raise errors.invalid("consistency", f"is {consistency}, which this version does not know")
         wanted = Consistency.STALE if consistency == STALE else Consistency.LINEARIZABLE
         self._view = await self.node.gateway.read(wanted, timeout_s=self.timeout_s)
         return self._view
 
-    async def read_in_turn(self, consistency: int, line: str = "lists") -> ReadView:
-        """As `read`, for a slice of long work. The view is at least as new as one that `read` gives now."""
+    async def read_with_budget(self, consistency: int, line: str = "lists") -> ReadView:
+        """Read the state for expensive work, such as a listing, and then wait for a turn in the node's CPU budget.
+
+        `line` names the queue to wait in. The returned view is at least as new as the view that `read` would return
+        now.
+        """
         view = await self.read(consistency)
         await self.node.budget.wait(line)
         applied_index = max(view.applied_index, self.node.gateway.header().applied_index)
@@ -271,7 +307,10 @@ class Call:
         return self._view
 
     async def item_errors(self, refusals: Sequence[tuple[int, Refused]]) -> list[error_pb2.ItemError]:
-        """The refused items of a batch, by rising index. The first slice does not wait: they may be of renewals."""
+        """Convert the refusals of a batch, given as (position, refusal) in rising order, to `ItemError` messages.
+
+        The first `ITEMS_PER_SLICE` are converted without yielding, because they may belong to an urgent renewal.
+        """
         items: list[error_pb2.ItemError] = []
         for position, refused in refusals:
             if items and len(items) % ITEMS_PER_SLICE == 0:
@@ -280,7 +319,10 @@ class Call:
         return items
 
     def fill_header(self, header: header_pb2.ResponseHeader, node: Header) -> None:
-        """A read reports the view that it answered from. An unknown age is reported as the cluster's whole time."""
+        """Fill in the response header. After a read, its index and time are those of the view that was read.
+
+        If the view's age is unknown, the whole elapsed cluster time is reported as its age.
+        """
         view = None if self.wrote else self._view
         header.cluster_id = node.cluster_id
         header.node_id = node.node_id
@@ -295,8 +337,8 @@ class Call:
             header.age_ms = view.age_ms if view.age_ms >= 0 else max(view.clock_ms, 1)
 
 
-def accepted(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
-    """The outcome, unless it is a refusal: that is raised."""
+def expect_outcome(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
+    """Return the outcome as the expected type. Raise `CallError` if it is a refusal."""
     if isinstance(outcome, Refused):
         raise errors.of_refusal(outcome)
     assert isinstance(outcome, expected), outcome
@@ -304,5 +346,6 @@ def accepted(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
 
 
 def require(name: str, value: str) -> None:
+    """Raise `CallError` if the request's field `name` is empty."""
     if not value:
         raise errors.invalid(name, "is empty; it needs a value")

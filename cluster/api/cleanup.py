@@ -57,18 +57,18 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
     """List one page of the pending cleanups, or of the finished cleanups if the state CLEANED is requested."""
     size = pages.page_size(request.page_size)
     after = pages.page_after(request, request.page_token)
-    states = translate.resource_states(request.states, LISTED_STATES | {ResourceState.CLEANED})
+    states = translate.parse_resource_states(request.states, LISTED_STATES | {ResourceState.CLEANED})
     _check_filters(request, states)
     namespace_or_all(request)
     await call.require_namespace()
     missing = await find_missing_handlers(call)
-    view = await call.read_in_turn(request.consistency)
+    view = await call.read_with_budget(request.consistency)
     since_ms = 0
     if ResourceState.CLEANED in states:
         since_ms = view.machine.deletions_since_ms
         cleanups, after = await _finished_cleanups_page(call, request, view.machine, after, size)
     else:
-        cleanups, after = await pages.read(
+        cleanups, after = await pages.read_page(
             call,
             namespace_or_all(request),
             partial(_pending_cleanups_page, call, request, view, states),
@@ -92,7 +92,7 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
     if not isinstance(resource, Resource):
-        gone = "" if resource is None else f": its cleanup is over ({translate.ending_of(resource)})"
+        gone = "" if resource is None else f": its cleanup is over ({translate.describe_ending(resource)})"
         raise errors.of_reason(
             "RESOURCE_NOT_FOUND",
             f"no resource {request.resource!r} in namespace {call.namespace!r}{gone}",
@@ -186,7 +186,7 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
         refusals.update(_refuse_possibly_kept(call, operations))
     for position, operation in enumerate(operations):
         try:
-            call.rights.need(OPERATE, namespace, operation.resource)
+            call.rights.require_access(OPERATE, namespace, operation.resource)
         except errors.CallError as error:
             refusals[position] = Refused(Reason.PERMISSION_DENIED, error.message)
     sent = {position: each for position, each in enumerate(operations) if position not in refusals}
@@ -208,11 +208,11 @@ async def pause(call: Call, request: cleanup_pb2.PauseRequest) -> cleanup_pb2.Pa
 
 async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.ResumeResponse:
     if request.release_brake:
-        call.rights.need_reason(request.reason, "release the brake")
+        call.rights.require_reason(request.reason, "release the brake")
     if request.end_wait:
         if request.release_brake:
             raise errors.invalid("end_wait", "does not go with release_brake; send it alone")
-        call.rights.need_reason(request.reason, "end the wait")
+        call.rights.require_reason(request.reason, "end the wait")
     operation = ResumeCleanups(
         call.entered_ms,
         namespace_or_all(request),
@@ -274,12 +274,12 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     errors.require_range("within_ms", request.within_ms, YEAR_MS, ", a year")
     await call.require_namespace()
     missing = await find_missing_handlers(call)
-    view = await call.read_in_turn(request.consistency)
+    view = await call.read_with_budget(request.consistency)
     machine = view.machine
     until_ms = view.clock_ms + request.within_ms
 
     def is_due_in_period(resource: Resource) -> bool:
-        if not (call.rights.sees(resource.namespace, resource.name) and machine.will_be_cleaned(resource)):
+        if not (call.rights.may_see(resource.namespace, resource.name) and machine.will_be_cleaned(resource)):
             return False
         if resource.state is not ResourceState.LIVE:
             return resource.due_ms <= until_ms
@@ -288,7 +288,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
 
     states = ResourceState if request.with_timers else LISTED_STATES
     wanted = ResourceFilter(call.namespace, states=tuple(states), labels=translate.labels(request.labels))
-    cleanups, after = await pages.read(
+    cleanups, after = await pages.read_page(
         call,
         call.namespace,
         partial(machine.resources, wanted, matches=is_due_in_period),
@@ -456,8 +456,8 @@ async def _finished_cleanups_page(
         return not wall_ms or since_ms <= wall_ms <= until_ms
 
     find = partial(machine.deletions, is_listed)
-    message_of = partial(translate.done_message, machine=machine)
-    return await pages.read(call, "", find, message_of, lambda each: each.number, after=after, size=size)
+    build_message = partial(translate.done_message, machine=machine)
+    return await pages.read_page(call, "", find, build_message, lambda each: each.number, after=after, size=size)
 
 
 def _build_common_filter(
@@ -477,7 +477,7 @@ def _build_common_filter(
             and namespace in ("", each.namespace)
             and name in ("", each.name)
             and each.name.startswith(prefix)
-            and call.rights.sees(each.namespace, each.name)
+            and call.rights.may_see(each.namespace, each.name)
             and handler in ("", each.cleanup.handler)
             and (
                 not target

@@ -1,7 +1,7 @@
-"""ClusterService: status, members, leadership transfer, and the snapshots in the storage.
+"""ClusterService: cluster status, membership changes, leadership transfer, and the snapshots in the storage.
 
-Storage and peers are reached only through `SnapshotSource` and `PeerStatus`. A snapshot is completed even if its caller
-disconnects.
+This module reaches the storage and other nodes only through `SnapshotSource` and `PeerStatus`. A snapshot is completed
+even if its caller disconnects.
 """
 
 import asyncio
@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing
 
 from garbagetruck.cluster.api import errors
-from garbagetruck.cluster.api.call import STALE, Call, accepted, require
+from garbagetruck.cluster.api.call import STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.api.pages import next_page_token, page_after_name, page_size
 from garbagetruck.cluster.api.status import cluster_status
 from garbagetruck.cluster.api.stores import StoreReport
-from garbagetruck.cluster.api.translate import message_of
+from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.errors import StorageAway
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord, UnknownSnapshot, Verified
 from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
@@ -25,29 +25,32 @@ from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2
 
 PEER_TIMEOUT_S = 1.0
-"""How long a status waits for the other nodes, if its caller's deadline allows. Their checks get half of that."""
+"""The timeout for fetching another node's status, unless the caller's deadline is nearer.
+
+The node's health checks get half of this time.
+"""
 PROGRESS_INTERVAL_S = 0.5
-"""The interval between progress reports of a verification."""
+"""The interval between progress reports while a snapshot is verified."""
 MEMBER_ROLES: Mapping[MemberRole, cluster_pb2.MemberRole.ValueType] = {
     MemberRole.VOTER: cluster_pb2.MEMBER_ROLE_VOTER,
     MemberRole.LEARNER: cluster_pb2.MEMBER_ROLE_LEARNER,
     MemberRole.LEAVING: cluster_pb2.MEMBER_ROLE_LEAVING,
 }
 OUTPUT_ONLY_FIELDS = ("role", "version", "feature_level")
-"""Fields of a member that no request may set."""
+"""The fields of `Member` that only the cluster sets. A request must leave them empty."""
 
 
 def snapshot_message(record: SnapshotRecord) -> cluster_pb2.Snapshot:
     renamed = {"format_version": record.format, "created_wall_ms": record.taken_at_ms}
-    return message_of(cluster_pb2.Snapshot, record, digest=bytes.fromhex(record.digest), **renamed)
+    return build_message(cluster_pb2.Snapshot, record, digest=bytes.fromhex(record.digest), **renamed)
 
 
 async def get_status(call: Call, _request: cluster_pb2.GetStatusRequest) -> cluster_pb2.GetStatusResponse:
     view = await call.read(STALE)
     members = view.machine.members()
-    heard = await _ask_all(call, members, check=True)
+    statuses = await _fetch_all_statuses(call, members, check=True)
     view = await call.read(STALE)
-    return cluster_pb2.GetStatusResponse(status=cluster_status(call, view, members, heard))
+    return cluster_pb2.GetStatusResponse(status=cluster_status(call, view, members, statuses))
 
 
 async def list_members(call: Call, request: cluster_pb2.ListMembersRequest) -> cluster_pb2.ListMembersResponse:
@@ -62,7 +65,7 @@ async def add_member(call: Call, request: cluster_pb2.AddMemberRequest) -> clust
     problem = call.node.members.problem(member)
     if problem is not None:
         raise errors.invalid(f"member.{problem[0]}", problem[1])
-    outcome = accepted((await call.commit((operation,)))[0], MemberChanged)
+    outcome = expect_outcome((await call.commit((operation,)))[0], MemberChanged)
     return cluster_pb2.AddMemberResponse(member=member_message(outcome.member))
 
 
@@ -71,26 +74,29 @@ async def remove_member(call: Call, request: cluster_pb2.RemoveMemberRequest) ->
     call.check(operation)
     view = await call.read()
     await _check_quorum_without(call, request.member_id, view.machine.members())
-    outcome = accepted((await call.commit((operation,)))[0], MemberChanged)
+    outcome = expect_outcome((await call.commit((operation,)))[0], MemberChanged)
     return cluster_pb2.RemoveMemberResponse(member=member_message(outcome.member))
 
 
 async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
-    """Of CleanupService. It is here because it asks all members."""
+    """Record the stores that the nodes currently see as the correct stores of the named handlers.
+
+    This method belongs to CleanupService. It is in this module because it queries all members.
+    """
     call.check_items("handlers", len(request.handlers))
     machine = (await call.read()).machine
     if refusal := machine.check_feature_level((RecordStores(0, "", "", ()),)):
         raise errors.of_refusal(refusal)
     members = machine.members()
-    heard = await _ask_all(call, members)
-    known = {name: None for status in heard.values() for name, _ in status.stores}
+    statuses = await _fetch_all_statuses(call, members)
+    known = {name: None for status in statuses.values() for name, _ in status.stores}
     if (unknown := next((each for each in request.handlers if each not in known), None)) is not None:
         raise errors.unknown_handler(unknown[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
-    report = StoreReport(members, heard, "")
-    found = [report.accepted(each, machine.stores()) for each in dict.fromkeys(request.handlers)]
-    if rows := tuple(row for row, told in found if told.changed):
+    report = StoreReport(members, statuses, "")
+    found = [report.build_accepted_record(each, machine.stores()) for each in dict.fromkeys(request.handlers)]
+    if rows := tuple(row for row, accepted_stores in found if accepted_stores.changed):
         await call.submit(RecordStores(call.entered_ms, "", call.actor(), rows), Acknowledged)
-    return cleanup_pb2.AcceptStoresResponse(handlers=[told for _, told in found])
+    return cleanup_pb2.AcceptStoresResponse(handlers=[accepted_stores for _, accepted_stores in found])
 
 
 async def transfer_leadership(
@@ -101,12 +107,12 @@ async def transfer_leadership(
         if all(member.id != request.member_id for member in view.machine.members()):
             raise errors.of_reason("MEMBER_NOT_FOUND", f"no member {request.member_id!r}", field="member_id")
     leader_id = await call.node.gateway.transfer_leadership(request.member_id, timeout_s=call.timeout_s)
-    call.wrote = True  # only now: a transfer whose outcome is unknown is harmless to repeat
+    call.wrote = True  # This is set only after success, because a transfer with an unknown outcome is safe to retry.
     return cluster_pb2.TransferLeadershipResponse(leader_id=leader_id)
 
 
 async def create_snapshot(call: Call, request: cluster_pb2.CreateSnapshotRequest) -> cluster_pb2.CreateSnapshotResponse:
-    member = await _snapshot_member(call, request.member_id)
+    member = await _find_snapshot_member(call, request.member_id)
     call.wrote = True
     taken = await call.node.snapshots.create(member, request.request_id, timeout_s=call.timeout_s)
     return cluster_pb2.CreateSnapshotResponse(snapshot=snapshot_message(taken))
@@ -133,13 +139,13 @@ async def verify_snapshot(
 ) -> AsyncIterator[cluster_pb2.VerifySnapshotResponse]:
     loop = asyncio.get_running_loop()
     require("snapshot_id", request.snapshot_id)
-    silent_until = loop.time()  # the first response comes at once
+    next_report_s = loop.time()  # The first response is sent immediately.
     try:
         async with aclosing(call.node.snapshots.verify(request.snapshot_id)) as steps:
             async for step in steps:
-                if step.is_done or loop.time() >= silent_until:
-                    silent_until = loop.time() + PROGRESS_INTERVAL_S
-                    yield _verify_response(step)
+                if step.is_done or loop.time() >= next_report_s:
+                    next_report_s = loop.time() + PROGRESS_INTERVAL_S
+                    yield _verification_progress_message(step)
     except UnknownSnapshot as error:
         raise errors.of_reason("SNAPSHOT_NOT_FOUND", str(error), field="snapshot_id") from error
 
@@ -147,7 +153,7 @@ async def verify_snapshot(
 async def save_snapshot(
     call: Call, _request: cluster_pb2.SaveSnapshotRequest
 ) -> AsyncIterator[cluster_pb2.SaveSnapshotResponse]:
-    await call.read()  # a backup from a node that lags would lack what was acknowledged
+    await call.read()  # Catch up first, so that the backup contains every acknowledged write.
     async with aclosing(call.node.snapshots.save()) as chunks:
         async for chunk in chunks:
             yield cluster_pb2.SaveSnapshotResponse(chunk=chunk)
@@ -161,7 +167,7 @@ async def set_limits(call: Call, request: cluster_pb2.SetLimitsRequest) -> clust
     return cluster_pb2.SetLimitsResponse()
 
 
-def _verify_response(step: Verified) -> cluster_pb2.VerifySnapshotResponse:
+def _verification_progress_message(step: Verified) -> cluster_pb2.VerifySnapshotResponse:
     return cluster_pb2.VerifySnapshotResponse(
         snapshot=snapshot_message(step.snapshot),
         chunks_verified=step.chunks,
@@ -171,11 +177,12 @@ def _verify_response(step: Verified) -> cluster_pb2.VerifySnapshotResponse:
     )
 
 
-async def _snapshot_member(call: Call, member_id: str) -> MemberRecord | None:
-    """The member that shall take the snapshot; None is this node. Raises `CallError`."""
+async def _find_snapshot_member(call: Call, member_id: str) -> MemberRecord | None:
+    """Return the member that should take the snapshot, or None for this node. Raise `CallError` for an unknown id."""
     if member_id in ("", call.node.gateway.header().node_id):
         return None
-    for consistency in STALE, header_pb2.READ_CONSISTENCY_LINEARIZABLE:  # it may have joined a moment ago
+    # The member may have just joined, so a miss in the local state is confirmed by a linearizable read.
+    for consistency in STALE, header_pb2.READ_CONSISTENCY_LINEARIZABLE:
         view = await call.read(consistency)
         found = next((each for each in view.machine.members() if each.id == member_id), None)
         if found is not None:
@@ -184,18 +191,19 @@ async def _snapshot_member(call: Call, member_id: str) -> MemberRecord | None:
 
 
 async def _check_quorum_without(call: Call, member_id: str, members: tuple[MemberRecord, ...]) -> None:
-    """Raise `CallError` if the remaining voters would have no reachable majority.
+    """Raise `CallError` if, without this member, a majority of the remaining voters would not be reachable.
 
-    Only a voter is checked. A repeated request finds the member leaving or gone, and the machine answers it.
+    Only the removal of a voter is checked. A retried request finds the member already leaving or removed, so it passes
+    this check, and the state machine answers it.
     """
     voters = [member for member in members if member.role is MemberRole.VOTER]
     remaining = [member for member in voters if member.id != member_id]
     if not remaining or len(remaining) == len(voters):
         return
-    heard = await _ask_all(call, members)
-    reachable = [member.id for member in remaining if member.id in heard]
+    statuses = await _fetch_all_statuses(call, members)
+    reachable = [member.id for member in remaining if member.id in statuses]
     if len(reachable) <= len(remaining) // 2:
-        silent = ", ".join(member.id for member in remaining if member.id not in heard)
+        silent = ", ".join(member.id for member in remaining if member.id not in statuses)
         raise errors.of_reason(
             "QUORUM_AT_RISK",
             f"without {member_id}, {len(reachable)} of {len(remaining)} members would answer, which is no majority:"
@@ -205,20 +213,27 @@ async def _check_quorum_without(call: Call, member_id: str, members: tuple[Membe
         )
 
 
-async def _ask_all(call: Call, members: tuple[MemberRecord, ...], *, check: bool = False) -> dict[str, NodeStatus]:
-    """The current status of each member that answers in time."""
+async def _fetch_all_statuses(
+    call: Call, members: tuple[MemberRecord, ...], *, check: bool = False
+) -> dict[str, NodeStatus]:
+    """Fetch the status of all members concurrently, and return it by node id. Members that time out are left out.
+
+    With `check`, each member also runs its health checks. The results are cached in `last_heard`.
+    """
     own = call.node.peers.local_status()
-    answers = await asyncio.gather(*(_ask(call, member, check=check) for member in members))
-    heard = {own.node_id: own}
-    heard.update((answer.node_id, answer) for answer in answers if answer is not None)
-    call.node.last_heard.update(heard)
+    answers = await asyncio.gather(*(_fetch_member_status(call, member, check=check) for member in members))
+    statuses = {own.node_id: own}
+    statuses.update((answer.node_id, answer) for answer in answers if answer is not None)
+    call.node.last_heard.update(statuses)
     for gone in call.node.last_heard.keys() - {member.id for member in members}:
         del call.node.last_heard[gone]
-    return heard
+    return statuses
 
 
-async def _ask(call: Call, member: MemberRecord, *, check: bool) -> NodeStatus | None:
-    is_own = member.id == call.node.gateway.header().node_id  # a check that was cut short must not count as passed
+async def _fetch_member_status(call: Call, member: MemberRecord, *, check: bool) -> NodeStatus | None:
+    """Fetch one member's status. Return None if it is unreachable, times out, or answers with another node id."""
+    # This node's own request has no outer timeout, because an interrupted health check would look like a passed one.
+    is_own = member.id == call.node.gateway.header().node_id
     timeout_s = min(0.85 * call.timeout_s, PEER_TIMEOUT_S)
     try:
         async with asyncio.timeout(None if is_own else timeout_s):
@@ -229,12 +244,17 @@ async def _ask(call: Call, member: MemberRecord, *, check: bool) -> NodeStatus |
 
 
 def member_message(member: MemberRecord) -> cluster_pb2.Member:
-    return message_of(cluster_pb2.Member, member, role=MEMBER_ROLES[member.role])
+    return build_message(cluster_pb2.Member, member, role=MEMBER_ROLES[member.role])
 
 
-def member_to_add(asked: cluster_pb2.Member) -> MemberRecord:
-    """The member as the machine takes it. Raises `CallError` for fields that only the cluster may set."""
+def member_to_add(requested: cluster_pb2.Member) -> MemberRecord:
+    """Convert a request's `Member` to a `MemberRecord`.
+
+    Raise `CallError` if it has a field that only the cluster sets.
+    """
     for field in OUTPUT_ONLY_FIELDS:
-        if getattr(asked, field):
+        if getattr(requested, field):
             raise invalid(f"member.{field}", "is set by the cluster; leave it out")
-    return MemberRecord(asked.id, asked.api, asked.http, asked.raft, "", asked.disk_id, 0, asked.peer)
+    return MemberRecord(
+        requested.id, requested.api, requested.http, requested.raft, "", requested.disk_id, 0, requested.peer
+    )

@@ -1,12 +1,13 @@
-"""Station 9 of a write: every refusal and error gets its gRPC status here.
+"""Station 9 of a write: converts every refusal and error to a gRPC status.
 
-The tables give each a gRPC code and a published reason (`garbagetruck.v1.ErrorReason`). `CallError` packs them with
-their details as `google.rpc` messages. A test compares the tables with the enum; the manual's list is made from both.
+The tables map each failure to a gRPC code and a published reason (`garbagetruck.v1.ErrorReason`). `CallError` packs
+these and the error's details into `google.rpc` messages. A test compares the tables with the enum, and the manual's
+list of errors is generated from both.
 
 Invariants:
-- A refusal changed nothing, and says why.
+- A refused operation has changed nothing, and its error gives the reason.
 - An unknown outcome is reported as unknown. Its code is UNAVAILABLE, which clients retry, only if a retry is safe.
-- Every UNAVAILABLE says when to retry.
+- Every UNAVAILABLE error includes a retry delay.
 - The details stay well below gRPC's limit for metadata (8 KiB), however long the names are.
 """
 
@@ -45,26 +46,29 @@ from garbagetruck.cluster.machine.outcomes import NO_RETRY, Reason, Refused
 DOMAIN = "garbagetruck"
 """`ErrorInfo.domain` of every error of this API."""
 LEADER_METADATA = "garbagetruck-leader"
-"""Trailing metadata: the endpoint of the leader's API, where the answering node knows one and is not it."""
+"""The key of the trailing metadata with the leader's API address. A follower sends it if it knows the leader."""
 DETAILS_METADATA = "grpc-status-details-bin"
 TEXT_BYTES_MAX = 512
-"""Longest message, description or metadata value sent; a longer one is cut."""
+"""The longest message, description or metadata value in an error. Longer text is truncated."""
 HANDLER_RETRY_MS = 1_000
-"""When to ask again for a cleanup whose handler is disabled, unless another node can be asked at once."""
+"""The retry delay for a request whose handler is disabled on this node. Clients may try another node sooner."""
 
 TYPE_URL_PREFIX = "type.googleapis.com/"
 
 
 class ErrorCode(NamedTuple):
-    """What a client sees of one kind of failure."""
+    """The gRPC status code and the published reason of one kind of failure."""
 
     code: StatusCode
     reason: str
-    """A name of `ErrorReason` without its prefix: `ErrorInfo.reason`."""
+    """The value of `ErrorInfo.reason`: the name of an `ErrorReason` without its prefix."""
 
 
 INTERNAL = ErrorCode(StatusCode.INTERNAL, "INTERNAL")
-"""For refusals of internal operations and collisions of random ids. A client sees one only through a bug."""
+"""The code for refused internal operations, and for collisions of random ids.
+
+Clients see it only if there is a bug.
+"""
 
 REFUSALS: Mapping[Reason, ErrorCode] = MappingProxyType(
     {
@@ -140,7 +144,7 @@ OPERATING_ERRORS: Mapping[type[OperatingError], ErrorCode] = MappingProxyType(
 )
 
 OUTCOME_UNKNOWN_REPEATABLE = ErrorCode(StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
-"""The answer to `OutcomeUnknown` if the call has a `request_id` or is idempotent."""
+"""The code for `OutcomeUnknown` if the call is safe to retry, because it has a `request_id` or is idempotent."""
 
 API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
     {
@@ -167,12 +171,15 @@ API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
         "INTERNAL": StatusCode.INTERNAL,
     }
 )
-"""Errors that the API finds by itself, without an operation."""
+"""The gRPC code of each error that the API layer detects itself, without the state machine, by reason."""
 
 REASONS_WITH_INCARNATION = frozenset(
     {"LEASE_NOT_FOUND", "LEASE_ENDED", "SESSION_NOT_FOUND", "SESSION_ENDED", "NAMESPACE_NOT_FOUND"}
 )
-"""These carry the cluster's id and incarnation. They mean something else after a restore, or from another cluster."""
+"""The reasons whose errors include the cluster's id and incarnation.
+
+A client needs both to interpret such an error, which has another meaning after a restore, or from the wrong cluster.
+"""
 
 
 class CallError(Exception):
@@ -187,7 +194,10 @@ class CallError(Exception):
         retry_after_ms: int = NO_RETRY,
         metadata: tuple[tuple[str, str], ...] = (),
     ) -> None:
-        """`field` is the request's field at fault. `retry_after_ms` is `NO_RETRY` if no delay is known."""
+        """Create the error. Any tickets in the message are redacted.
+
+        `field` names the request field that is at fault. `retry_after_ms` is `NO_RETRY` if no retry delay is known.
+        """
         self.message = without_tickets(message)
         super().__init__(self.message)
         self.answer = answer
@@ -196,39 +206,39 @@ class CallError(Exception):
         self.metadata = metadata
 
     def add_incarnation(self, cluster_id: str, incarnation: int) -> None:
-        """Add the cluster's id and incarnation to the metadata, if the reason calls for them."""
+        """Add the cluster's id and incarnation to the metadata, if the reason is in `REASONS_WITH_INCARNATION`."""
         if self.answer.reason in REASONS_WITH_INCARNATION:
             self.metadata = (*self.metadata, ("cluster_id", cluster_id), ("incarnation", str(incarnation)))
 
     def status(self) -> status_pb2.Status:
-        """The error as `google.rpc.Status`, with its details."""
+        """Return the error as a `google.rpc.Status` with its details."""
         code, reason = self.answer
-        status = status_pb2.Status(code=code.value[0], message=_cut(self.message))
-        metadata = {key: _cut(value) for key, value in self.metadata if value or key != "advice"}
-        _attach(status, error_details_pb2.ErrorInfo(reason=reason, domain=DOMAIN, metadata=metadata))
+        status = status_pb2.Status(code=code.value[0], message=_truncate(self.message))
+        metadata = {key: _truncate(value) for key, value in self.metadata if value or key != "advice"}
+        _attach_detail(status, error_details_pb2.ErrorInfo(reason=reason, domain=DOMAIN, metadata=metadata))
         if self.retry_after_ms != NO_RETRY:
             delay = Duration()
             delay.FromMilliseconds(max(0, self.retry_after_ms))
-            _attach(status, error_details_pb2.RetryInfo(retry_delay=delay))
+            _attach_detail(status, error_details_pb2.RetryInfo(retry_delay=delay))
         if self.field or code is StatusCode.INVALID_ARGUMENT:
             bad = error_details_pb2.BadRequest()
-            bad.field_violations.add(field=_cut(self.field), description=status.message)
-            _attach(status, bad)
+            bad.field_violations.add(field=_truncate(self.field), description=status.message)
+            _attach_detail(status, bad)
         return status
 
     def leader(self) -> str:
-        """The address of the leader's API; empty if the error has none."""
+        """Return the leader's API address from the error's metadata, or "" if it has none."""
         return next((value for key, value in self.metadata if key == "leader"), "")
 
 
 def trailing_metadata(status: status_pb2.Status, leader: str) -> tuple[tuple[str, str | bytes], ...]:
-    """The trailers of a failed call: its details, and the leader's address if there is one."""
+    """Return the trailing metadata of a failed call: the error's details, and the leader's address if it is known."""
     details: tuple[str, str | bytes] = (DETAILS_METADATA, status.SerializeToString())
     return (details, (LEADER_METADATA, leader)) if leader else (details,)
 
 
 def of_refusal(refused: Refused) -> CallError:
-    """Translate a refusal of the machine."""
+    """Convert a refusal by the state machine to a `CallError`."""
     return CallError(
         REFUSALS[refused.reason],
         refused.message,
@@ -239,7 +249,7 @@ def of_refusal(refused: Refused) -> CallError:
 
 
 def of_operating_error(error: OperatingError, *, repeatable: bool = False) -> CallError:
-    """Translate an operating error. `repeatable`: a retry has no second effect."""
+    """Convert an `OperatingError` to a `CallError`. `repeatable` is True if the call is safe to retry."""
     answer = next(OPERATING_ERRORS[kind] for kind in type(error).__mro__ if kind in OPERATING_ERRORS)
     if repeatable and isinstance(error, OutcomeUnknown):
         answer = OUTCOME_UNKNOWN_REPEATABLE
@@ -251,49 +261,53 @@ def of_operating_error(error: OperatingError, *, repeatable: bool = False) -> Ca
 def of_reason(
     reason: str, message: str, *, field: str = "", retry_after_ms: int = NO_RETRY, **metadata: str
 ) -> CallError:
-    """An error that the API found by itself. `reason` is a key of `API_ERRORS`."""
+    """Return a `CallError` for a failure that the API layer detected itself. `reason` is a key of `API_ERRORS`."""
     answer = ErrorCode(API_ERRORS[reason], reason)
     return CallError(answer, message, field=field, retry_after_ms=retry_after_ms, metadata=tuple(metadata.items()))
 
 
 def invalid(field: str, problem: str) -> CallError:
-    """A field is malformed or out of bounds. `problem` says how, and what is allowed.
+    """Return an INVALID_ARGUMENT error for a request field that is malformed or out of bounds.
 
-    `field` is empty only if no single field is at fault.
+    `problem` describes what is wrong, and what is allowed. `field` is empty only if no single field is at fault.
     """
     return of_reason("INVALID_ARGUMENT", f"{field}: {problem}" if field else problem, field=field)
 
 
 def require_range(field: str, value: int, most: int, remark: str = "") -> None:
+    """Raise INVALID_ARGUMENT unless `0 <= value <= most`. `remark` is appended to the error's message."""
     if not 0 <= value <= most:
         message = f"{field}: is {value}; it must be from 0 to {most}{remark}"
         raise of_reason("INVALID_ARGUMENT", message, field=field, value=str(value), minimum="0", maximum=str(most))
 
 
 def unknown_handler(handler: str, known: tuple[str, ...], field: str = "cleanup.handler") -> CallError:
-    """A request names a handler that is not registered on this node."""
+    """Return the error for a request that names a handler which is not registered on this node."""
     message = f"{field}: no handler {handler!r} is registered; there are: {', '.join(known) or 'none'}"
     return of_reason("UNKNOWN_HANDLER", message, field=field, handler=handler)
 
 
 def handler_disabled(handler: str, reason: str) -> CallError:
-    """This node cannot derive a cleanup's target for now, because its handler did not start."""
+    """Return the retryable error for a cleanup whose target cannot be derived, because its handler is disabled here."""
     message = f"the handler {handler!r} is disabled on this node: {reason}"
     return of_reason("HANDLER_DISABLED", message, retry_after_ms=HANDLER_RETRY_MS, handler=handler)
 
 
 def invalid_parameters(parameter: str, problem: str, remedy: str) -> CallError:
-    """A handler refuses a cleanup's parameters. `parameter` is the key at fault; empty if no single one is."""
+    """Return the error for cleanup parameters that the handler rejects.
+
+    `parameter` is the key that is at fault, or "" if no single key is.
+    """
     field = f"cleanup.parameters[{parameter}]" if parameter else "cleanup.parameters"
     return invalid(field, f"{problem}; {remedy}" if remedy else problem)
 
 
-def _attach(status: status_pb2.Status, detail: Message) -> None:
+def _attach_detail(status: status_pb2.Status, detail: Message) -> None:
     status.details.add(type_url=TYPE_URL_PREFIX + detail.DESCRIPTOR.full_name, value=detail.SerializeToString())
 
 
-def _cut(text: str) -> str:
-    """At most `TEXT_BYTES_MAX` bytes of UTF-8, never half a character."""
+def _truncate(text: str) -> str:
+    """Truncate the text to at most `TEXT_BYTES_MAX` bytes of UTF-8, without splitting a character."""
     if len(text) * 4 <= TEXT_BYTES_MAX:
         return text
     raw = text.encode("utf-8", "replace")

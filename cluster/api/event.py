@@ -1,4 +1,4 @@
-"""EventService: watch and list."""
+"""EventService: streams new events, and lists past events."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -13,7 +13,10 @@ from garbagetruck.v1 import event_pb2
 
 
 class EncodedResponse:
-    """A `WatchResponse` whose events are encoded already. Protobuf reads concatenated messages as one."""
+    """A substitute for `WatchResponse` whose events are already serialized.
+
+    The parts can simply be concatenated, because protobuf parses concatenated messages as one merged message.
+    """
 
     def __init__(self, events: bytes, next_index: int) -> None:
         self._events = events
@@ -25,27 +28,34 @@ class EncodedResponse:
 
 
 async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[EncodedResponse]:
-    """A watch keeps only an index between responses. A reader that falls behind the ring of events gets an error."""
-    wanted = _filter(call, request)
+    """Stream the events that match the request's filters.
+
+    Events are not buffered for each watch, which only remembers its position. If the client falls so far behind that
+    its next event has left the node's ring buffer, the call fails.
+    """
+    wanted = _build_event_filter(call, request)
     namespace = namespace_or_all(request)
     rights = call.rights
     feed = call.node.feed
     if namespace:
         await call.require_namespace()
-    elif not call.node.machine.cluster_id:  # for an empty node, "from now on" would mean from the first event
+    elif not call.node.machine.cluster_id:
+        # An empty node must catch up first. Otherwise a watch for new events would start at the very first event.
         await call.read()
     index = request.from_index - 1 if request.from_index else call.node.machine.event_index
-    asked = (namespace, request.resource, frozenset(request.types))
+    filter_key = (namespace, request.resource, frozenset(request.types))
     loop = asyncio.get_running_loop()
-    silent_until = loop.time()  # the first response is sent at once, even if it is empty
+    next_heartbeat_s = loop.time()  # The first response is sent immediately, even if it is empty.
     with feed.cursor(namespace, request.resource, index) as cursor:
         while True:
-            await call.read_in_turn(STALE, "watches")
+            await call.read_with_budget(STALE, "watches")
             if rights.checked:
-                rights.identify(is_use=False)  # a watch keeps its connection when its client gets a new certificate
-                rights.need_method(request)
+                # A watch stays on its old connection after the client has renewed its certificate, so the watch
+                # does not show that the old certificate is still needed.
+                rights.identify(is_use=False)
+                rights.check_method_access(request)
             try:
-                events = feed.read(cursor, wanted, (asked, rights.sight))
+                events = feed.read(cursor, wanted, (filter_key, rights.effective_grant))
             except EventsGone as gone:
                 raise errors.of_reason(
                     "EVENT_INDEX_TOO_OLD",
@@ -53,20 +63,20 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
                     field="from_index",
                     oldest_index=str(gone.oldest_index),
                 ) from gone
-            if events or loop.time() >= silent_until:
+            if events or loop.time() >= next_heartbeat_s:
                 yield EncodedResponse(events, cursor.after + 1)
-                silent_until = loop.time() + call.node.limits.watch_idle_ms_max / 1_000
-            await feed.wait(cursor, silent_until)
+                next_heartbeat_s = loop.time() + call.node.limits.watch_idle_ms_max / 1_000
+            await feed.wait(cursor, next_heartbeat_s)
 
 
 async def list_events(call: Call, request: event_pb2.ListEventsRequest) -> event_pb2.ListEventsResponse:
     size = pages.page_size(request.page_size)
     before = pages.page_after(request, request.page_token)
-    wanted = _filter(call, request)
+    wanted = _build_event_filter(call, request)
     actor = request.actor
     await call.require_namespace()
-    machine = (await call.read_in_turn(request.consistency)).machine
-    events, before = await pages.read(
+    machine = (await call.read_with_budget(request.consistency)).machine
+    events, before = await pages.read_page(
         call,
         "",
         partial(machine.events_before, matches=lambda each: wanted(each) and actor in ("", each.holder)),
@@ -78,13 +88,16 @@ async def list_events(call: Call, request: event_pb2.ListEventsRequest) -> event
     return event_pb2.ListEventsResponse(events=events, next_page_token=pages.next_page_token(request, before))
 
 
-def _filter(call: Call, request: event_pb2.WatchRequest | event_pb2.ListEventsRequest) -> Callable[[Event], bool]:
-    types = translate.event_types(request.types)
+def _build_event_filter(
+    call: Call, request: event_pb2.WatchRequest | event_pb2.ListEventsRequest
+) -> Callable[[Event], bool]:
+    """Return a predicate for the events that match the request's filters, and that the caller may see."""
+    types = translate.parse_event_types(request.types)
     namespace = namespace_or_all(request)
     resource = request.resource
     return lambda each: (
         namespace in ("", each.namespace)
         and resource in ("", each.resource)
         and (not types or each.type in types)
-        and call.rights.sees_event(each)
+        and call.rights.may_see_event(each)
     )

@@ -1,4 +1,4 @@
-"""The warnings of a cluster's status about certificates and tokens that expire. `access/expiry.py` ranks them."""
+"""Builds the status warnings about expiring certificates and tokens. `access/expiry.py` rates their urgency."""
 
 from collections.abc import Iterable, Iterator
 
@@ -8,10 +8,10 @@ from garbagetruck.cluster.notices import Critical
 from garbagetruck.cluster.status import NodeStatus
 
 
-def expiry_warnings(heard: Iterable[NodeStatus], now_ms: int) -> Iterator[str]:
-    """One warning for each credential that must be replaced, with the nodes that report it."""
+def expiry_warnings(statuses: Iterable[NodeStatus], now_ms: int) -> Iterator[str]:
+    """Yield a warning for each credential that must be replaced, naming the nodes that report it."""
     nodes: dict[tuple[int, str, Urgency], list[str]] = {}
-    for status in heard:
+    for status in statuses:
         if status.access is None:
             continue
         for name, validity in status.access.validities():

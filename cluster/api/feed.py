@@ -1,8 +1,8 @@
-"""What the watches of one node share.
+"""The event feed that all `Watch` calls on one node share, so that many watches cost little more than one.
 
 Invariants:
-- An event is encoded once. Watches with the same filter and position also share the work of filtering.
-- An event wakes only the watches of its namespace and resource. The others skip it, however late their turn comes.
+- Each event is serialized once. Watches with the same filter and position also share the work of filtering.
+- An event wakes only the watches for its namespace and resource. Other watches skip it, however late they next run.
 """
 
 import asyncio
@@ -22,7 +22,10 @@ from garbagetruck.v1 import event_pb2
 K = TypeVar("K")
 
 EVENTS_PER_SLICE = 400
-"""The longest names, details and targets of so many events fit gRPC's 4 MiB."""
+"""The most events in one response.
+
+This many fit into gRPC's 4 MiB, even if all their fields have maximum length.
+"""
 EVENTS_CACHED_MAX = 10_000
 SLICES_CACHED_MAX = 32
 
@@ -32,14 +35,17 @@ class Cursor:
     """The position of one watch."""
 
     topic: tuple[str, str]
-    """Its namespace and resource; empty: any."""
+    """The (namespace, resource) that the watch is for. An empty string matches any value."""
     after: int
     behind: asyncio.Event = field(default_factory=asyncio.Event)
-    """While this is not set, no event that the feed has scanned is new to the watch."""
+    """Set when there may be new events for the watch. While it is clear, the feed has scanned no such event."""
 
 
 class EventFeed:
-    """Runs on the node's main loop. It has a task only while there are watches."""
+    """Wakes watches when matching events are applied, and caches the serialized events.
+
+    It runs on the node's main loop. Its background task exists only while there is at least one watch.
+    """
 
     def __init__(self, gateway: Gateway, machine: Machine) -> None:
         self._gateway = gateway
@@ -52,12 +58,13 @@ class EventFeed:
 
     @contextmanager
     def cursor(self, namespace: str, resource: str, after: int) -> Iterator[Cursor]:
+        """Register a watch that starts after the event index `after`, and yield its cursor."""
         if self._task is None:
             self._scanned = self._machine.event_index
-            self._task = asyncio.create_task(self._scan(), name="event-feed")
+            self._task = asyncio.create_task(self._scan_new_events(), name="event-feed")
         cursor = Cursor((namespace, resource), after)
         self._watches += 1
-        self._move(cursor, after)
+        self._move_cursor(cursor, after)
         try:
             yield cursor
         finally:
@@ -70,34 +77,36 @@ class EventFeed:
                 self._task = None
 
     def read(self, cursor: Cursor, wanted: Callable[[Event], bool], filter_key: Hashable) -> bytes:
-        """Move past the next slice, and return its wanted events, encoded as a `WatchResponse`.
+        """Advance the cursor past the next slice of events, and return the wanted events as a serialized
+        `WatchResponse`.
 
-        Slices end at round indexes, so that watches which lag fall into step. Raises `EventsGone`.
+        Slices end at multiples of `EVENTS_PER_SLICE`, so that lagging watches reach the same positions and share cached
+        slices. Raise `EventsGone` if the events have already been discarded.
         """
         after = cursor.after if cursor.behind.is_set() else max(cursor.after, self._scanned)
         last = min(self._machine.event_index, after + EVENTS_PER_SLICE - after % EVENTS_PER_SLICE)
-        self._move(cursor, max(after, last))
+        self._move_cursor(cursor, max(after, last))
         if last <= after:
             return b""
 
         def encode() -> bytes:
-            return b"".join(map(self._encoded, filter(wanted, self._machine.events_after(after, last - after))))
+            return b"".join(map(self._serialize_event, filter(wanted, self._machine.events_after(after, last - after))))
 
-        return _cached(self._slices, (after, last, filter_key), encode, SLICES_CACHED_MAX)
+        return _get_or_compute(self._slices, (after, last, filter_key), encode, SLICES_CACHED_MAX)
 
-    def _encoded(self, event: Event) -> bytes:
+    def _serialize_event(self, event: Event) -> bytes:
         def encode() -> bytes:
             return event_pb2.WatchResponse(events=[translate.event_message(event, self._machine)]).SerializeToString()
 
-        return _cached(self._events, event.index, encode, EVENTS_CACHED_MAX)
+        return _get_or_compute(self._events, event.index, encode, EVENTS_CACHED_MAX)
 
     async def wait(self, cursor: Cursor, until_s: float) -> None:
-        """Wait until there may be something to read, or until a time of the loop."""
+        """Wait until the cursor may have new events, or until the event loop's time reaches `until_s`."""
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until_s):
                 await cursor.behind.wait()
 
-    def _move(self, cursor: Cursor, after: int) -> None:
+    def _move_cursor(self, cursor: Cursor, after: int) -> None:
         cursor.after = after
         if after < self._scanned:
             cursor.behind.set()
@@ -105,12 +114,13 @@ class EventFeed:
             cursor.behind.clear()
             self._caught_up.setdefault(cursor.topic, set()).add(cursor)
 
-    def _wake(self, cursors: set[Cursor]) -> None:
+    def _wake_cursors(self, cursors: set[Cursor]) -> None:
         for each in cursors:
             each.after = max(each.after, self._scanned)
             each.behind.set()
 
-    async def _scan(self) -> None:
+    async def _scan_new_events(self) -> None:
+        """Scan each newly applied event, and wake the watches for its namespace and resource. Runs until cancelled."""
         machine = self._machine
         caught_up = self._caught_up
         while True:
@@ -119,15 +129,16 @@ class EventFeed:
                 for event in machine.events_after(self._scanned, machine.event_index - self._scanned):
                     for key in (event.namespace, event.resource), (event.namespace, ""), ("", event.resource), ("", ""):
                         if key in caught_up:
-                            self._wake(caught_up.pop(key))
+                            self._wake_cursors(caught_up.pop(key))
                     self._scanned = event.index
-            except EventsGone:  # each watch finds that out for itself
+            except EventsGone:  # Wake all watches, so that each gets this error from its own read.
                 while caught_up:
-                    self._wake(caught_up.popitem()[1])
+                    self._wake_cursors(caught_up.popitem()[1])
                 self._scanned = machine.event_index
 
 
-def _cached(cache: OrderedDict[K, bytes], key: K, make: Callable[[], bytes], most: int) -> bytes:
+def _get_or_compute(cache: OrderedDict[K, bytes], key: K, make: Callable[[], bytes], most: int) -> bytes:
+    """Return `cache[key]`, and compute it with `make` on a miss. Beyond `most` entries, evict the oldest."""
     found = cache.get(key)
     if found is None:
         found = cache[key] = make()

@@ -1,8 +1,11 @@
-"""CleanupService.ListHistory: search the storage's record of how cleanups ended.
+"""CleanupService.ListHistory: searches the history of finished cleanups, which is kept in the storage.
 
-Invariant: the last page tells a period in which every matching cleanup was listed, and the gaps in it. The history
-grows at one end and expires at the other, so its end is read before the first search, and its start after the last.
-A grant for a part of the cluster gets a page token only if it has further rows, or the search runs out of time.
+Invariant: the last page reports a period for which every matching cleanup was listed, and any gaps in that period. The
+history grows at its end and expires at its start, so the end is read before the first search, and the start after the
+last search.
+
+A caller whose grant covers only part of the cluster gets a page token only if there are more rows that it may see, or
+if the search ran out of time.
 """
 
 import asyncio
@@ -17,20 +20,23 @@ from garbagetruck.v1 import history_pb2
 
 WALL_MS_MAX = 2**53
 SEARCH_SHARE = 0.5
-"""The share of a call's time after which its search ends with a page token, so that a long one makes progress."""
+"""The fraction of a call's timeout after which the search stops and returns a page token.
+
+A long search thus makes progress over several calls, instead of timing out.
+"""
 MAYBE_UNREPORTED = frozenset({history_pb2.HISTORY_OUTCOME_DELETED, history_pb2.HISTORY_OUTCOME_ALREADY_GONE})
 NO_STORAGE = (
     "the history is kept in a storage, and this node has none; `garbagetruck cleanup list --state done` shows recent"
     " deletions without one, and `up --storage folder` or [storage] in the configuration sets one up"
 )
-_PLACE = re.compile(r"([0-9]{1,16}) (-?[0-9]{1,19}) (-?[0-9]{1,19})")
-"""What a page token holds: the history's end at the first page, and the storage's cursor."""
+_TOKEN_POSITION = re.compile(r"([0-9]{1,16}) (-?[0-9]{1,19}) (-?[0-9]{1,19})")
+"""The format of the position in a page token: the history's end time at the first page, then the storage's cursor."""
 
 
 async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
     size = pages.page_size(request.page_size)
-    until_ms, after = _place(request)
-    wanted = _checked(request)
+    until_ms, after = _parse_page_token(request)
+    wanted = _validate_filters(request)
     wanted.target = call.node.cleanups.normalize_search_target(wanted.target)
     if (history := call.node.history) is None:
         raise StorageAbsent(NO_STORAGE, advice="cleanup list --state done")
@@ -39,34 +45,40 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
         async with asyncio.timeout(call.timeout_s):
             if after is None:
                 until_ms = (await history.coverage(wanted)).history_until_wall_ms
-            seen, next_after = await _search(call, history, wanted, after, size)
+            seen, next_after = await _search_page(call, history, wanted, after, size)
             response = await history.coverage(wanted)
     except TimeoutError:
         raise StorageAway("the storage did not answer in time; ask again, with a longer timeout") from None
     await call.node.budget.wait("lists")
-    rows, _ = pages.fit(seen, lambda each: each[1], lambda _: 0, 0)
+    rows, _ = pages.fit_into_response(seen, lambda each: each[1], lambda _: 0, 0)
     if len(rows) < len(seen):
         next_after = seen[len(rows) - 1][0]
     response.rows.extend(rows)
     response.with_causes = True
     response.history_until_wall_ms = until_ms
-    response.history_since_wall_ms = min(response.history_since_wall_ms, until_ms)  # it may have begun meanwhile
-    response.limited_by_grant = not call.rights.sees(wanted.namespace, wanted.resource)
+    # The history may have begun only after its end was read, but the reported start must not be after the end.
+    response.history_since_wall_ms = min(response.history_since_wall_ms, until_ms)
+    response.limited_by_grant = not call.rights.may_see(wanted.namespace, wanted.resource)
     if next_after is not None:
-        response.next_page_token = pages.next_page_token(_timeless(request), "{} {} {}".format(until_ms, *next_after))
+        response.next_page_token = pages.next_page_token(
+            _without_time_range(request), "{} {} {}".format(until_ms, *next_after)
+        )
     return response
 
 
-async def _search(
+async def _search_page(
     call: Call, history: HistorySource, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, size: int
 ) -> tuple[list[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
-    """The rows of one page, and where the next begins. As in `pages.read`, others' rows end no page."""
-    sees_all = call.rights.sees("")
+    """Return the rows of one page with their cursors, and the cursor after which the next page begins.
+
+    As in `pages.read_page`, rows that the caller may not see do not count toward the page size.
+    """
+    sees_all = call.rights.may_see("")
     time_s = asyncio.get_running_loop().time
     until_s = time_s() + SEARCH_SHARE * call.timeout_s
     seen: list[tuple[HistoryCursor, history_pb2.HistoryRow]] = []
     while True:
-        found, after = await history.search(wanted, after, size if sees_all else size + 1, call.rights.sight)
+        found, after = await history.search(wanted, after, size if sees_all else size + 1, call.rights.effective_grant)
         seen += found
         if len(seen) > size:
             return seen[:size], seen[size - 1][0]
@@ -75,8 +87,11 @@ async def _search(
         await call.node.budget.wait("lists")
 
 
-def _checked(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
-    """The filters as the storage applies them. One that cannot match is refused: it would read as "not deleted"."""
+def _validate_filters(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
+    """Validate the request's filters, and return them in the form that the storage applies.
+
+    A filter that can never match is refused, because an empty result would wrongly suggest that nothing was deleted.
+    """
     if request.all_namespaces and request.namespace:
         raise errors.invalid("namespace", "is given together with all_namespaces; give one of the two")
     for field in ("since_wall_ms", "until_wall_ms"):
@@ -89,7 +104,7 @@ def _checked(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistory
     for position, cause in enumerate(request.causes):
         if cause not in history_pb2.HistoryCause.values():
             raise errors.invalid(f"causes[{position}]", f"is {cause}, which is no cause that this version knows")
-    wanted = _copy(request)
+    wanted = _copy_request(request)
     if not request.all_namespaces:
         wanted.namespace = request.namespace or DEFAULT_NAMESPACE
     if MAYBE_UNREPORTED.intersection(request.outcomes):
@@ -98,7 +113,10 @@ def _checked(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistory
 
 
 async def _require_namespace(call: Call) -> None:
-    """A mistyped namespace must not give an empty list. The history outlives a namespace, though."""
+    """Raise `CallError` if the namespace does not exist, so that a typo does not return an empty list.
+
+    The history of a deleted namespace remains, so the error explains how to search it.
+    """
     try:
         await call.require_namespace()
     except errors.CallError:
@@ -106,20 +124,26 @@ async def _require_namespace(call: Call) -> None:
         raise errors.of_reason("NAMESPACE_NOT_FOUND", message, field="namespace", namespace=call.namespace) from None
 
 
-def _place(request: history_pb2.ListHistoryRequest) -> tuple[int, HistoryCursor | None]:
+def _parse_page_token(request: history_pb2.ListHistoryRequest) -> tuple[int, HistoryCursor | None]:
+    """Return the history's end time and the storage's cursor from the page token, or (0, None) for the first page."""
     if not request.page_token:
         return 0, None
-    if not (place := _PLACE.fullmatch(pages.page_after_name(_timeless(request), request.page_token))):
+    if not (
+        place := _TOKEN_POSITION.fullmatch(pages.page_after_name(_without_time_range(request), request.page_token))
+    ):
         raise errors.invalid("page_token", pages.NOT_OURS)
     return int(place[1]), (int(place[2]), int(place[3]))
 
 
-def _timeless(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
-    """A token is not bound to the period, since a bound such as "two hours ago" moves between two commands."""
-    filters = _copy(request)
+def _without_time_range(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
+    """Return a copy of the request without its time range, for making and checking page tokens.
+
+    A token must not depend on the time range, because a bound such as "two hours ago" changes between two commands.
+    """
+    filters = _copy_request(request)
     filters.since_wall_ms = filters.until_wall_ms = 0
     return filters
 
 
-def _copy(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
+def _copy_request(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
     return history_pb2.ListHistoryRequest.FromString(request.SerializeToString())

@@ -1,7 +1,9 @@
 """Station 1 of a write: LeaseService and SessionService turn requests into operations.
 
 `acquire` shows the steps that every method takes: build the operation, check it, submit it (`replication/submit.py`),
-and translate the outcome. A refusal or an error gets its status in `errors.py`.
+and convert the outcome to a response. `errors.py` converts refusals and errors to a gRPC status.
+
+A "foreign" lease or session is one whose holder name the caller's grant does not allow it to use.
 """
 
 import asyncio
@@ -15,7 +17,7 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
 from garbagetruck.cluster.api import access, errors, pages, places, silent_sessions, tickets, translate
-from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
+from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.api.rights import is_reserved
@@ -50,43 +52,48 @@ R = TypeVar("R")
 ItemsT = TypeVar("ItemsT", bound=LeasesReleased | LeasesRenewed | SessionsRenewed)
 
 MESSAGES_AHEAD_MAX = 32
-"""Messages read ahead on one keep-alive stream; then the sender has to wait."""
+"""The most messages that are read ahead on one keep-alive stream. Beyond this, the sender has to wait."""
 ITEM_REQUEST_ID_BYTES_MIN = REQUEST_ID_BYTES_MAX + 1
 POSITION_DIGITS_MIN = 3
 RESPONSE_BYTES_MAX = 4 * 1024 * 1024 - 1_024
-"""What a client with gRPC's defaults receives, less the header. Without labels, a thousand results always fit."""
+"""The largest response that a client with gRPC's default limit can receive, minus room for the header.
+
+A thousand results always fit if their labels are left out.
+"""
 NO_ID = "-"
-"""Stands in for a denied id, so that the others keep their positions. No lease or session has it."""
+"""The placeholder for a denied id in a batch, so that the other ids keep their positions. It matches no real id."""
 UNNOTICED_GRACE_MS = 2_000
-"""A program that asks for less than a namespace's default means "at once", and gets that nearly enough."""
+"""A namespace's minimum grace up to this length causes no warning when a program requests a shorter grace.
+
+Such a program wants an immediate deletion, and this is close enough.
+"""
 USE_SESSION = "use a session of this holder"
 
-Acquiring = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
+AnyAcquireRequest = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
 
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
-    await _catch_up(call, (request,))
+    await _prepare_for_acquires(call, (request,))
     try:
-        operation = _checked_acquire(call, request, call.request_id)
+        operation = _build_acquire_operation(call, request, call.request_id)
     except CallError as error:
         if _is_denial(error):
-            await access.note_denied_acquires(call, (request,), others_go_on=False)
+            await access.record_denied_acquires(call, (request,), has_allowed_items=False)
         raise
-    if request.session_id and call.rights.checked and await access.foreign(call, (request.session_id,)):
+    if request.session_id and call.rights.checked and await access.find_foreign_positions(call, (request.session_id,)):
         call.rights.deny(USE_SESSION, call.rights.grant.holders)
     await call.require_namespace()
     (outcome,) = await call.commit((operation,))
-    return lease_pb2.AcquireResponse(lease=_granted(call, request, operation, outcome))
+    return lease_pb2.AcquireResponse(lease=_acquired_lease_message(call, request, operation, outcome))
 
 
 async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> lease_pb2.BatchAcquireResponse:
     call.check_items("items", len(request.items))
-    await _catch_up(call, request.items)
+    await _prepare_for_acquires(call, request.items)
     await call.require_namespace()
-    async with call.node.batches.taken(
-        0 if access.passes_limits(call, request) else len(request.items), call.timeout_s / 2
-    ):
-        response = await _acquire_each(call, request.items)
+    limited_items = 0 if access.is_exempt_from_limits(call, request) else len(request.items)
+    async with call.node.batches.reserve(limited_items, call.timeout_s / 2):
+        response = await _acquire_batch_items(call, request.items)
     if response.ByteSize() > RESPONSE_BYTES_MAX:
         for result in response.results:
             if result.HasField("lease"):
@@ -94,17 +101,19 @@ async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> l
     return response
 
 
-async def _catch_up(call: Call, items: Sequence[Acquiring]) -> None:
+async def _prepare_for_acquires(call: Call, items: Sequence[AnyAcquireRequest]) -> None:
+    """Fetch what this node needs to check these acquires: the current state, their tickets, and their roots."""
     await call.catch_up()
     if call.rights.checked and any(each.ticket and not tickets.lease_of(call, each.ticket) for each in items):
-        await call.read()  # the ticket may not have reached this node yet
+        await call.read()  # The ticket may not have been replicated to this node yet.
     for seen in dict.fromkeys((each.root.id, each.root.machine) for each in items if each.HasField("root")):
-        await places.learn_root(call, *seen)
+        await places.prefetch_root_info(call, *seen)
 
 
-async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> lease_pb2.BatchAcquireResponse:
+async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> lease_pb2.BatchAcquireResponse:
+    """Check and commit the items of a batch acquire, and return a lease or an error for each item."""
     sessions = list({item.session_id for item in items} - {""}) if call.rights.checked else []
-    foreign = {sessions[position] for position in await access.foreign(call, sessions)}
+    foreign = {sessions[position] for position in await access.find_foreign_positions(call, sessions)}
     response = lease_pb2.BatchAcquireResponse()
     sent: list[tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireItem]] = []
     denied: list[lease_pb2.AcquireItem] = []
@@ -113,53 +122,57 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
             await call.node.budget.wait()
         result = response.results.add()
         try:
-            operation = _checked_item(call, item, position)
+            operation = _build_item_operation(call, item, position)
             if operation.session_id in foreign:
                 call.rights.deny(USE_SESSION, call.rights.grant.holders)
             sent.append((result, operation, item))
         except CallError as error:
             result.error.CopyFrom(error.status())
-            denied += [item] if _is_denial(error) else []
+            if _is_denial(error):
+                denied.append(item)
     if denied:
-        await access.note_denied_acquires(call, denied, others_go_on=bool(sent))
+        await access.record_denied_acquires(call, denied, has_allowed_items=bool(sent))
     if sent and not call.request_id and all(operation.request_id for _, operation, _ in sent):
-        call.request_id = sent[0][1].request_id  # the batch is safe to repeat, too
+        # Every item has its own request id, so mark the whole call as safe to retry.
+        call.request_id = sent[0][1].request_id
     outcomes = await call.commit_items([operation for _, operation, _ in sent])
     for position, (result, operation, item) in enumerate(sent):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
         try:
-            result.lease.CopyFrom(_granted(call, item, operation, outcomes[position]))
+            result.lease.CopyFrom(_acquired_lease_message(call, item, operation, outcomes[position]))
         except CallError as error:
             result.error.CopyFrom(error.status())
     return response
 
 
 async def check_acquires(call: Call, request: lease_pb2.CheckAcquiresRequest) -> lease_pb2.CheckAcquiresResponse:
+    """Validate the items of a batch acquire without acquiring anything, and return the errors."""
     call.check_items("items", len(request.items))
     await call.require_namespace()
     response = lease_pb2.CheckAcquiresResponse()
-    async with call.node.batches.taken(len(request.items), call.timeout_s / 2):
+    async with call.node.batches.reserve(len(request.items), call.timeout_s / 2):
         for position, item in enumerate(request.items):
             if position % ITEMS_PER_SLICE == 0:
                 await call.node.budget.wait()
             try:
-                _checked_item(call, item, position)
+                _build_item_operation(call, item, position)
             except CallError as error:
                 response.errors.add(index=position, status=error.status())
     return response
 
 
-def _checked_item(call: Call, item: lease_pb2.AcquireItem, position: int) -> AcquireLease:
+def _build_item_operation(call: Call, item: lease_pb2.AcquireItem, position: int) -> AcquireLease:
+    """Validate one item of a batch acquire, and return its operation."""
     if request_id := item.request_id:
         check_text("request_id", request_id, REQUEST_ID_BYTES_MAX)
     if ticket := item.ticket:
         check_text("ticket", ticket, OTHER_BYTES_MAX)
-    return _checked_acquire(call, item, request_id or item_request_id(call.request_id, position))
+    return _build_acquire_operation(call, item, request_id or item_request_id(call.request_id, position))
 
 
 def _is_denial(error: CallError) -> bool:
-    """A ticket that a restore has lost denies a right, too."""
+    """Return True if the error denies access. GONE counts too, since it is raised for a ticket that a restore lost."""
     return error.answer.reason in ("PERMISSION_DENIED", "GONE")
 
 
@@ -173,17 +186,21 @@ async def renew(call: Call, request: lease_pb2.RenewRequest) -> lease_pb2.RenewR
 
 async def batch_renew(call: Call, request: lease_pb2.BatchRenewRequest) -> lease_pb2.BatchRenewResponse:
     if request.holder or request.page_token:
-        return await _renew_holder(call, request)
+        return await _renew_holder_leases(call, request)
     call.check_items("lease_ids", len(request.lease_ids))
     lease_ids = tuple(request.lease_ids)
     outcome = await _renew(call, lease_ids, request.ttl_ms)
     return lease_pb2.BatchRenewResponse(
-        remaining_ms=translate.remaining(outcome.remaining_ms), errors=await call.item_errors(outcome.refusals)
+        remaining_ms=translate.clamp_remaining_times(outcome.remaining_ms),
+        errors=await call.item_errors(outcome.refusals),
     )
 
 
-async def _renew_holder(call: Call, request: lease_pb2.BatchRenewRequest) -> lease_pb2.BatchRenewResponse:
-    """Look up the holder's leases and renew them by id, so that the log gets an ordinary renewal."""
+async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest) -> lease_pb2.BatchRenewResponse:
+    """Renew one page of a holder's leases.
+
+    They are looked up and renewed by id, so the log gets an ordinary renewal.
+    """
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with holder; give one of the two")
     require("holder", request.holder)
@@ -198,7 +215,7 @@ async def _renew_holder(call: Call, request: lease_pb2.BatchRenewRequest) -> lea
     lease_ids = tuple(each.id for each in page.items)
     outcome = await _renew(call, lease_ids, request.ttl_ms)
     return lease_pb2.BatchRenewResponse(
-        remaining_ms=translate.remaining(outcome.remaining_ms),
+        remaining_ms=translate.clamp_remaining_times(outcome.remaining_ms),
         errors=await call.item_errors(outcome.refusals),
         lease_ids=lease_ids,
         next_page_token=pages.next_page_token(listed, page.next_after),
@@ -215,9 +232,9 @@ async def release(call: Call, request: lease_pb2.ReleaseRequest) -> lease_pb2.Re
 
 async def batch_release(call: Call, request: lease_pb2.BatchReleaseRequest) -> lease_pb2.BatchReleaseResponse:
     if request.holder:
-        outcome = await _release_holder(call, request)
+        outcome = await _release_holder_leases(call, request)
     elif request.acquire_request_ids or request.session_id:
-        outcome = await _release(call, request, _leases_of_acquires(call, request), request.reason)
+        outcome = await _release(call, request, _lease_ids_of_acquires(call, request), request.reason)
     else:
         call.check_items("lease_ids", len(request.lease_ids))
         outcome = await _release(call, request, tuple(request.lease_ids), request.reason)
@@ -232,60 +249,70 @@ async def _release(
     ids: tuple[str, ...],
     reason: str = "",
 ) -> LeasesReleased:
-    foreign = await access.foreign(call, ids)
-    denied = access.denied_releases(call, ids, foreign) if foreign else {}
-    unknown = access.unknown_leases(call, ids)
+    """Release the leases that the caller may release, and return the outcome with a refusal for each other id."""
+    foreign = await access.find_foreign_positions(call, ids)
+    denied = access.refuse_foreign_releases(call, ids, foreign) if foreign else {}
+    unknown = access.refuse_unknown_leases(call, ids)
     revokes_foreign = len(foreign) > len(denied)
     if request.keep_resource:
-        await access.note_denied(call, "lease_ids", ids, denied)
+        await access.record_denied_ids(call, "lease_ids", ids, denied)
     denied |= unknown
     if len(denied) == len(ids):
         await call.require_namespace()
         return LeasesReleased(0, tuple(sorted(denied.items())))
-    operation = ReleaseLeases(call.entered_ms, call.namespace, _without(ids, denied), request.keep_resource)
-    if _revokes(call, on_behalf=request.on_behalf, foreign=revokes_foreign):
-        operation = replace(operation, on_behalf=True, actor=_revoker(call, request, revokes_foreign), reason=reason)
+    operation = ReleaseLeases(call.entered_ms, call.namespace, _mask_denied_ids(ids, denied), request.keep_resource)
+    if _is_revocation(call, on_behalf=request.on_behalf, foreign=revokes_foreign):
+        operation = replace(
+            operation, on_behalf=True, actor=_revoking_actor(call, request, revokes_foreign), reason=reason
+        )
         if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
             operation = replace(operation, unanswered=True)
     elif request.moved_away and call.node.machine.features.moved_things:
         kept_as = request.kept_as and call.node.machine.features.kept_renames
         operation = replace(operation, moved_away=True, kept_as=kept_as)
-    unsafe = await _unsafe_keeps(call, ids) if request.keep_resource and places.taken_roots(call) else None
-    outcome = _with_denied(await call.submit(operation, LeasesReleased), denied)
+    unsafe = (
+        await _refuse_unsafe_keeps(call, ids)
+        if request.keep_resource and places.roots_of_other_clusters(call)
+        else None
+    )
+    outcome = _merge_denied_refusals(await call.submit(operation, LeasesReleased), denied)
     return replace(outcome, refusals=tuple(sorted((unsafe | dict(outcome.refusals)).items()))) if unsafe else outcome
 
 
-async def _unsafe_keeps(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
+async def _refuse_unsafe_keeps(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
+    """Return a refusal, by position, for each lease whose target is in a root that another cluster cleans."""
     machine = (await call.read()).machine
     found = {}
     for position, lease_id in enumerate(ids):
         lease = machine.lease(lease_id, machine.clock_ms)
         resource = lease and machine.resource(call.namespace, lease.resource)
-        if refusal := places.rival_refusal(call, resource.cleanups if isinstance(resource, Resource) else ()):
+        if refusal := places.root_conflict_refusal(call, resource.cleanups if isinstance(resource, Resource) else ()):
             found[position] = refusal
     return found
 
 
-def _leases_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -> tuple[str, ...]:
+def _lease_ids_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -> tuple[str, ...]:
+    """Return the ids of the leases that the acquires in `acquire_request_ids` have created, or would create."""
     call.check_items("acquire_request_ids", len(request.acquire_request_ids))
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with acquire_request_ids; give one of the two")
     if request.keep_resource:
         raise errors.invalid("keep_resource", "goes with lease_ids only, not with acquire_request_ids")
     require("session_id", request.session_id)
-    return tuple(_lease_id_of(request.session_id, each) for each in request.acquire_request_ids)
+    return tuple(_derive_lease_id(request.session_id, each) for each in request.acquire_request_ids)
 
 
-def _lease_id_of(session_id: str, request_id: str) -> str:
-    """The id of the lease that a session's acquire with a unique request id makes. Every node derives the same.
+def _derive_lease_id(session_id: str, request_id: str) -> str:
+    """Derive the lease id for an acquire from its session id and its unique request id. Every node derives the same id.
 
-    So a caller that got no answer can release that lease, however much later. Without the session's id it is as
-    unguessable as a drawn one, and nobody can make it equal another id.
+    A caller that got no response can therefore release the lease at any later time. Without the session id, the result
+    is as hard to guess as a random id, and nobody can make it collide with another id.
     """
     return encode_id(hashlib.blake2b(f"{session_id}\n{request_id}".encode(), digest_size=ID_LENGTH).digest())
 
 
-async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) -> LeasesReleased:
+async def _release_holder_leases(call: Call, request: lease_pb2.BatchReleaseRequest) -> LeasesReleased:
+    """Release a holder's leases, up to the limit of items for one request."""
     if request.lease_ids or request.acquire_request_ids:
         field = "lease_ids" if request.lease_ids else "acquire_request_ids"
         raise errors.invalid(field, "is given together with holder; give one of the two")
@@ -295,37 +322,49 @@ async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) ->
         raise errors.invalid("holder", "has the tickets of all programs; release single ones by their lease's id")
     foreign = not call.rights.owns(request.holder)
     if foreign:
-        _need_operator(call, f'release the leases of "{request.holder}"')
-        call.rights.need_reason(request.reason, "end another holder's leases")
+        _require_operator(call, f'release the leases of "{request.holder}"')
+        call.rights.require_reason(request.reason, "end another holder's leases")
     operation = ReleaseHolder(call.entered_ms, call.namespace, request.holder, call.node.limits.items_per_request_max)
-    if _revokes(call, on_behalf=request.on_behalf, foreign=foreign):
+    if _is_revocation(call, on_behalf=request.on_behalf, foreign=foreign):
         operation = replace(operation, on_behalf=True, actor=call.actor(request.actor), reason=request.reason)
     return await call.submit(operation, LeasesReleased)
 
 
-def _need_operator(call: Call, action: str) -> None:
+def _require_operator(call: Call, action: str) -> None:
+    """Deny `action` unless the caller's grant may operate on the whole namespace."""
     if not call.rights.grant.can(OPERATE):
         call.rights.deny(action, call.rights.grant.holders)
-    call.rights.need(OPERATE, call.namespace)
+    call.rights.require_access(OPERATE, call.namespace)
 
 
-def _revokes(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
-    """Whether somebody other than the holder ends the lease, so that its cleanup must wait for the deadline."""
+def _is_revocation(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
+    """Return True if someone other than the holder is ending the lease.
+
+    The cleanup must then wait for the lease's deadline, because the holder may still be using the resource.
+    """
     return (on_behalf or (foreign and call.rights.enforced)) and call.node.machine.features.releases_on_behalf
 
 
-def _revoker(call: Call, request: object, is_foreign: bool) -> str:
-    """Nobody, if a client tidies up after its own program. Only an operator's word overrules the locks of blocks."""
+def _revoking_actor(call: Call, request: object, is_foreign: bool) -> str:
+    """Return the actor to record for a lease or session that is ended on behalf of its holder.
+
+    Return "" if a client is only tidying up after its own program. This matters because only an operator's release
+    overrides the file locks that `with` blocks hold.
+    """
     claimed = getattr(request, "actor", None)
     reason = getattr(request, "reason", "")
-    return "" if claimed == "" and not (is_foreign or reason) else call.actor(claimed or "")
+    if claimed == "" and not (is_foreign or reason):
+        return ""
+    return call.actor(claimed or "")
 
 
-def _without(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tuple[str, ...]:
+def _mask_denied_ids(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tuple[str, ...]:
+    """Return the ids with each denied id replaced by `NO_ID`."""
     return tuple(NO_ID if position in denied else each for position, each in enumerate(ids)) if denied else ids
 
 
-def _with_denied(outcome: ItemsT, denied: Mapping[int, Refused]) -> ItemsT:
+def _merge_denied_refusals(outcome: ItemsT, denied: Mapping[int, Refused]) -> ItemsT:
+    """Return the outcome with the real refusals of the denied ids, in place of the refusals of their placeholders."""
     if not denied:
         return outcome
     return replace(outcome, refusals=tuple((at, denied.get(at, refused)) for at, refused in outcome.refusals))
@@ -355,14 +394,14 @@ async def list_leases(call: Call, request: lease_pb2.ListLeasesRequest) -> lease
         call.namespace, request.resource, request.holder, request.session_id, translate.labels(request.labels)
     )
     await call.require_namespace()
-    view = await call.read_in_turn(request.consistency)
+    view = await call.read_with_budget(request.consistency)
     find = partial(
         view.machine.leases,
         wanted,
         clock_ms=view.clock_ms,
-        matches=lambda each: call.rights.sees(each.namespace, each.resource, each.holder),
+        matches=lambda each: call.rights.may_see(each.namespace, each.resource, each.holder),
     )
-    leases, after = await pages.read(
+    leases, after = await pages.read_page(
         call, call.namespace, find, translate.lease_message, lambda each: each.fencing_token, after=after, size=size
     )
     return lease_pb2.ListLeasesResponse(leases=leases, next_page_token=pages.next_page_token(request, after))
@@ -372,18 +411,20 @@ async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lea
     size = pages.page_size(request.page_size)
     after = pages.page_after_name(request, request.page_token)
     await call.require_namespace()
-    view = await call.read_in_turn(request.consistency)
-    seen = partial(call.rights.sees, call.namespace, "")
+    view = await call.read_with_budget(request.consistency)
+    seen = partial(call.rights.may_see, call.namespace, "")
     find = partial(
         view.machine.list_holders, call.namespace, clock_ms=view.clock_ms, holder=request.holder, matches=seen
     )
     holders, after = find(after, size)
-    if not seen(""):  # as in `pages.read`, others' holders end no page, and so no token has their names
+    if not seen(""):
+        # As in `pages.read_page`, hidden holders must not end a page. The page token would reveal their names.
         while after and len(holders) <= size:
             await call.node.budget.wait("lists")
             more, after = find(after, size)
             holders += more
-        holders, after = holders[:size], holders[size - 1].name if len(holders) > size else ""
+        after = holders[size - 1].name if len(holders) > size else ""
+        holders = holders[:size]
     response = lease_pb2.ListHoldersResponse(next_page_token=pages.next_page_token(request, after))
     for each in holders:
         response.holders.add(**each._asdict())
@@ -393,25 +434,31 @@ async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lea
 def keep_alive(
     call: Call, requests: AsyncIterator[lease_pb2.KeepAliveRequest]
 ) -> AsyncIterator[lease_pb2.KeepAliveResponse]:
-    return _renew_each(call, requests, "lease_ids", RenewLeases, lease_pb2.KeepAliveResponse)
+    return _serve_keep_alive_stream(call, requests, "lease_ids", RenewLeases, lease_pb2.KeepAliveResponse)
 
 
 async def _renew(call: Call, lease_ids: tuple[str, ...], ttl_ms: int) -> LeasesRenewed | SessionsRenewed:
     if not lease_ids:
         return LeasesRenewed((), ())
     if call.rights.enforced and call.rights.caller.problem:
-        ttl_ms = 0  # an expired token may only renew, and a shorter TTL would be a release
-    return await _renew_once(call, RenewLeases(call.entered_ms, call.namespace, lease_ids, ttl_ms), "lease_ids")
+        ttl_ms = 0  # An expired token may only renew. Letting it shorten the TTL would amount to a release.
+    return await _commit_renewal(call, RenewLeases(call.entered_ms, call.namespace, lease_ids, ttl_ms), "lease_ids")
 
 
-def _recorded(call: Call, request: Acquiring) -> Sequence[CleanupSpec]:
-    """The cleanups of the generation that an acquire names. They need no handler on this node."""
+def _recorded_cleanups(call: Call, request: AnyAcquireRequest) -> Sequence[CleanupSpec]:
+    """Return the recorded cleanups of the generation that the acquire names, or () if it is not the current one.
+
+    A recorded cleanup can be reused even if this node lacks its handler.
+    """
     resource = call.node.machine.resource(call.namespace, request.resource) if request.generation else None
     return resource.cleanups if isinstance(resource, Resource) and resource.generation == request.generation else ()
 
 
-def allowed_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[CleanupSpec]) -> CleanupSpec:
-    """Derive the target, and judge it. The handler's name is judged before its parameters are parsed."""
+def authorize_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[CleanupSpec]) -> CleanupSpec:
+    """Return the cleanup with its canonical target. Raise `CallError` if it is invalid, or the grant forbids it.
+
+    Access to the handler is checked before the parameters are parsed. An equal cleanup in `recorded` is reused.
+    """
     rights = call.rights
     grant = call.rights.grant
     if not grant.cleanups or (grant.handlers and spec.handler not in grant.handlers):
@@ -419,9 +466,9 @@ def allowed_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Se
         rights.deny(action, grant.cleanups and grant.handlers, for_undo=not grant.cleanups)
     same = (each for each in recorded if (each.handler, dict(each.parameters)) == (spec.handler, dict(spec.parameters)))
     try:
-        cleanup = next(same, None) or access.completed(call, spec)
+        cleanup = next(same, None) or access.resolve_cleanup(call, spec)
     except CallError as error:
-        if error.field in access.PLACE_FIELDS and (choices := places.choices(call, handler=spec.handler)):
+        if error.field in access.PLACE_FIELDS and (choices := places.format_usable_folders(call, handler=spec.handler)):
             error.message += f"; you may use: {choices}"
         raise
     if not grant.may_clean(cleanup.target):
@@ -429,13 +476,14 @@ def allowed_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Se
     return cleanup
 
 
-def _cleanups(call: Call, request: Acquiring) -> list[CleanupSpec]:
+def _authorize_cleanups(call: Call, request: AnyAcquireRequest) -> list[CleanupSpec]:
+    """Validate and authorize the request's list of `cleanups`, and return them with their canonical targets."""
     check_count("cleanups", request.cleanups, CLEANUPS_MAX)
     found: list[CleanupSpec] = []
-    recorded = _recorded(call, request)
+    recorded = _recorded_cleanups(call, request)
     try:
         for spec in request.cleanups:
-            found.append(allowed_cleanup(call, spec, recorded))  # noqa: PERF401 - its length says which one failed
+            found.append(authorize_cleanup(call, spec, recorded))  # noqa: PERF401 - the error needs its length
     except CallError as error:
         if error.field:
             field = error.field.replace("cleanup", f"cleanups[{len(found)}]", 1)
@@ -450,15 +498,16 @@ def _cleanups(call: Call, request: Acquiring) -> list[CleanupSpec]:
     return found
 
 
-def _checked_acquire(call: Call, request: Acquiring, request_id: str) -> AcquireLease:
+def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id: str) -> AcquireLease:
+    """Validate and authorize an acquire, and return its `AcquireLease` operation."""
     rights = call.rights
     generation = request.generation
     if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):
-        generation = tickets.generation_for(call, request)
+        generation = tickets.allowed_generation(call, request)
     elif rights.checked:
-        rights.need(LEASE, call.namespace, request.resource)
+        rights.require_access(LEASE, call.namespace, request.resource)
     if rights.checked or is_reserved(request.holder):
-        rights.need_holder(request.holder)
+        rights.check_holder_name(request.holder)
     labels: Labels = ()
     if request.labels:
         check_count("labels", request.labels, LABELS_MAX)
@@ -466,9 +515,9 @@ def _checked_acquire(call: Call, request: Acquiring, request_id: str) -> Acquire
     cleanup: CleanupSpec | None = None
     later: Sequence[CleanupSpec] = ()
     if request.cleanups:
-        cleanup, *later = _cleanups(call, request)
+        cleanup, *later = _authorize_cleanups(call, request)
     elif request.HasField("cleanup"):
-        cleanup = allowed_cleanup(call, request.cleanup, _recorded(call, request))
+        cleanup = authorize_cleanup(call, request.cleanup, _recorded_cleanups(call, request))
         if request.HasField("root"):
             places.check_root(call, request.root, cleanup)
     is_resolvable = request.unique_request_id and request.session_id and request.request_id
@@ -477,7 +526,7 @@ def _checked_acquire(call: Call, request: Acquiring, request_id: str) -> Acquire
         entered_ms=call.entered_ms,
         namespace=call.namespace,
         request_id=request_id,
-        lease_id=_lease_id_of(request.session_id, request.request_id) if is_resolvable else call.node.draw_id(),
+        lease_id=_derive_lease_id(request.session_id, request.request_id) if is_resolvable else call.node.draw_id(),
         resource=request.resource,
         holder=request.holder,
         ttl_ms=request.ttl_ms,
@@ -496,45 +545,58 @@ def _checked_acquire(call: Call, request: Acquiring, request_id: str) -> Acquire
         is_drawn=request.drawn and (features.scratch_graces or call.node.machine.was_restored_recently),
     )
     call.check(asked)
-    return call.with_certificate(asked) if features.generations else _for_older_members(call, asked)
+    return call.with_certificate_expiry(asked) if features.generations else _adapt_to_older_members(call, asked)
 
 
 def _ticket_id(call: Call, ticket: str) -> str:
-    """The machine judges whether the ticket admits the call."""
+    """Return the id of the ticket's lease, or "" if there is no ticket, or the cluster's feature level is too low.
+
+    The state machine decides whether the ticket exempts the call from limits.
+    """
     return tickets.lease_id_of(ticket) if ticket and call.node.machine.features.ticket_admissions else ""
 
 
-def _for_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
-    """During an upgrade, drop the options that make no difference yet, and refuse those that do."""
+def _adapt_to_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
+    """Adapt an acquire to a cluster whose members do not all support its options, as during an upgrade.
+
+    Options that make no difference yet are dropped. Raise `CallError` for an unsupported option that matters.
+    """
     machine = call.node.machine
     if not machine.readable_features.remembered_keeps:
-        asked = replace(asked, unkeep=False)  # no keep is remembered
+        asked = replace(asked, unkeep=False)  # No keeps are recorded, so there is nothing to unkeep.
     refusal = machine.check_feature_level((asked,))
     if refusal is None:
-        return call.with_certificate(asked)
+        return call.with_certificate_expiry(asked)
     if asked.existing or asked.later or asked.generation:
         raise errors.of_refusal(refusal)
-    return replace(asked, renewed=False)  # the lease's first renewal shows the same
+    return replace(asked, renewed=False)  # The lease's first renewal will mark it as a heartbeat anyway.
 
 
-def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: Outcome) -> lease_pb2.Lease:
-    """The acquired lease; a refusal is raised as `CallError`. Neither names what the caller may not see."""
+def _acquired_lease_message(
+    call: Call, request: AnyAcquireRequest, operation: AcquireLease, outcome: Outcome
+) -> lease_pb2.Lease:
+    """Convert an acquire's outcome to a `Lease` message. Raise `CallError` if the outcome is a refusal.
+
+    Neither the message nor the error names a resource that the caller may not see.
+    """
     machine = call.node.machine
     namespace = operation.namespace
-    sees = call.rights.sees
+    sees = call.rights.may_see
     if isinstance(outcome, Refused):
         missing = outcome.reason is Reason.RESOURCE_NOT_FOUND
-        told = dict(outcome.metadata)
+        metadata = dict(outcome.metadata)
         if missing and (other := machine.find_similar_name(namespace, operation.resource)) and sees(namespace, other):
             message = f"{outcome.message}; did you mean {other!a} in place of {operation.resource!a}?"
             outcome = replace(outcome, message=message, metadata=(*outcome.metadata, ("similar_resource", other)))
-        elif "target" in told and not sees(told.get("owner_namespace", ""), told.get("owner", "")):
-            message = f"the cleanup's target {told['target']!r} overlaps that of another resource; choose another"
-            outcome = replace(outcome, message=message, metadata=(("target", told["target"]),))
+        elif "target" in metadata and not sees(metadata.get("owner_namespace", ""), metadata.get("owner", "")):
+            message = f"the cleanup's target {metadata['target']!r} overlaps that of another resource; choose another"
+            outcome = replace(outcome, message=message, metadata=(("target", metadata["target"]),))
         raise errors.of_refusal(outcome)
     assert isinstance(outcome, LeaseGranted), outcome
     lease = translate.lease_message(outcome.lease)
-    lease.generation, lease.kept, lease.contains_kept = outcome.generation, outcome.kept, outcome.contains_kept
+    lease.generation = outcome.generation
+    lease.kept = outcome.kept
+    lease.contains_kept = outcome.contains_kept
     if (other := machine.find_similar_name(namespace, operation.resource, lease.fencing_token)) and sees(
         namespace, other
     ):
@@ -544,7 +606,8 @@ def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: O
     return lease
 
 
-def _grace_warning(request: Acquiring, namespace: Namespace) -> str:
+def _grace_warning(request: AnyAcquireRequest, namespace: Namespace) -> str:
+    """Return a warning if the namespace's minimum grace overrides the requested grace, or else ""."""
     flag = "--grace-min"
     least_ms = namespace.cleanup.grace_ms_min
     if request.drawn and namespace.scratch_grace_ms is not None and namespace.scratch_grace_ms < least_ms:
@@ -559,27 +622,29 @@ def _grace_warning(request: Acquiring, namespace: Namespace) -> str:
 
 
 def item_request_id(batch: str, position: int) -> str:
-    """The `request_id` of one item of a batch; empty if the batch has none.
+    """Derive the `request_id` of one batch item from the batch's id. Return "" if the batch has no id.
 
-    It is longer than any id that a caller may give, so it never collides with one. The digits after the last slash are
-    the position, so two batches never collide either.
+    The result is longer than any id that a caller may send, so it never collides with a caller's id. The digits after
+    the last slash are the item's position, so the items of two batches never collide either.
     """
+    if not batch:
+        return ""
     digits = max(POSITION_DIGITS_MIN, ITEM_REQUEST_ID_BYTES_MIN - len(batch.encode()) - 1)
-    return batch and f"{batch}/{position:0{digits}}"
+    return f"{batch}/{position:0{digits}}"
 
 
 # -- Sessions ----------------------------------------------------------------------------------------------------------
 
 
 async def open_session(call: Call, request: session_pb2.OpenSessionRequest) -> session_pb2.OpenSessionResponse:
-    call.rights.need_holder(request.holder)
+    call.rights.check_holder_name(request.holder)
     operation = OpenSession(
         call.entered_ms, call.namespace, request.request_id, call.node.draw_id(), request.holder, request.ttl_ms
     )
-    if call.node.machine.features.comebacks and (request.resumes or access.resumes(call, request)):
+    if call.node.machine.features.comebacks and (request.resumes or access.resumes_expired_session(call, request)):
         operation = replace(operation, resumes=True)
     operation = replace(operation, ticket_id=_ticket_id(call, request.ticket))
-    outcome = await call.submit(call.with_certificate(operation), SessionOpened)
+    outcome = await call.submit(call.with_certificate_expiry(operation), SessionOpened)
     return session_pb2.OpenSessionResponse(session=session_message(outcome.session))
 
 
@@ -594,22 +659,22 @@ async def renew_session(call: Call, request: session_pb2.RenewSessionRequest) ->
 
 
 async def renew_one_session(call: Call, operation: RenewSessions) -> int:
-    """Return the time left, in milliseconds. A refusal is raised."""
-    outcome = await _renew_once(call, operation, "session_ids")
+    """Renew a session, and return its remaining time in milliseconds. Raise `CallError` if the renewal is refused."""
+    outcome = await _commit_renewal(call, operation, "session_ids")
     for _, refused in outcome.refusals:
         raise errors.of_refusal(refused)
-    call.node.stream_closes.withdraw(operation.session_ids[0])
+    call.node.stream_closes.cancel_reports(operation.session_ids[0])
     return outcome.remaining_ms[0]
 
 
 async def close_session(call: Call, request: session_pb2.CloseSessionRequest) -> session_pb2.CloseSessionResponse:
-    foreign = bool(await access.foreign(call, (request.session_id,)))
+    foreign = bool(await access.find_foreign_positions(call, (request.session_id,)))
     if foreign:
-        _need_operator(call, "close a session of this holder")
-    on_behalf = _revokes(call, on_behalf=request.on_behalf, foreign=foreign)
+        _require_operator(call, "close a session of this holder")
+    on_behalf = _is_revocation(call, on_behalf=request.on_behalf, foreign=foreign)
     operation = CloseSession(call.entered_ms, call.namespace, request.session_id, on_behalf=on_behalf)
     if on_behalf and call.node.machine.features.causes:
-        operation = replace(operation, actor=_revoker(call, request, foreign))
+        operation = replace(operation, actor=_revoking_actor(call, request, foreign))
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)
 
@@ -617,8 +682,9 @@ async def close_session(call: Call, request: session_pb2.CloseSessionRequest) ->
 async def close_silent_session(
     call: Call, request: session_pb2.CloseSilentSessionRequest
 ) -> session_pb2.CloseSilentSessionResponse:
-    if await access.foreign(call, (request.session_id,)):
-        _need_operator(call, "close a session of this holder")
+    """Close a session, but only if its holder is silent and has no open stream to any node."""
+    if await access.find_foreign_positions(call, (request.session_id,)):
+        _require_operator(call, "close a session of this holder")
     actor = call.actor(request.actor)
     operation = CloseSession(0, call.namespace, request.session_id, on_behalf=True, actor=actor, if_silent_since_ms=0)
     call.check(operation)
@@ -643,7 +709,7 @@ async def get_session(call: Call, request: session_pb2.GetSessionRequest) -> ses
             field="session_id",
         )
     if not call.rights.owns(session.holder):
-        call.rights.need(READ, call.namespace)
+        call.rights.require_access(READ, call.namespace)
     return session_pb2.GetSessionResponse(session=session_message(session))
 
 
@@ -651,15 +717,15 @@ async def list_sessions(call: Call, request: session_pb2.ListSessionsRequest) ->
     size = pages.page_size(request.page_size)
     after = pages.page_after(request, request.page_token)
     await call.require_namespace()
-    view = await call.read_in_turn(request.consistency)
-    tokens: dict[str, int] = {}  # a session's view lacks its token
+    view = await call.read_with_budget(request.consistency)
+    tokens: dict[str, int] = {}  # Paging needs each session's token, which `SessionView` lacks.
 
-    def is_seen(session: Session) -> bool:
+    def is_visible(session: Session) -> bool:
         tokens[session.id] = session.token
-        return call.rights.sees(session.namespace, "", session.holder)
+        return call.rights.may_see(session.namespace, "", session.holder)
 
-    find = partial(view.machine.sessions, call.namespace, request.holder, clock_ms=view.clock_ms, matches=is_seen)
-    sessions, after = await pages.read(
+    find = partial(view.machine.sessions, call.namespace, request.holder, clock_ms=view.clock_ms, matches=is_visible)
+    sessions, after = await pages.read_page(
         call, call.namespace, find, session_message, lambda each: tokens[each.id], after=after, size=size
     )
     return session_pb2.ListSessionsResponse(sessions=sessions, next_page_token=pages.next_page_token(request, after))
@@ -668,7 +734,7 @@ async def list_sessions(call: Call, request: session_pb2.ListSessionsRequest) ->
 def keep_session_alive(
     call: Call, requests: AsyncIterator[session_pb2.KeepSessionAliveRequest]
 ) -> AsyncIterator[session_pb2.KeepSessionAliveResponse]:
-    return _renew_each(call, requests, "session_ids", RenewSessions, session_pb2.KeepSessionAliveResponse)
+    return _serve_keep_alive_stream(call, requests, "session_ids", RenewSessions, session_pb2.KeepSessionAliveResponse)
 
 
 def session_message(view: SessionView) -> session_pb2.Session:
@@ -695,42 +761,52 @@ def session_message(view: SessionView) -> session_pb2.Session:
 
 
 class Renewal(NamedTuple):
-    """A checked renewal: what to commit, if anything, and the items that were denied."""
+    """A validated renewal: the operation to commit (None if every id was denied), and the refusals of denied ids."""
 
     operation: RenewLeases | RenewSessions | None
     denied: Mapping[int, Refused]
 
-    def result(self, outcomes: Iterator[Outcome]) -> LeasesRenewed | SessionsRenewed:
-        """Takes its outcome from `outcomes`, if it had an operation."""
+    def take_outcome(self, outcomes: Iterator[Outcome]) -> LeasesRenewed | SessionsRenewed:
+        """Return the renewal's outcome, including the denied ids.
+
+        If the renewal has an operation, its outcome is consumed from `outcomes`.
+        """
         if self.operation is None:
             return LeasesRenewed((0,) * len(self.denied), tuple(self.denied.items()))
         outcome = next(outcomes)
-        renewed = outcome if isinstance(outcome, SessionsRenewed) else accepted(outcome, LeasesRenewed)
-        return _with_denied(renewed, self.denied)
+        renewed = outcome if isinstance(outcome, SessionsRenewed) else expect_outcome(outcome, LeasesRenewed)
+        return _merge_denied_refusals(renewed, self.denied)
 
 
-async def _checked_renewal(call: Call, operation: RenewLeases | RenewSessions, field: str) -> Renewal:
+async def _prepare_renewal(call: Call, operation: RenewLeases | RenewSessions, field: str) -> Renewal:
+    """Validate a renewal, and separate the ids that the caller may not renew. `field` names the operation's ids."""
     call.check(operation)
     ids = getattr(operation, field)
-    denied = await access.denied_renewals(call, field, ids) if call.rights.checked else {}
+    denied = await access.refuse_foreign_renewals(call, field, ids) if call.rights.checked else {}
     if len(denied) == len(ids):
         return Renewal(None, denied)
     await call.require_namespace()
     if call.rights.caller.certificate_expires_ms and not call.node.machine.features.callers:
-        access.note_last_renewal(call, field, ids)
-    allowed = replace(operation, **{field: _without(ids, denied)}) if denied else operation
-    return Renewal(call.with_certificate(allowed), denied)
+        access.record_if_certificate_expires(call, field, ids)
+    allowed = replace(operation, **{field: _mask_denied_ids(ids, denied)}) if denied else operation
+    return Renewal(call.with_certificate_expiry(allowed), denied)
 
 
-async def _renew_once(
+async def _commit_renewal(
     call: Call, operation: RenewLeases | RenewSessions, field: str
 ) -> LeasesRenewed | SessionsRenewed:
-    renewal = await _checked_renewal(call, operation, field)
-    return renewal.result(iter(await call.commit(() if renewal.operation is None else (renewal.operation,))))
+    """Validate and commit a single renewal operation, and return its outcome."""
+    renewal = await _prepare_renewal(call, operation, field)
+    return renewal.take_outcome(iter(await call.commit(() if renewal.operation is None else (renewal.operation,))))
 
 
-async def _checked_message(call: Call, request: Any, field: str, kind: type[RenewLeases | RenewSessions]) -> Renewal:
-    """Judge a message of a stream by the grants of this moment. A denial leaves the stream open."""
+async def _prepare_stream_renewal(
+    call: Call, request: Any, field: str, kind: type[RenewLeases | RenewSessions]
+) -> Renewal:
+    """Validate one message of a keep-alive stream, and authorize it against the current grants.
+
+    If access is denied, every id in the message is refused, but the stream stays open.
+    """
     call.begin(request)
     ids = tuple(getattr(request, field))
     call.check_items(field, len(ids))
@@ -740,19 +816,20 @@ async def _checked_message(call: Call, request: Any, field: str, kind: type[Rene
             await access.authorize(call, request)
         except CallError as error:
             return Renewal(None, dict.fromkeys(range(len(ids)), Refused(Reason.PERMISSION_DENIED, error.message)))
-    return await _checked_renewal(call, kind(call.entered_ms, call.namespace, ids), field)
+    return await _prepare_renewal(call, kind(call.entered_ms, call.namespace, ids), field)
 
 
-async def _renew_each(
+async def _serve_keep_alive_stream(
     call: Call,
     requests: AsyncIterator[Any],
     field: str,
     kind: type[RenewLeases | RenewSessions],
     response: Callable[..., R],
 ) -> AsyncIterator[R]:
-    """Answer each request, in order. One that fails as a whole ends the stream, after the earlier ones were answered.
+    """Serve a keep-alive stream: renew the ids in each request, and yield the responses in order.
 
-    Requests that arrive during a commit share the next one. Beyond a bound, HTTP/2 flow control holds the sender back.
+    If a whole request fails, the stream ends after the earlier requests have been answered. Requests that arrive during
+    a commit are committed together in the next one. Beyond `MESSAGES_AHEAD_MAX`, HTTP/2 flow control blocks the sender.
     """
     checked: asyncio.Queue[tuple[int, Renewal] | None] = asyncio.Queue()
     room = asyncio.Semaphore(MESSAGES_AHEAD_MAX)
@@ -761,7 +838,7 @@ async def _renew_each(
         try:
             async for request in requests:
                 await room.acquire()
-                checked.put_nowait((request.sequence, await _checked_message(call, request, field, kind)))
+                checked.put_nowait((request.sequence, await _prepare_stream_renewal(call, request, field, kind)))
         finally:
             checked.put_nowait(None)
 
@@ -776,10 +853,12 @@ async def _renew_each(
             call.restart_timeout()
             outcomes = iter(await call.commit([each.operation for _, each in renewals if each.operation is not None]))
             for sequence, renewal in renewals:
-                renewed = renewal.result(outcomes)
+                renewed = renewal.take_outcome(outcomes)
                 refused = await call.item_errors(renewed.refusals)
                 yield response(
-                    sequence=sequence, remaining_ms=translate.remaining(renewed.remaining_ms), errors=refused
+                    sequence=sequence,
+                    remaining_ms=translate.clamp_remaining_times(renewed.remaining_ms),
+                    errors=refused,
                 )
         await reader
     finally:

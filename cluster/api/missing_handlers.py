@@ -1,4 +1,4 @@
-"""Why a cleanup waits when the machine has nothing against it: its handler or its worker is missing."""
+"""Finds out whether a cleanup is waiting because its handler or worker is missing, which the state does not record."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,23 +13,24 @@ from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.v1 import cleanup_pb2
 
 ASK_LEADER_S_MAX = 1.0
-"""How long a read waits to learn which workers are connected."""
+"""The timeout for asking the leader which workers are connected."""
 
 
 class MissingHandlers:
-    """The handlers that this node lacks, and the workers that the leader lacks."""
+    """Reports the handlers that are missing or disabled on this node, and the workers that are not connected."""
 
-    def __init__(self, own: CleanupResolver, leaders: Sequence[cleanup_pb2.Handler]) -> None:
+    def __init__(self, own: CleanupResolver, leader_handlers: Sequence[cleanup_pb2.Handler]) -> None:
         self._own = own
-        self._short_of_workers = {each.name for each in leaders if each.waiting_for_worker}
+        self._short_of_workers = {each.name for each in leader_handlers if each.waiting_for_worker}
         self._served = {
             (handler.name, worker.host, namespace)
-            for handler in leaders
+            for handler in leader_handlers
             for worker in handler.workers
             for namespace in (() if worker.contested else worker.namespaces)
         }
 
     def obstacle(self, resource: Resource) -> Obstacle | None:
+        """Return the obstacle if the handler or worker for this resource's cleanup is unavailable, or else None."""
         if resource.cleanup is None:
             return None
         handler = resource.cleanup.handler
@@ -47,12 +48,16 @@ class MissingHandlers:
 
 
 async def find_missing_handlers(call: Call) -> MissingHandlers:
-    """Ask the leader only if cleanups of a worker handler wait. Without its answer, no worker counts as absent."""
+    """Return which handlers and workers are currently missing.
+
+    The leader is asked for its workers only if cleanups are waiting for a worker handler. If the leader does not
+    answer, no worker is reported as missing.
+    """
     node = call.node
     request = cleanup_pb2.ListHandlersRequest()
     handlers = ()
     if any(map(node.cleanups.has_workers, node.machine.ready_counts())):
         with suppress(OperatingError):
             timeout_s = min(ASK_LEADER_S_MAX, call.timeout_s / 2)
-            handlers = (await node.workers.call(request, call.rights.sight, timeout_s=timeout_s)).handlers
+            handlers = (await node.workers.call(request, call.rights.effective_grant, timeout_s=timeout_s)).handlers
     return MissingHandlers(node.cleanups, handlers)

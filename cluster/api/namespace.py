@@ -1,4 +1,4 @@
-"""NamespaceService: list, get, set, delete."""
+"""NamespaceService: lists, reads, sets and deletes namespaces."""
 
 from typing import TypeVar
 
@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 from msgspec.structs import asdict, replace
 
 from garbagetruck.cluster.api import errors, pages
-from garbagetruck.cluster.api.call import Call, accepted
+from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import namespaces, sentences
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
@@ -24,10 +24,14 @@ async def list_namespaces(
     size = pages.page_size(request.page_size)
     after = pages.page_after_name(request, request.page_token)
     view = await call.read(request.consistency)
-    rest = [each for each in view.machine.namespaces() if each.name > after and call.rights.sight.enters(each.name)]
+    rest = [
+        each
+        for each in view.machine.namespaces()
+        if each.name > after and call.rights.effective_grant.enters(each.name)
+    ]
     shown = rest[:size]
     return namespace_pb2.NamespaceServiceListResponse(
-        namespaces=[_message(namespace, view) for namespace in shown],
+        namespaces=[_namespace_message(namespace, view) for namespace in shown],
         next_page_token=pages.next_page_token(request, shown[-1].name) if len(rest) > size else "",
     )
 
@@ -39,7 +43,7 @@ async def get_namespace(
     namespace = view.machine.namespace(call.namespace)
     if namespace is None:
         raise errors.of_refusal(namespaces.not_found_refusal(call.namespace))
-    return namespace_pb2.NamespaceServiceGetResponse(namespace=_message(namespace, view))
+    return namespace_pb2.NamespaceServiceGetResponse(namespace=_namespace_message(namespace, view))
 
 
 async def set_namespace(
@@ -47,9 +51,9 @@ async def set_namespace(
 ) -> namespace_pb2.NamespaceServiceSetResponse:
     if request.revision < 0:
         raise errors.invalid("revision", "is negative; it must be 0 (any) or the namespace's revision")
-    operation = replace(set_operation(request, call.namespace, call.entered_ms), actor=call.actor())
+    operation = replace(build_set_operation(request, call.namespace, call.entered_ms), actor=call.actor())
     call.check(operation)
-    outcome = accepted((await call.commit((operation,)))[0], Acknowledged)
+    outcome = expect_outcome((await call.commit((operation,)))[0], Acknowledged)
     return namespace_pb2.NamespaceServiceSetResponse(revision=outcome.revision)
 
 
@@ -58,11 +62,12 @@ async def delete_namespace(
 ) -> namespace_pb2.NamespaceServiceDeleteResponse:
     operation = DeleteNamespace(call.entered_ms, call.namespace, request.request_id, call.actor())
     call.check(operation)
-    accepted((await call.commit((operation,)))[0], Acknowledged)  # a repeated request finds the namespace gone
+    # `call.submit` would require the namespace to exist, which fails for a retry after a successful deletion.
+    expect_outcome((await call.commit((operation,)))[0], Acknowledged)
     return namespace_pb2.NamespaceServiceDeleteResponse()
 
 
-def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
+def _namespace_message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
     machine = view.machine
     usage = machine.usage(namespace.name)
     silence_wait_ms = namespace.silence_wait_ms if machine.features.silence_waits else None
@@ -100,17 +105,17 @@ def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
     )
 
 
-def set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name: str, entered_ms: int) -> SetNamespace:
-    """The operation that sets exactly the fields which the request has."""
+def build_set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name: str, entered_ms: int) -> SetNamespace:
+    """Build the `SetNamespace` operation that changes exactly the fields that are set in the request."""
     given: list[str] = []
     return SetNamespace(
         entered_ms=entered_ms,
         namespace=name,
         request_id=request.request_id,
         actor="",
-        limits=_given(NamespaceLimits(), "limits", request.limits, given),
-        cleanup=_given(CleanupSettings(), "cleanup", request.cleanup, given),
-        brake=_given(BrakeSettings(), "brake", request.brake, given),
+        limits=_copy_set_fields(NamespaceLimits(), "limits", request.limits, given),
+        cleanup=_copy_set_fields(CleanupSettings(), "cleanup", request.cleanup, given),
+        brake=_copy_set_fields(BrakeSettings(), "brake", request.brake, given),
         revision=request.revision,
         given=tuple(given),
         brake_wait_ms_max=request.brake.wait_ms_max if request.brake.HasField("wait_ms_max") else None,
@@ -119,8 +124,8 @@ def set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name: str, 
     )
 
 
-def _given(blank: R, section: str, message: Message, given: list[str]) -> R:
-    """`blank` with the fields that `message` has set. Their names are appended to `given`."""
+def _copy_set_fields(blank: R, section: str, message: Message, given: list[str]) -> R:
+    """Return a copy of `blank` with the fields that are set in `message`, and append their names to `given`."""
     fields = [field.name for field, _ in message.ListFields() if field.name in blank.__struct_fields__]
     given += [f"{section}.{field}" for field in fields]
     return replace(blank, **{field: getattr(message, field) for field in fields})

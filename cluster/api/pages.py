@@ -1,9 +1,9 @@
-"""Pagination: page sizes, and opaque, versioned tokens that are bound to their list and its filters.
+"""Pagination: page sizes, and opaque, versioned page tokens that are valid only for the same list and filters.
 
-A token holds the creation number after which the next page begins. It has no secret and grants nothing. Its checks only
-help a caller that has mixed up two lists.
+A token holds the position after which the next page begins: a row's creation number, or its name. A token contains no
+secret and grants no access. It is validated only to help a caller that has mixed up two lists.
 
-Invariant: the rows that a grant may not see decide neither where a page ends nor whether another follows.
+Invariant: rows that the caller may not see affect neither where a page ends nor whether another page follows.
 """
 
 import base64
@@ -26,7 +26,7 @@ PAGE_SIZE_MAX = 1_000
 PAGE_TOKEN_BYTES_MAX = 256
 TOKEN_VERSION = 1
 RESPONSE_BYTES_MAX = 3 * 1024 * 1024
-"""How large the items of a page may be together."""
+"""The largest total size of the items on one page."""
 NOT_FILTERS = ("page_size", "page_token", "consistency")
 NOT_OURS = "is not a token that this list answered"
 
@@ -36,24 +36,25 @@ class PageToken(msgspec.Struct, frozen=True, array_like=True):
 
     version: int
     filters: int
+    """A hash of the request's type and filters, which ties the token to one list."""
     after: int | str
-    """A creation number, or a name in lists that go by name."""
+    """The creation number of the previous page's last row, or its name in a list that is sorted by name."""
 
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(PageToken)
 
 
-def page_size(asked: int) -> int:
-    """The size of a page: 0 means the default, too large is cut, negative is refused."""
-    if asked < 0:
-        raise invalid("page_size", f"is {asked}; it must be 0 (the default of {PAGE_SIZE_DEFAULT}) or positive")
-    return min(asked, PAGE_SIZE_MAX) or PAGE_SIZE_DEFAULT
+def page_size(requested: int) -> int:
+    """Return the page size to use: the default for 0, and at most `PAGE_SIZE_MAX`. Raise `CallError` if negative."""
+    if requested < 0:
+        raise invalid("page_size", f"is {requested}; it must be 0 (the default of {PAGE_SIZE_DEFAULT}) or positive")
+    return min(requested, PAGE_SIZE_MAX) or PAGE_SIZE_DEFAULT
 
 
 def page_after(request: Message, token: str) -> int:
-    """The creation number after which the list `request` continues; 0 for an empty token."""
-    after = _after(request, token)
+    """Return the creation number after which the requested page begins, or 0 if the token is empty."""
+    after = _read_token_position(request, token)
     if after is None:
         return 0
     if not isinstance(after, int) or after < 0:
@@ -62,8 +63,8 @@ def page_after(request: Message, token: str) -> int:
 
 
 def page_after_name(request: Message, token: str) -> str:
-    """The same for lists in order of names; empty for an empty token."""
-    after = _after(request, token)
+    """Return the name after which the requested page begins, in a list sorted by name, or "" if the token is empty."""
+    after = _read_token_position(request, token)
     if after is None:
         return ""
     if not isinstance(after, str):
@@ -72,25 +73,26 @@ def page_after_name(request: Message, token: str) -> str:
 
 
 def next_page_token(request: Message, after: int | str) -> str:
-    """The token of the page after a creation number or name; empty, the end, for 0 and the empty name."""
+    """Return the token for the page after a creation number or name. Return "", for no more pages, if it is 0 or ""."""
     if not after:
         return ""
-    raw = _encoder.encode(PageToken(TOKEN_VERSION, _fingerprint(request), after))
+    raw = _encoder.encode(PageToken(TOKEN_VERSION, _hash_filters(request), after))
     return base64.urlsafe_b64encode(raw).rstrip(b"=").decode("ascii")
 
 
-def _after(request: Message, token: str) -> int | str | None:
+def _read_token_position(request: Message, token: str) -> int | str | None:
+    """Validate a page token against the request, and return its position. Return None if the token is empty."""
     if not token:
         return None
-    decoded = _decode(token)
+    decoded = _decode_token(token)
     if decoded.version != TOKEN_VERSION:
         raise invalid("page_token", "was made by another version of the software; begin with the first page")
-    if decoded.filters != _fingerprint(request):
+    if decoded.filters != _hash_filters(request):
         raise invalid("page_token", "belongs to another list, or to other filters; begin with the first page")
     return decoded.after
 
 
-def _decode(token: str) -> PageToken:
+def _decode_token(token: str) -> PageToken:
     if len(token) > PAGE_TOKEN_BYTES_MAX:
         raise invalid("page_token", f"is longer than {PAGE_TOKEN_BYTES_MAX} bytes; no list answers such a token")
     try:
@@ -99,8 +101,11 @@ def _decode(token: str) -> PageToken:
         raise invalid("page_token", NOT_OURS) from error
 
 
-def _fingerprint(request: Message) -> int:
-    """A hash of which list it is and what it filters by; page size and freshness may change from page to page."""
+def _hash_filters(request: Message) -> int:
+    """Return a hash of the request's type and filters.
+
+    The page size and the consistency are left out, because they may change from page to page.
+    """
     filters = type(request)()
     filters.CopyFrom(request)
     for field in NOT_FILTERS:
@@ -110,31 +115,31 @@ def _fingerprint(request: Message) -> int:
     return xxhash.xxh3_64_intdigest(name + b"\0" + filters.SerializeToString(deterministic=True))
 
 
-async def read(
+async def read_page(
     call: Call,
     scanned: str,
     find: Callable[[int, int], Page[T]],
-    message_of: Callable[[T], M],
+    build_message: Callable[[T], M],
     number_of: Callable[[T], int],
     *,
     after: int,
     size: int,
 ) -> tuple[list[M], int]:
-    """The messages of a page, and after which number the next one begins; 0 at the end.
+    """Return the messages of one page, and the number after which the next page begins (0 after the last page).
 
-    `find(after, limit)` looks at a bounded number of rows of the namespace `scanned`, or of all if that is empty, and
-    returns those that the caller may see. For a caller that may not see them all, it is asked again and again, until
-    the list ends or has a row for the next page.
+    `find(after, limit)` scans a bounded number of rows in the namespace `scanned` ("" for all namespaces), and returns
+    the rows that the caller may see. If the caller may not see all rows, `find` is called repeatedly, until the list
+    ends or a visible row for the next page is found.
     """
-    if call.rights.sees(scanned):
+    if call.rights.may_see(scanned):
         page = find(after, size)
-        return fit(page.items, message_of, number_of, page.next_after)
+        return fit_into_response(page.items, build_message, number_of, page.next_after)
     found: list[tuple[int, M]] = []
     size_bytes = 0
     while True:
         page = find(after, size + 1 - len(found))
-        for item in page.items:  # at once, because the state moves on between two slices
-            message = message_of(item)
+        for item in page.items:  # Convert the rows now, because the state may change during the next `await`.
+            message = build_message(item)
             size_bytes += message.ByteSize()
             if len(found) == size or (found and size_bytes > RESPONSE_BYTES_MAX):
                 return [each for _, each in found], found[-1][0]
@@ -144,18 +149,19 @@ async def read(
         await call.node.budget.wait("lists")
 
 
-def fit(
-    items: Iterable[T], message_of: Callable[[T], M], number_of: Callable[[T], int], after: int
+def fit_into_response(
+    items: Iterable[T], build_message: Callable[[T], M], number_of: Callable[[T], int], after: int
 ) -> tuple[list[M], int]:
-    """The messages of a page, cut so that clients with gRPC's default limit of 4 MiB can receive it.
+    """Convert as many items to messages as fit into one response under gRPC's default limit of 4 MiB.
 
-    Returns them, at least one if there are items, and after which number the next page begins: `after` when all fit.
+    Return the messages (at least one, if there are items), and the number after which the next page begins. That number
+    is `after` if all items fit.
     """
     messages: list[M] = []
     size = 0
     last = 0
     for item in items:
-        message = message_of(item)
+        message = build_message(item)
         size += message.ByteSize()
         if messages and size > RESPONSE_BYTES_MAX:
             return messages, last

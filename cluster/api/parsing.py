@@ -1,7 +1,8 @@
-"""Parses requests, counts their lists, and checks their strings.
+"""Parses requests, and validates the lengths of their lists and the contents of their strings.
 
-Every list of a request is counted first, and then every string is checked. Both go by the descriptor, so that no method
-can forget it. This covers reads and filters, which never become operations. A bad field is named by its path.
+The lists of a request are checked first, and then its strings. Both checks are generated from the protobuf descriptor,
+so no method can forget them. They also cover reads and filters, which never become operations. An error names the path
+of the invalid field.
 """
 
 import re
@@ -19,7 +20,10 @@ from garbagetruck.cluster.api.pages import PAGE_TOKEN_BYTES_MAX
 from garbagetruck.cluster.machine import validation
 
 REQUEST_ID_BYTES_MAX = 128
-"""The longest `request_id` of a request. The machine allows more, for the ids that a batch's items get."""
+"""The longest `request_id` that a caller may send.
+
+The state machine allows longer ids, for the items of a batch.
+"""
 BYTES_MAX: Mapping[str, int] = MappingProxyType(
     {
         "namespace": validation.NAMESPACE_BYTES_MAX,
@@ -40,28 +44,31 @@ BYTES_MAX: Mapping[str, int] = MappingProxyType(
         "page_token": PAGE_TOKEN_BYTES_MAX,
     }
 )
-"""Limits by field name. A name means the same in every request."""
+"""The length limits of string fields, by field name. A field name has the same meaning in every request."""
 OTHER_BYTES_MAX = 4_096
-"""The limit of all other strings."""
+"""The length limit of the string fields that are not in `BYTES_MAX`."""
 LABELS = "labels"
 NAMESPACE = "namespace"
 ITEMS_MAX = validation.ITEMS_PER_OPERATION_MAX
-"""The limit of every list and map, at any depth."""
+"""The most items in any list or map of a request, at any depth."""
 COUNTS_MAX: Mapping[str, int] = MappingProxyType(
     {LABELS: validation.LABELS_MAX, "parameters": validation.PARAMETERS_MAX, "cleanups": validation.CLEANUPS_MAX}
 )
-"""Lower limits, by field name."""
+"""The lists and maps that have a lower limit than `ITEMS_MAX`, by field name."""
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def is_repeated(field: Any) -> bool:
-    """Older protobuf has only `label`, and protobuf 7 only `is_repeated`."""
+    """Return True if the field is repeated. Older protobuf versions have only `label`, and 7 has only `is_repeated`."""
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == FieldDescriptor.LABEL_REPEATED)
 
 
-def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
-    """Build the check of a message's top-level lists and strings. It raises `CallError` (INVALID_ARGUMENT)."""
+def build_validator(descriptor: Descriptor) -> Callable[[Message], None]:
+    """Return a function that validates the top-level lists and strings of a message of this type.
+
+    The function raises `CallError` (INVALID_ARGUMENT).
+    """
     texts: list[tuple[str, int]] = []
     lists: list[tuple[str, int]] = []
     counted = [field.name for field in descriptor.fields if is_repeated(field)]
@@ -69,7 +76,8 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
     namespace = NAMESPACE in descriptor.fields_by_name
     for field in descriptor.fields:
         if field.type == FieldDescriptor.TYPE_STRING:
-            (lists if is_repeated(field) else texts).append((field.name, BYTES_MAX.get(field.name, OTHER_BYTES_MAX)))
+            group = lists if is_repeated(field) else texts
+            group.append((field.name, BYTES_MAX.get(field.name, OTHER_BYTES_MAX)))
         elif field.name == LABELS:
             labels = True
 
@@ -82,9 +90,9 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
         for name, bytes_max in lists:
             values = tuple(getattr(message, name))
             together = "".join(values)
-            sound = together.isascii() and together.isprintable() and "" not in values
-            if not sound or max(map(len, values), default=0) > bytes_max:
-                _check_each(name, values, bytes_max)
+            is_plain_ascii = together.isascii() and together.isprintable() and "" not in values
+            if not is_plain_ascii or max(map(len, values), default=0) > bytes_max:
+                _check_string_list(name, values, bytes_max)
         if labels and message.labels:
             _check_labels(message.labels)
         if namespace and message.namespace and validation.NAMESPACE_FORM.fullmatch(message.namespace) is None:
@@ -99,6 +107,7 @@ def check_count(path: str, items: Sized, most: int) -> None:
 
 
 def check_text(path: str, value: str, bytes_max: int) -> None:
+    """Raise `CallError` if the string is longer than `bytes_max` in UTF-8, or contains a control character."""
     if len(value) <= bytes_max and value.isascii() and value.isprintable():
         return
     size_bytes = len(value.encode("utf-8", "surrogatepass"))
@@ -108,7 +117,7 @@ def check_text(path: str, value: str, bytes_max: int) -> None:
         raise invalid(path, "contains a control character; use printable text")
 
 
-def _check_each(name: str, values: tuple[str, ...], bytes_max: int) -> None:
+def _check_string_list(name: str, values: tuple[str, ...], bytes_max: int) -> None:
     for position, value in enumerate(values):
         if not value:
             raise invalid(f"{name}[{position}]", "is empty; it needs a value")
@@ -128,19 +137,27 @@ def _check_labels(labels: Mapping[str, str]) -> None:
 M = TypeVar("M", bound=Message)
 
 SEARCHED_FIELDS_MAX = 15_000
-"""Only so many fields of a message are looked at in Python, which holds up the main loop. A full batch has fewer."""
+"""The most fields of a raw message that are scanned in Python, because the scan blocks the main loop.
+
+The largest valid batch has fewer fields.
+"""
 COUNTED_BYTES_MIN = 256 << 10
-"""A shorter message is parsed in a few milliseconds, whatever it holds, and its lists are counted afterwards."""
+"""The message size from which the items of lists are counted before the message is parsed.
+
+A smaller message is parsed in a few milliseconds, whatever it contains, so its lists are counted afterwards.
+"""
 VARINT_BYTES_MAX = 10
-CONTINUES = 0x80
-"""Set in every byte of a varint except the last."""
+CONTINUATION_BIT = 0x80
+"""The continuation bit, which is set in every byte of a varint except the last."""
 VARINT, FIXED64, DELIMITED, FIXED32 = 0, 1, 2, 5
-"""Wire types, as https://protobuf.dev/programming-guides/encoding numbers them; the API uses no others."""
+"""The protobuf wire types that the API uses. See https://protobuf.dev/programming-guides/encoding."""
 NESTING_MAX = 8
-"""How deep a malformed message is searched; the API nests three deep."""
+"""The deepest nesting level that is scanned in a malformed message. The API's messages nest three levels deep."""
 
 
 class _Fault(NamedTuple):
+    """A defect in a serialized message. `is_count` is True if the defect is a list with too many items."""
+
     path: str
     problem: str
     remedy: str = "send what the generated code of this API writes"
@@ -148,79 +165,93 @@ class _Fault(NamedTuple):
 
 
 def reader(kind: type[M]) -> Callable[[bytes], M]:
-    """A parser for which malformed bytes and bad strings raise `CallError` (INVALID_ARGUMENT).
+    """Return a function that parses and validates a serialized request, and raises `CallError` if it is invalid.
 
-    By itself, grpc.aio answers a malformed message with UNKNOWN and logs a traceback.
+    The error is INVALID_ARGUMENT. Without this, grpc.aio would answer a malformed message with UNKNOWN, and log a
+    traceback.
     """
     descriptor = cast("Descriptor", kind.DESCRIPTOR)
-    check = text_checks(descriptor)
+    check = build_validator(descriptor)
 
     def read(raw: bytes) -> M:
-        if len(raw) >= COUNTED_BYTES_MIN:  # parsing millions of empty items would take hundreds of MiB
-            found = _first_fault(descriptor, raw, nested_bytes_min=2 * ITEMS_MAX)
+        if len(raw) >= COUNTED_BYTES_MIN:  # Count first: parsing millions of empty items takes hundreds of MiB.
+            found = _find_first_fault(descriptor, raw, nested_bytes_min=2 * ITEMS_MAX)
             if found is not None and found.is_count:
                 raise invalid(found.path, f"{found.problem}; {found.remedy}")
         try:
             message = kind.FromString(raw)
         except DecodeError as error:
-            raise malformed(descriptor, raw) from error
+            raise malformed_request_error(descriptor, raw) from error
         check(message)
         return message
 
     return read
 
 
-def malformed(descriptor: Descriptor, raw: bytes) -> CallError:
-    """The error for bytes that are not a message of this type."""
-    found = _first_fault(descriptor, raw) or _Fault("", "its bytes do not parse as protobuf")
+def malformed_request_error(descriptor: Descriptor, raw: bytes) -> CallError:
+    """Return the error for bytes that cannot be parsed as this message type. It names the bad field if possible."""
+    found = _find_first_fault(descriptor, raw) or _Fault("", "its bytes do not parse as protobuf")
     if found.path:
         return invalid(found.path, f"{found.problem}; {found.remedy}")
     problem = f"the request is not a {descriptor.full_name}: {found.problem}"
     return invalid("", f"{problem}; send what its generated code writes")
 
 
-def _first_fault(descriptor: Descriptor, raw: bytes, nested_bytes_min: int = 0) -> _Fault | None:
-    """Nested messages below `nested_bytes_min` are not searched."""
-    return next(
-        filter(None, islice(_faults(descriptor, raw, nested_bytes_min, NESTING_MAX), SEARCHED_FIELDS_MAX)), None
-    )
+def _find_first_fault(descriptor: Descriptor, raw: bytes, nested_bytes_min: int = 0) -> _Fault | None:
+    """Return the first defect in a serialized message, or None if the bounded scan finds none.
+
+    Nested messages that are shorter than `nested_bytes_min` are skipped.
+    """
+    scanned = islice(_scan_fields(descriptor, raw, nested_bytes_min, NESTING_MAX), SEARCHED_FIELDS_MAX)
+    return next(filter(None, scanned), None)
 
 
-def _faults(descriptor: Descriptor, raw: bytes, nested_bytes_min: int, nesting: int) -> Iterator[_Fault | None]:
-    """Yield None for each sound field, at any depth, up to the first fault."""
+def _scan_fields(descriptor: Descriptor, raw: bytes, nested_bytes_min: int, nesting: int) -> Iterator[_Fault | None]:
+    """Scan a serialized message, including nested messages, and yield None for each valid field, or its defect.
+
+    The None values let the caller limit how many fields are scanned.
+    """
     seen: Counter[str] = Counter()
     at = 0
     while at < len(raw):
-        tag = _varint(raw, at)
+        tag = _read_varint(raw, at)
         if tag is None or tag[0] >> 3 == 0:
             yield _Fault("", f"no field begins at byte {at}")
             return
-        (number, kind), begin = (tag[0] >> 3, tag[0] & 7), tag[1]
+        key, begin = tag
+        number = key >> 3
+        kind = key & 7
         field = descriptor.fields_by_number.get(number)
         name = field.name if field is not None else f"field {number}"
         if field is not None and is_repeated(field):
             if seen[name] == ITEMS_MAX:
                 remedy = f"at most {COUNTS_MAX.get(name, ITEMS_MAX)} are allowed"
                 yield _Fault(name, f"has more than {ITEMS_MAX} items", remedy, is_count=True)
-            name, seen[field.name] = f"{name}[{seen[name]}]", seen[name] + 1
-        end = _end(raw, begin, kind)
+            name = f"{name}[{seen[field.name]}]"
+            seen[field.name] += 1
+        end = _find_value_end(raw, begin, kind)
         if isinstance(end, str):
             yield _Fault(name, end)
             return
         yield None
         if kind == DELIMITED and field is not None and end - begin >= nested_bytes_min:
-            content = raw[_content(raw, begin) : end]
+            content = raw[_content_offset(raw, begin) : end]
             if field.type == FieldDescriptor.TYPE_STRING and not _is_utf8(content):
                 yield _Fault(name, "is not valid UTF-8", "strings of this API are UTF-8 text")
             elif field.message_type is not None and nesting:
-                for inner in _faults(field.message_type, content, nested_bytes_min, nesting - 1):
-                    yield inner and inner._replace(path=_path_of(field, name, inner.path))
+                for inner in _scan_fields(field.message_type, content, nested_bytes_min, nesting - 1):
+                    yield inner and inner._replace(path=_nested_field_path(field, name, inner.path))
         at = end
 
 
-def _path_of(field: Any, name: str, inner: str) -> str:
-    """Map entries are messages on the wire, but callers know only the map."""
-    return str(field.name) if field.message_type.GetOptions().map_entry else ".".join(filter(None, (name, inner)))
+def _nested_field_path(field: Any, name: str, inner: str) -> str:
+    """Return the path of a nested field for an error message.
+
+    For a map, return only the map's name: its entries are messages on the wire, but callers do not see them that way.
+    """
+    if field.message_type.GetOptions().map_entry:
+        return str(field.name)
+    return ".".join(filter(None, (name, inner)))
 
 
 def _is_utf8(content: bytes) -> bool:
@@ -231,25 +262,28 @@ def _is_utf8(content: bytes) -> bool:
     return True
 
 
-def _varint(raw: bytes, at: int) -> tuple[int, int] | None:
-    """The number that begins there, and where it ends."""
+def _read_varint(raw: bytes, at: int) -> tuple[int, int] | None:
+    """Decode the varint at offset `at`, and return (value, offset after it). Return None if it does not end."""
     value = 0
     for position, byte in enumerate(raw[at : at + VARINT_BYTES_MAX]):
-        value |= (byte & ~CONTINUES) << 7 * position
-        if not byte & CONTINUES:
+        value |= (byte & ~CONTINUATION_BIT) << 7 * position
+        if not byte & CONTINUATION_BIT:
             return value, at + position + 1
     return None
 
 
-def _content(raw: bytes, begin: int) -> int:
-    length = _varint(raw, begin)
+def _content_offset(raw: bytes, begin: int) -> int:
+    """Return the offset of a length-delimited value's content, which follows its length at `begin`."""
+    length = _read_varint(raw, begin)
     assert length is not None, "its end was found"
     return length[1]
 
 
-def _end(raw: bytes, begin: int, kind: int) -> int | str:
-    """Where a value ends, or why it does not."""
-    number = _varint(raw, begin) if kind in (VARINT, DELIMITED) else (0, begin)
+def _find_value_end(raw: bytes, begin: int, kind: int) -> int | str:
+    """Return the offset at which the value of wire type `kind` at `begin` ends, or an error message if it is
+    invalid.
+    """
+    number = _read_varint(raw, begin) if kind in (VARINT, DELIMITED) else (0, begin)
     if number is None:
         return "ends in the middle of a number"
     sizes = {VARINT: 0, FIXED64: 8, DELIMITED: number[0], FIXED32: 4}

@@ -1,8 +1,9 @@
-"""Lets the thread that polls gRPC wait its turn while the server is crowded.
+"""Switches gRPC's polling thread to batch scheduling while the server is under load.
 
-That thread interrupts the loop four times in each call, only to pass it an event. Under Linux's `SCHED_BATCH` it keeps
-its share of the processor, but interrupts nobody, and the loop gets the events in bulk: a tenth more calls a second.
-On a busy host a lone call would wait milliseconds longer for it, so the policy holds only under load.
+That thread preempts the event loop four times for each call, only to pass it an event. Under Linux's `SCHED_BATCH`
+policy the thread keeps its share of the CPU but does not preempt, so the loop receives events in bulk, and serves about
+10% more calls per second. On a busy host, the policy would delay a single call by milliseconds, so it is used only
+under load.
 """
 
 import os
@@ -11,22 +12,27 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 CROWD_MIN = 16
-"""So many calls at once are load."""
+"""The number of concurrent calls at which the server counts as being under load."""
 HAS_POLICIES = hasattr(os, "SCHED_BATCH") and hasattr(os, "sched_setscheduler")
-"""Other systems lack them, and so do some builds of Python for Linux."""
+"""True if scheduling policies are available. Other systems than Linux lack them, as do some builds of Python."""
 
 
 class Poller:
-    """Runs on the node's main loop. It does nothing on other systems, or where an operator has chosen a policy."""
+    """Controls the scheduling policy of gRPC's polling thread. Runs on the node's main loop.
+
+    It does nothing if the system has no `SCHED_BATCH`, or if an operator has set another policy for the process.
+    """
 
     def __init__(self) -> None:
         self.saw_crowd = False
-        self._is_patient = False
+        self._uses_batch_policy = False
         self._threads: set[threading.Thread] = set()
 
     @contextmanager
     def starting(self) -> Iterator[None]:
-        """The thread starts with the first server or channel of gRPC."""
+        """Record the threads that start inside this block. gRPC starts its polling thread with its first server or
+        channel.
+        """
         before = set(threading.enumerate())
         yield
         with suppress(OSError):
@@ -34,14 +40,16 @@ class Poller:
                 self._threads = set(threading.enumerate()) - before
 
     def adapt(self) -> None:
-        """Choose the policy by whether there was a crowd since the last call."""
+        """Use `SCHED_BATCH` if the server has been under load since the previous call, and the default policy
+        otherwise.
+        """
         is_crowded = self.saw_crowd
         self.saw_crowd = False
-        if is_crowded == self._is_patient:
+        if is_crowded == self._uses_batch_policy:
             return
-        self._is_patient = is_crowded
+        self._uses_batch_policy = is_crowded
         for thread in self._threads:
             if thread.is_alive() and thread.native_id:
-                with suppress(OSError):  # a sandbox may forbid it
+                with suppress(OSError):  # A sandbox may forbid changing the policy.
                     policy = os.SCHED_BATCH if is_crowded else os.SCHED_OTHER
                     os.sched_setscheduler(thread.native_id, policy, os.sched_param(0))

@@ -1,8 +1,8 @@
-"""`Keep` with `earlier_token`: a client repeats a keep after a restore, in case the backup lacked it.
+"""Serves `Keep` requests with an `earlier_token`, by which a client repeats a keep that a restore may have lost.
 
 Invariants:
-- A keep that the backup had is not repeated, because somebody may have taken it back since.
-- Any other ends in a keep or in a hold (I12). A ticket that the cluster does not know gives no right.
+- A keep that was in the backup is not applied again, because somebody may have undone it since.
+- Any other repeated keep results in a keep or a hold (I12). A ticket that the cluster does not know grants no access.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from copy import copy
 
 from garbagetruck.cluster.access.grants import LEASE
 from garbagetruck.cluster.api import access, errors, lease, temporary, tickets
-from garbagetruck.cluster.api.call import Call, accepted, require
+from garbagetruck.cluster.api.call import Call, expect_outcome, require
 from garbagetruck.cluster.machine.model import (
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
@@ -25,7 +25,7 @@ from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse
 
 
 async def keep(call: Call, request: KeepRequest) -> KeepResponse:
-    """Serves all of `Keep`."""
+    """Serve `TemporaryService.Keep`. A request without an `earlier_token` is passed on to `temporary.keep`."""
     errors.require_range("earlier_token", request.earlier_token, TOKEN_LIMIT)
     if not request.earlier_token:
         if request.cleanups:
@@ -39,28 +39,33 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
     if isinstance(record, Tombstone) and _was_deleted_since(call, record, request.earlier_token):
         raise errors.of_reason("GONE", "it was cleaned after the restore, before this repetition came")
     try:
-        return await _repeat(call, copy(request))
+        return await _repeat_keep(call, copy(request))
     except errors.CallError:
         for sign in access.signs_of_lost_keep(call, request):
-            await access.recorded(call, call.node.signs.add(sign))
+            await access.wait_until_recorded(call, call.node.signs.add(sign))
         raise
 
 
 def _was_deleted_since(call: Call, record: Tombstone, token: int) -> bool:
-    is_since = record.claim_token >> TOKEN_COUNTER_BITS > token >> TOKEN_COUNTER_BITS
-    is_seen = call.rights.sees(call.namespace, record.name)
-    return is_since and is_seen and record.outcome is CleanupOutcome.DELETED and record.steps is None
+    """Return True if the resource was deleted in a later incarnation than that of `token`, and the caller may see
+    it.
+    """
+    is_after_restore = record.claim_token >> TOKEN_COUNTER_BITS > token >> TOKEN_COUNTER_BITS
+    is_visible = call.rights.may_see(call.namespace, record.name)
+    return is_after_restore and is_visible and record.outcome is CleanupOutcome.DELETED and record.steps is None
 
 
-async def _repeat(call: Call, request: KeepRequest) -> KeepResponse:
-    request.ClearField("place" if request.ticket and tickets.lease_of(call, request.ticket) else "ticket")
+async def _repeat_keep(call: Call, request: KeepRequest) -> KeepResponse:
+    """Apply a lost keep again: by its ticket if the cluster knows it, or else by its place, or else by its resource."""
+    has_known_ticket = request.ticket and tickets.lease_of(call, request.ticket)
+    request.ClearField("place" if has_known_ticket else "ticket")
     if request.ticket or request.HasField("place"):
         return await temporary.keep(call, request)
     require("resource", request.resource)
-    call.rights.need(LEASE, call.namespace, request.resource)
+    call.rights.require_access(LEASE, call.namespace, request.resource)
     resource = call.node.machine.resource(call.namespace, request.resource)
     recorded = resource.cleanups if isinstance(resource, Resource) else ()
-    cleanups: Sequence[CleanupSpec] = [lease.allowed_cleanup(call, each, recorded) for each in request.cleanups]
+    cleanups: Sequence[CleanupSpec] = [lease.authorize_cleanup(call, each, recorded) for each in request.cleanups]
     generation = resource.generation if isinstance(resource, Resource) else 0
     operations = [
         KeepTarget(call.entered_ms, call.namespace, request.holder, request.resource, each, generation, is_repeat=True)
@@ -68,5 +73,7 @@ async def _repeat(call: Call, request: KeepRequest) -> KeepResponse:
     ]
     for each in operations:
         call.check(each)
-    outcomes = [temporary.explained(call, each, repr(request.resource)) for each in await call.commit(operations)]
-    return KeepResponse(token=max(accepted(each, TargetKept).token for each in outcomes))
+    outcomes = [
+        temporary.reword_keep_refusal(call, each, repr(request.resource)) for each in await call.commit(operations)
+    ]
+    return KeepResponse(token=max(expect_outcome(each, TargetKept).token for each in outcomes))

@@ -1,4 +1,4 @@
-"""ResourceService: read and explain, hold, unhold and forget."""
+"""ResourceService: reads, explains and forgets resources, and places and removes holds."""
 
 import dataclasses
 
@@ -21,7 +21,7 @@ from garbagetruck.v1 import lease_pb2, resource_pb2
 LISTED_STATES = frozenset(ResourceState) - {ResourceState.CLEANED}
 """The states that ListResources can filter by. Cleaned resources can only be looked up by name."""
 WAITING_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE})
-"""Those in which a cleanup waits for its handler."""
+"""The states in which a missing handler or worker is reported as an obstacle."""
 
 
 async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> resource_pb2.GetResourceResponse:
@@ -36,40 +36,43 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
         raise errors.of_reason(
             "RESOURCE_NOT_FOUND", f"no resource {request.resource!r} in namespace {call.namespace!r}", field="resource"
         )
-    leases = _leases_of(resource, view) if isinstance(resource, Resource) else []
-    message = translate.resource_message(resource, view, leases, _missing_for(resource, missing))
+    leases = _lease_messages(resource, view) if isinstance(resource, Resource) else []
+    message = translate.resource_message(resource, view, leases, _missing_handler_obstacle(resource, missing))
     return resource_pb2.GetResourceResponse(resource=message)
 
 
 async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest) -> resource_pb2.ListResourcesResponse:
     size = pages.page_size(request.page_size)
     after = pages.page_after(request, request.page_token)
-    states = translate.resource_states(request.states, LISTED_STATES)
+    states = translate.parse_resource_states(request.states, LISTED_STATES)
     await call.require_namespace()
     missing = await find_missing_handlers(call)
-    view = await call.read_in_turn(request.consistency)
+    view = await call.read_with_budget(request.consistency)
     labels = translate.labels(request.labels)
     wanted = ResourceFilter(call.namespace, prefix=request.name_prefix, labels=labels, states=tuple(states))
     compared: list[int] = []
 
-    def is_seen(resource: Resource) -> bool:
-        if seen := call.rights.sees(resource.namespace, resource.name):
+    def is_visible(resource: Resource) -> bool:
+        if seen := call.rights.may_see(resource.namespace, resource.name):
             compared.append(resource.generation)
         return seen
 
-    def find(after: int, limit: int) -> Page[Resource]:
+    def find_page(after: int, limit: int) -> Page[Resource]:
         if request.search:
-            return view.machine.search(wanted, request.search, after, limit, is_seen)[0]
-        return view.machine.resources(wanted, after, limit, is_seen)
+            return view.machine.search(wanted, request.search, after, limit, is_visible)[0]
+        return view.machine.resources(wanted, after, limit, is_visible)
 
-    def message_of(resource: Resource) -> resource_pb2.Resource:
+    def build_message(resource: Resource) -> resource_pb2.Resource:
         leases = view.machine.sample_leases(resource, request.search, view.clock_ms) if request.with_leases else ()
         return translate.resource_message(
-            resource, view, [translate.lease_message(each) for each in leases], _missing_for(resource, missing)
+            resource,
+            view,
+            [translate.lease_message(each) for each in leases],
+            _missing_handler_obstacle(resource, missing),
         )
 
-    resources, after = await pages.read(
-        call, call.namespace, find, message_of, lambda each: each.generation, after=after, size=size
+    resources, after = await pages.read_page(
+        call, call.namespace, find_page, build_message, lambda each: each.generation, after=after, size=size
     )
     searched = sum(not after or each <= after for each in compared) if request.search else 0
     return resource_pb2.ListResourcesResponse(
@@ -78,13 +81,14 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
 
 
 async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.HoldResponse:
-    hold_id = request.hold_id or _hold_id(call, request)
+    hold_id = request.hold_id or _generate_hold_id(call, request)
     operation = PlaceHold(
         call.entered_ms, call.namespace, request.request_id, call.actor(), request.resource, hold_id, request.reason
     )
     operation = replace(operation, duration_ms=request.duration_ms)
-    if not call.rights.sight.can(OPERATE) and call.node.machine.features.callers:
-        operation = replace(operation, caller=Caller(call.actor()))  # it gets only a share of the resource's holds
+    if not call.rights.effective_grant.can(OPERATE) and call.node.machine.features.callers:
+        # Naming the caller limits it to its share of the holds that one resource can have.
+        operation = replace(operation, caller=Caller(call.actor()))
     outcome = await call.submit(operation, ResourceChanged)
     return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision, timed=bool(request.duration_ms))
 
@@ -95,21 +99,24 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
     )
     if not call.rights.grant.can(OPERATE):
         known = (await call.read()).machine.resource(call.namespace, request.resource)
-        for each in known.holds if isinstance(known, Resource) else ():
+        holds = known.holds if isinstance(known, Resource) else ()
+        for each in holds:
             if each.id == request.hold_id and (each.actor != call.actor() or each.id in REFUSAL_HOLDS):
                 call.rights.deny(f'remove the hold "{each.id}"', ("its own holds",))
-        if call.rights.enforced:  # the hold may be another by then, so the machine compares again
+        if call.rights.enforced:  # The hold may be replaced meanwhile, so the state machine checks its owner again.
             operation = replace(operation, caller=Caller(call.actor()))
     outcome = await call.submit(operation, ResourceChanged)
     return resource_pb2.UnholdResponse(revision=outcome.revision)
 
 
 async def forget(call: Call, request: resource_pb2.ForgetRequest) -> resource_pb2.ForgetResponse:
+    # During an upgrade, ignore the claimed actor, so that a retry builds the same operation on an older node.
+    claimed_actor = request.actor if call.node.machine.features.causes else ""
     operation = ForgetResource(
         call.entered_ms,
         call.namespace,
         request.request_id,
-        call.actor(request.actor if call.node.machine.features.causes else ""),  # a retry may reach an older node
+        call.actor(claimed_actor),
         request.resource,
         request.generation,
         request.reason,
@@ -124,44 +131,49 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     errors.require_range("generation", request.generation, TOKEN_LIMIT)
     await call.require_namespace()
     missing_handlers = await find_missing_handlers(call)
-    view = await call.read_in_turn(request.consistency)
-    told = view.machine.story(call.namespace, request.resource, view.clock_ms)
-    if told is None:
+    view = await call.read_with_budget(request.consistency)
+    story = view.machine.story(call.namespace, request.resource, view.clock_ms)
+    if story is None:
         what = f"nothing is known of a resource {request.resource!r} in namespace {call.namespace!r}"
         advice = "" if call.node.history is None else "cleanup history"
-        why = "it was never tracked, or is long gone" + (advice and f"; `{advice}` reaches further back")
+        why = "it was never tracked, or is long gone"
+        if advice:
+            why += f"; `{advice}` reaches further back"
         raise errors.of_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
-    if told.record is not None and request.generation not in (0, told.record.generation):
+    if story.record is not None and request.generation not in (0, story.record.generation):
+        current = story.record.generation
         raise errors.of_reason(
             "RESOURCE_NOT_FOUND",
-            f"resource {request.resource!r} is in generation {told.record.generation}; earlier ones are not remembered",
+            f"resource {request.resource!r} is in generation {current}; earlier ones are not remembered",
             field="generation",
         )
-    if (missing := _missing_for(told.record, missing_handlers)) is not None:
-        told = dataclasses.replace(told, obstacles=(*told.obstacles, missing))
-    return story_message(told, view, missing)
+    if (missing := _missing_handler_obstacle(story.record, missing_handlers)) is not None:
+        story = dataclasses.replace(story, obstacles=(*story.obstacles, missing))
+    return story_message(story, view, missing)
 
 
 async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -> resource_pb2.BoundStoriesResponse:
+    """Set how long the cluster keeps the events that `Explain` shows for each resource."""
     operation = BoundStories(call.entered_ms, request.request_id, call.actor(), request.age_ms)
     await call.submit(operation, Acknowledged)
     return resource_pb2.BoundStoriesResponse()
 
 
-def _missing_for(record: Resource | Tombstone | None, missing: MissingHandlers) -> Obstacle | None:
+def _missing_handler_obstacle(record: Resource | Tombstone | None, missing: MissingHandlers) -> Obstacle | None:
+    """Return the obstacle if the resource is waiting for a cleanup whose handler or worker is missing, or else None."""
     return missing.obstacle(record) if isinstance(record, Resource) and record.state in WAITING_STATES else None
 
 
-def _hold_id(call: Call, request: resource_pb2.HoldRequest) -> str:
-    """An id for a hold that has none. A retried request gets the same id, so it stays one operation (I6)."""
+def _generate_hold_id(call: Call, request: resource_pb2.HoldRequest) -> str:
+    """Generate an id for a hold whose request gives none. A retry gets the same id, so it stays one operation (I6)."""
     if not request.request_id:
         return call.node.draw_id()
     return f"hold-{xxhash.xxh3_128_hexdigest(request.request_id.encode())}"
 
 
-def _leases_of(resource: Resource, view: ReadView) -> list[lease_pb2.Lease]:
-    """The leases of a resource, by rising token (the order in which they were acquired), as many as fit an answer."""
+def _lease_messages(resource: Resource, view: ReadView) -> list[lease_pb2.Lease]:
+    """Return as many of the resource's leases as fit into a response, in the order in which they were acquired."""
     views = (view.machine.lease(lease_id, view.clock_ms) for lease_id in resource.leases)
     known = (lease for lease in views if lease is not None)
-    messages, _ = pages.fit(known, translate.lease_message, lambda lease: lease.fencing_token, 0)
+    messages, _ = pages.fit_into_response(known, translate.lease_message, lambda lease: lease.fencing_token, 0)
     return messages

@@ -1,4 +1,4 @@
-"""Says which nodes could not come back from a restart, from what `node/restart_check.py` has found on each."""
+"""Builds the warnings about nodes that would fail after a restart, from the results of `node/restart_check.py`."""
 
 from collections.abc import Iterator, Mapping
 
@@ -11,34 +11,39 @@ PEER_CERTIFICATES = ("raft.tls_certificate", "raft.tls_client_certificate")
 COPY_OVER = "copy the new files over the old ones, which needs no restart"
 
 
-def restart_warnings(heard: Mapping[str, NodeStatus], now_ms: int) -> Iterator[WarningDetail]:
-    """One warning for each node that must not be stopped, with the cause and the remedy."""
-    for node_id, status in sorted(heard.items()):
-        if problem := next(_problems(status, heard, now_ms), ""):
+def restart_warnings(statuses: Mapping[str, NodeStatus], now_ms: int) -> Iterator[WarningDetail]:
+    """Yield a warning for each node that must not be stopped, with the cause and the remedy."""
+    for node_id, status in sorted(statuses.items()):
+        if problem := next(_restart_problems(status, statuses, now_ms), ""):
             warning = f"{node_id} could not come back from a restart: {problem}"
             yield WarningDetail(node_id, WarningReason.CANNOT_RESTART, warning)
 
 
-def _problems(status: NodeStatus, heard: Mapping[str, NodeStatus], now_ms: int) -> Iterator[str]:
-    if len(heard) > 1:
+def _restart_problems(status: NodeStatus, statuses: Mapping[str, NodeStatus], now_ms: int) -> Iterator[str]:
+    """Yield the reasons why this node could not start again, or could not rejoin its peers."""
+    if len(statuses) > 1:
         yield from _expired_peer_certificates(status, now_ms)
     if status.restart is None:
-        yield from _of_unchecked_node(status)
+        yield from _problems_of_unchecked_node(status)
     elif status.restart.problem:
         yield status.restart.problem
     else:
-        yield from _distrust(status.restart, heard)
+        yield from _untrusted_certificate_problems(status.restart, statuses)
 
 
 def _expired_peer_certificates(status: NodeStatus, now_ms: int) -> Iterator[str]:
-    """These are the files in use. New paths in the configuration do not help, since running peers keep the old ones."""
-    for name, expires_ms in status.access.expiries if status.access else ():
+    """Yield a problem for each expired certificate that the node currently uses for TLS between nodes.
+
+    Configuring new paths would not help, because running peers keep using the old paths.
+    """
+    expiries = status.access.expiries if status.access else ()
+    for name, expires_ms in expiries:
         if name in PEER_CERTIFICATES and expires_ms <= now_ms:
             yield f"{name} has expired; renew it (`garbagetruck tls renew`), and {COPY_OVER}"
 
 
-def _of_unchecked_node(status: NodeStatus) -> Iterator[str]:
-    """What is certain of a node that has not checked itself, as before version 0.7."""
+def _problems_of_unchecked_node(status: NodeStatus) -> Iterator[str]:
+    """Yield the known restart problems of a node that has not run the restart check, as before version 0.7."""
     access = status.access
     if access is None:
         return
@@ -48,9 +53,9 @@ def _of_unchecked_node(status: NodeStatus) -> Iterator[str]:
         yield access.tls_problem
 
 
-def _distrust(own: RestartFacts, heard: Mapping[str, NodeStatus]) -> Iterator[str]:
-    """Name the peers that lack the CA of this node's certificate."""
-    for peer_id, peer in sorted(heard.items()):
+def _untrusted_certificate_problems(own: RestartFacts, statuses: Mapping[str, NodeStatus]) -> Iterator[str]:
+    """Yield a problem for each peer that does not trust the CA of this node's certificate."""
+    for peer_id, peer in sorted(statuses.items()):
         if peer.restart is None or not peer.restart.authorities:
             continue
         if any(issuer_validity(chain, peer.restart.authorities) is None for chain in own.chains):

@@ -1,8 +1,8 @@
-"""What the caller of one call may do and see. The table in `server.py` gives each method its `Right`.
+"""Checks what the caller of one call may do and see. The method table in `server.py` gives each method its `Right`.
 
 Invariants:
-- What a request names is judged before anything is looked up, so a refusal does not reveal what exists.
-- `observe` runs the same checks as `enforce`. It counts refusals, raises none, and hides nothing.
+- Access to the names in a request is checked before any lookup, so a refusal does not reveal what exists.
+- `observe` mode runs the same checks as `enforce` mode. It counts refusals, but raises no error and hides nothing.
 """
 
 from enum import Enum, auto
@@ -15,46 +15,61 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER, Event
 
 EVERYTHING = Grant("", "admin", (ALL,), holders=(ALL,), cleanups=(ALL,))
+"""The grant that allows everything. It is used in place of the caller's grant when access is not restricted."""
 _ADMIN_LINES = '; "The admin\'s grant" in `garbagetruck docs undo` has the lines to add to grants.toml'
 
 
 def is_reserved(holder: str) -> bool:
-    """Whether no caller may use this name. It says nothing about a lease."""
+    """Return True if this holder name is reserved, so that no caller may use it.
+
+    Do not use this to find out whether a lease is a ticket: check the lease's kind.
+    """
     return holder == TICKET_HOLDER
 
 
 class Scope(Enum):
-    """What a grant must cover."""
+    """How much of the cluster a grant must cover to call a method."""
 
     ANYWHERE = auto()
+    """The grant need not cover any particular namespace."""
     PART = auto()
-    """Some of the namespace, and the resource if the request names one. The method judges or filters each item."""
+    """The grant must cover part of the namespace, including the resource if the request names one.
+
+    The method itself checks or filters each item.
+    """
     NAMESPACE = auto()
-    """All of the namespace, or of the cluster with `all_namespaces`."""
+    """The grant must cover the whole namespace, or the whole cluster if the request sets `all_namespaces`."""
     CLUSTER = auto()
 
 
 class Right(NamedTuple):
-    """What a method needs."""
+    """The access that a method requires, and how its calls are limited and audited."""
 
     verbs: tuple[str, ...]
-    """One of these. Empty: any grant will do."""
+    """The grant must have at least one of these verbs. If there are none, any grant is enough."""
     scope: Scope
     rated: bool = True
-    """Whether the call counts towards the grant's rate."""
+    """True if calls count toward the grant's rate limit."""
     renews: bool = False
+    """True if the method renews leases or sessions."""
     sustains: bool = False
-    """A holder may call it to stay alive without a renewal, or before one: see `access.authorize`."""
+    """True if a refused call shows that a holder is alive, although the method is not a renewal.
+
+    Holders call such methods instead of a renewal, or before one. See `access.authorize`.
+    """
     waits: bool = False
-    """A long poll. Like a stream, it counts among the streams, and ends at a drain."""
+    """True if the method is a long poll. It counts toward the limit on streams, and ends when the server drains."""
     reads: bool = False
-    """It changes nothing, so it is not logged as an operator's call."""
+    """True if the method changes nothing, so that its calls are not written to the audit log."""
     routine: bool = False
-    """Holders call it all the time. It is logged only when it is on somebody's behalf, or for a whole holder."""
+    """True if holders call the method routinely.
+
+    A call is then audited only if it acts on behalf of another holder, or on all leases of a holder.
+    """
 
 
 class Rights:
-    """One call's check. Its `need` methods raise `CallError` where access is enforced."""
+    """The access checks for one call. A failed check raises `CallError` only if access is enforced."""
 
     __slots__ = (
         "_access",
@@ -64,11 +79,11 @@ class Rights:
         "_namespace",
         "caller",
         "checked",
+        "effective_grant",
         "enforced",
         "for_others",
         "grant",
         "right",
-        "sight",
     )
 
     def __init__(self, access: Access, credentials: Credentials, method: str, right: Right) -> None:
@@ -79,140 +94,171 @@ class Rights:
         self.enforced = access.mode is Mode.ENFORCE
         self.checked = self.enforced or access.mode is Mode.OBSERVE
         self.for_others = False
-        """Whether the request names a lease or session of another holder."""
+        """True if the request names a lease or session of another holder."""
         self._namespace = DEFAULT_NAMESPACE
         self.identify()
 
     def identify(self, *, is_use: bool = True) -> None:
-        """Look the caller up in the grants of this moment. A stream does so for each message."""
+        """Authenticate the caller against the current grants. A stream repeats this for each message."""
         self.caller: Caller = self._access.identify(self._credentials, is_use=is_use)
         self.grant = self.caller.grant if self.checked else EVERYTHING
-        self.sight = self.grant if self.enforced else EVERYTHING
-        """The grant that filters answers."""
+        self.effective_grant = self.grant if self.enforced else EVERYTHING
+        """The grant that limits what responses show: the caller's grant if access is enforced, or else `EVERYTHING`."""
         self._counted = False
 
     def is_revoked(self, namespace: str) -> bool:
-        """Whether the caller may no longer lease there, by the grants of this moment. Nothing is logged or counted."""
+        """Return True if the current grants no longer let the caller lease in the namespace. No refusal is recorded."""
         if not self.enforced:
             return False
         self.identify()
         return not (self.grant.can(LEASE) and self.grant.enters(namespace))
 
-    def protects(self, request: Any) -> bool:
-        """Whether the request renews or keeps, so that refusing it could get something deleted."""
+    def is_renewal_or_keep(self, request: Any) -> bool:
+        """Return True if the request renews a lease or keeps a resource, so that refusing it could cause a deletion."""
         return self.right.renews or getattr(request, "keep_resource", False)
 
-    def lost_grants(self, namespace: str, holder: str) -> list[Grant]:
-        """The grants by which the caller could lease here, if it no longer can. `holder` may be empty."""
+    def former_grants(self, namespace: str, holder: str) -> list[Grant]:
+        """Return the caller's former grants that allowed this holder in the namespace, or [] if it is still allowed.
+
+        An empty `holder` matches any holder.
+        """
         grant = self.grant
-        still = grant.can(LEASE) and grant.enters(namespace) and (not holder or grant.owns(namespace, holder))
-        if still and not self.caller.problem:
+        is_still_allowed = (
+            grant.can(LEASE) and grant.enters(namespace) and (not holder or grant.owns(namespace, holder))
+        )
+        if is_still_allowed and not self.caller.problem:
             return []
         known = self._access.known_grants(self._credentials)
         return [each for each in known if each.enters(namespace) and (not holder or each.owns(namespace, holder))]
 
     @property
-    def was_known(self) -> bool:
+    def had_lease_grant(self) -> bool:
+        """True if the caller's credentials belong, or recently belonged, to a grant that may lease."""
         return bool(self._access.known_grants(self._credentials))
 
-    def need_method(self, request: Any) -> None:
-        """Judge a request by its method's row."""
+    def check_method_access(self, request: Any) -> None:
+        """Refuse the request unless the caller is authenticated, and has the verb and scope that the method
+        requires.
+        """
         if not self.checked:
             return
         grant = self.grant
         right = self.right
         if right.scope is Scope.PART:
             self._namespace = request.namespace or DEFAULT_NAMESPACE
-        if self.caller.problem and not (grant.name and self.protects(request)):
+        if self.caller.problem and not (grant.name and self.is_renewal_or_keep(request)):
             self.refuse(self.caller.problem, "PERMISSION_DENIED" if right.renews else "UNAUTHENTICATED")
         if right.scope is Scope.ANYWHERE:
-            if right.verbs and not grant.can(verb := _verb(right.verbs, grant.role)):
+            if right.verbs and not grant.can(verb := _choose_verb(right.verbs, grant.role)):
                 self.deny(verb, ROLES[grant.role] or ("see the status",))
             return
         resource = getattr(request, "resource", "")
-        verb = _verb(right.verbs, grant.role)
+        verb = _choose_verb(right.verbs, grant.role)
         if resource and (getattr(request, "ticket", "") or (hasattr(request, "place") and request.HasField("place"))):
-            resource = ""  # the method judges it
-        everywhere = right.scope is Scope.CLUSTER or (_may_span(request.__class__) and request.all_namespaces)
+            resource = ""  # With a ticket or a place, the method itself checks access to the resource.
+        everywhere = right.scope is Scope.CLUSTER or (
+            _has_all_namespaces_field(request.__class__) and request.all_namespaces
+        )
         namespace = "" if everywhere else request.namespace or DEFAULT_NAMESPACE
         if right.scope is not Scope.PART or (resource and namespace):
-            self.need(verb, namespace, resource)
+            self.require_access(verb, namespace, resource)
         elif (verb and not grant.can(verb)) or (namespace and not grant.enters(namespace)):
-            self._lacks(verb, namespace, "anything")
+            self._deny_missing_access(verb, namespace, "anything")
 
-    def need_rate(self) -> None:
+    def check_rate_limit(self) -> None:
+        """Count the request against the grant's rate limit, and refuse it if the limit is exceeded."""
         grant = self.grant
         if grant.name and self.right.rated and not self._access.take_request(grant):
             rate = grant.requests_per_second
             message = f'grant "{grant.name}" is over its requests_per_second of {rate}; slow down, or send batches'
             self.refuse(message, "RATE_LIMITED", retry_after_ms=max(100, 1_000 // rate))
 
-    def need(self, verb: str, namespace: str, resource: str = "") -> None:
-        """Without a resource, the verb is needed on the whole namespace."""
+    def require_access(self, verb: str, namespace: str, resource: str = "") -> None:
+        """Refuse the call unless the grant has `verb` on the resource, or on the whole namespace if none is given."""
         if not (self.grant.can(verb) and self.grant.covers(namespace, resource)):
-            self._lacks(verb, namespace, f'"{resource}"' if resource else "everything")
+            self._deny_missing_access(verb, namespace, f'"{resource}"' if resource else "everything")
 
-    def need_holder(self, holder: str) -> None:
+    def check_holder_name(self, holder: str) -> None:
+        """Refuse the call if the holder name is reserved, or the caller's grant may not use it."""
         if is_reserved(holder):
             raise errors.invalid("holder", f"{holder!r} is reserved for tickets; choose another name")
         if holder and not self.owns(holder):
-            longer = self.grant.yields_to(self._namespace, holder)
+            longer = self.grant.other_grant_owning(self._namespace, holder)
             whose = f', which belongs to grant "{longer}"' if longer else ""
             self.deny(f'use the holder name "{holder}"{whose}', self.grant.holders, for_undo=holder == "undo")
 
     def owns(self, holder: str) -> bool:
-        """Whether the caller may use this name in the request's namespace."""
+        """Return True if the caller may use this holder name in the request's namespace."""
         return self.grant.can(LEASE) and self.grant.owns(self._namespace, holder) and not is_reserved(holder)
 
-    def need_reason(self, reason: str, action: str) -> None:
+    def require_reason(self, reason: str, action: str) -> None:
+        """Refuse the call if access control is on, and the operator gave no reason for `action`."""
         if self.checked and not reason.strip():
             self.refuse(f"reason: is empty; say why you {action}", "INVALID_ARGUMENT", field="reason")
 
-    def _lacks(self, verb: str, namespace: str, what: str) -> None:
+    def _deny_missing_access(self, verb: str, namespace: str, what: str) -> None:
+        """Deny the call because the grant lacks the verb, the namespace or the resource, and list what it does
+        allow.
+        """
         grant = self.grant
         if verb and not grant.can(verb):
             allowed = ROLES[grant.role] or ("see the status",)
+        elif grant.enters(namespace):
+            allowed = grant.resources
         else:
-            allowed = grant.resources if grant.enters(namespace) else tuple(f"in {each}" for each in grant.namespaces)
+            allowed = tuple(f"in {each}" for each in grant.namespaces)
         where = f'namespace "{namespace}"' if namespace else "the cluster"
         self.deny(f"{verb or 'see'} {what} in {where}", allowed)
 
     def deny(self, action: str, allowed: tuple[str, ...], *, for_undo: bool = False, **details: Any) -> None:
-        """`for_undo`: an admin needs this to undo a mistake, and may not know which lines its grant lacks."""
+        """Refuse `action` with a message that lists what the grant allows instead.
+
+        Set `for_undo` if an admin needs the action to undo a mistake. The message then points to the lines that its
+        grant lacks.
+        """
         message = f'grant "{self.grant.name}" may not {action} (it may: {", ".join(allowed) or "none"})'
-        self.refuse(message + (_ADMIN_LINES if for_undo and self.grant.can(ADMIN) else ""), **details)
+        if for_undo and self.grant.can(ADMIN):
+            message += _ADMIN_LINES
+        self.refuse(message, **details)
 
     def refuse(self, message: str, reason: str = "PERMISSION_DENIED", **details: Any) -> None:
-        """Count a refusal, once for each request, and raise it if access is enforced."""
-        message = message[: errors.TEXT_BYTES_MAX]  # an item of a batch is judged before its length is checked
+        """Count a refusal, at most once for each request, and raise `CallError` if access is enforced."""
+        # The message may quote a very long name, because a batch item is authorized before its length is checked.
+        message = message[: errors.TEXT_BYTES_MAX]
         if not self._counted:
             self._counted = True
             self._access.count_refusal(self.grant.name, self._method, message)
         if self.enforced:
             raise errors.of_reason(reason, message, **details)
 
-    def sees(self, namespace: str, resource: str = "", holder: str = "") -> bool:
-        """Whether an answer may show it: the grant covers it, or it is the caller's own lease or session."""
-        sight = self.sight
-        if sight is EVERYTHING or sight.covers(namespace, resource):
-            return True
-        return bool(holder) and sight.enters(namespace) and sight.can(LEASE) and sight.owns(namespace, holder)
+    def may_see(self, namespace: str, resource: str = "", holder: str = "") -> bool:
+        """Return True if a response may show the resource, or a lease or session of `holder`, to the caller.
 
-    def sees_event(self, event: Event) -> bool:
-        return self.sees(event.namespace, event.resource, event.holder if event.lease_id or event.session_id else "")
+        The caller's grant must cover the resource, or allow the caller to use that holder name.
+        """
+        grant = self.effective_grant
+        if grant is EVERYTHING or grant.covers(namespace, resource):
+            return True
+        return bool(holder) and grant.enters(namespace) and grant.can(LEASE) and grant.owns(namespace, holder)
+
+    def may_see_event(self, event: Event) -> bool:
+        return self.may_see(event.namespace, event.resource, event.holder if event.lease_id or event.session_id else "")
 
 
 @cache
-def _verb(verbs: tuple[str, ...], role: str) -> str:
-    """The first of these verbs that the role has, or else the first."""
+def _choose_verb(verbs: tuple[str, ...], role: str) -> str:
+    """Return the first of `verbs` that the role has. If it has none, return the first verb, or "" if there are none."""
     return next((each for each in verbs if each in ROLES[role]), verbs[0] if verbs else "")
 
 
 @cache
-def _may_span(request: Any) -> bool:
-    """Whether this class of request has `all_namespaces`. Asking a message for a field that it lacks is slow."""
+def _has_all_namespaces_field(request: Any) -> bool:
+    """Return True if this request class has an `all_namespaces` field.
+
+    The result is cached by class, because `getattr` on a protobuf message is slow for a missing field.
+    """
     return "all_namespaces" in request.DESCRIPTOR.fields_by_name
 
 
 UNCHECKED = Rights(Access(), Credentials(), "", Right((), Scope.ANYWHERE))
-"""Shared by all calls of a node that does not look at its callers."""
+"""The rights that all calls share on a node that has neither access control nor TLS."""

@@ -1,9 +1,9 @@
-"""The gRPC server of one node: the table of methods, what surrounds every call, health, and graceful shutdown.
+"""The gRPC server of one node: the method table, the code that wraps every call, health checks, and graceful shutdown.
 
 Invariants:
-- Whatever a method raises reaches the client as a published error, with details.
-- Only methods with a row in the table are served. Every call but a health check is judged by its row.
-- Health follows readiness. A drained server serves only health checks.
+- Any exception in a method reaches the client as a documented error, with details.
+- Only the methods in the table are served. Every call except a health check is authorized by the method's `Right`.
+- The health status follows the node's readiness. A drained server serves only health checks.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ PACKAGE = "garbagetruck.v1"
 ANY_GRANT = Right((), Scope.ANYWHERE)
 READS = Right((READ,), Scope.PART)
 ASKS_FIRST = Right((), Scope.ANYWHERE, sustains=True)
-FOLLOWS_MEMBERS = Right((), Scope.ANYWHERE, rated=False, sustains=True)  # clients ask in the background
+FOLLOWS_MEMBERS = Right((), Scope.ANYWHERE, rated=False, sustains=True)  # Clients poll in the background.
 LISTS = Right((READ,), Scope.PART, sustains=True)
 LEASES = Right((LEASE,), Scope.PART, sustains=True)
 RENEWS = Right((LEASE,), Scope.PART, rated=False, renews=True)
@@ -142,41 +142,47 @@ METHODS: Mapping[str, Row] = {
     "AccessService.WhoAmI": (access.who_am_i, ASKS_FIRST),
     "AccessService.CheckGrants": (access.check_grants, INSPECTS_CLUSTER),
 }
-"""Each method with the right that it needs. The proto files say what it promises."""
+"""The implementation and the required access of each method. The .proto files document the methods' behavior."""
 SERVICES = tuple(dict.fromkeys(f"{PACKAGE}.{name.partition('.')[0]}" for name in METHODS))
 HEALTH = "grpc.health.v1.Health"
 
 OPTIONS = {
-    "grpc.max_concurrent_streams": 10_000,  # on one connection; HTTP/2 makes the client wait for more
-    "grpc.so_reuseport": 0,  # two nodes on one port would each get some of the calls
+    "grpc.max_concurrent_streams": 10_000,  # The limit is per connection. Beyond it, HTTP/2 makes the client wait.
+    "grpc.so_reuseport": 0,  # Otherwise two nodes could bind the same port, and each would get some of the calls.
     "grpc.keepalive_time_ms": 5_000,
-    "grpc.keepalive_timeout_ms": PING_TIMEOUT_MS,  # also TCP's timeout for data that is not acknowledged
+    "grpc.keepalive_timeout_ms": PING_TIMEOUT_MS,  # This is also the TCP timeout for unacknowledged data.
     "grpc.http2.ping_timeout_ms": PING_TIMEOUT_MS,
-    "grpc.keepalive_permit_without_calls": 1,  # idle connections are pinged, and may ping
+    "grpc.keepalive_permit_without_calls": 1,  # Both sides may send pings on an idle connection.
     "grpc.http2.max_pings_without_data": 0,
-    "grpc.http2.min_ping_interval_without_data_ms": 4_000,  # clients may ping every 5 s, with some jitter
+    "grpc.http2.min_ping_interval_without_data_ms": 4_000,  # Clients may ping every 5 s, with some jitter.
 }
 LOOPBACK_PEERS = ("ipv4:127.", "ipv6:[::1]:", "ipv6:%5B::1%5D:")
-STREAMS_RESERVE_SHARE, FEW_STREAMS_SHARE = 4, 10
-"""Beyond the limit of sessions' streams there is a quarter more, for tenants that have less than a tenth of it."""
+STREAMS_RESERVE_SHARE = 4
+"""The reserve beyond the limit on session streams is that limit divided by this number."""
+FEW_STREAMS_SHARE = 10
+"""A tenant may use the reserve of session streams if it has fewer streams than the limit divided by this number."""
 RENEWALS_MAX = 100_000
-"""Unary renewals at once. It bounds memory; the commit queue is full long before."""
+"""The most concurrent unary renewals. This only bounds memory, because the commit queue fills up much earlier."""
 READINESS_INTERVAL_S = 0.2
 STOP_GRACE_S = 0.1
-"""The time that health watchers get to see the shutdown before their streams are cut."""
+"""How long health watchers get to see the shutdown before their streams are closed."""
 DRAINED = "the node is shutting down; go on with another one"
 
 _log = structlog.get_logger(__name__)
 
 
 class ApiServer:
-    """One node's server. Call `start` once, then `drain`, then `stop`. The last two are idempotent.
+    """The gRPC server of one node. Call `start` once, then `drain`, then `stop`. The last two are idempotent.
 
-    The owner also runs `follow_readiness` and `report_lockouts` as tasks while the server runs.
+    While the server runs, its owner must also run `follow_readiness` and `report_lockouts` as background tasks.
     """
 
     def __init__(self, address: str, node: Backend, observer: CallObserver, is_ready: Callable[[], bool]) -> None:
-        """`address`: "host:port"; port 0 takes a free one. `is_ready`: whether this node can answer clients now."""
+        """Create the server without starting it.
+
+        `address` is "host:port", where port 0 selects a free port. `is_ready` returns True while this node can serve
+        clients.
+        """
         self._address = address
         self._node = node
         self._observer = observer
@@ -189,26 +195,27 @@ class ApiServer:
         self._renewals: set[Call] = set()
         self._renewal_streams: set[Call] = set()
         self._waiting: set[asyncio.Timeout] = set()
-        """One for each stream or long poll that waits for its next response. A drain lets them expire."""
+        """A timeout for each stream or long poll that is waiting for its next response. `drain` expires them all."""
         self._poller = Poller()
         self._draining = False
         self._idle = asyncio.Event()
         self.tls_port = self.certificates_port = 0
-        """Set by `start`, for the ports that are configured."""
+        """The bound TLS ports. `start` sets each of them that is configured."""
 
     async def start(self) -> int:
-        """Listen, and return the port. Raises `OSError` if the address cannot be bound."""
-        described = reflection.aio.ReflectionServicer((*SERVICES, HEALTH, reflection.SERVICE_NAME))
+        """Start listening, and return the plaintext port. Raise `OSError` if an address cannot be bound."""
+        reflection_servicer = reflection.aio.ReflectionServicer((*SERVICES, HEALTH, reflection.SERVICE_NAME))
         methods: dict[str, Row] = {
             **{f"{PACKAGE}.{name}": row for name, row in METHODS.items()},
             f"{HEALTH}.Check": (self._health.Check, ANY_GRANT),
             f"{HEALTH}.Watch": (self._health.Watch, ANY_GRANT),
             f"{reflection.SERVICE_NAME}.ServerReflectionInfo": (
-                lambda call, each: described.ServerReflectionInfo(each, call),
+                lambda call, each: reflection_servicer.ServerReflectionInfo(each, call),
                 ANY_GRANT,
             ),
         }
-        guard, limits = self._node.access, self._node.limits
+        guard = self._node.access
+        limits = self._node.limits
         tokens, certificates = (guard.tls.listen, guard.tls.certificates_listen) if guard.tls else ("", "")
         options = OPTIONS | {
             "grpc.max_receive_message_length": limits.message_bytes_max,
@@ -228,14 +235,14 @@ class ApiServer:
         return port
 
     async def follow_readiness(self) -> None:
-        """Keep health in step with readiness, and the poller with the load. Never returns; cancel it."""
+        """Periodically update the health status, and the scheduling of gRPC's polling thread. Runs until cancelled."""
         while True:
             await asyncio.sleep(READINESS_INTERVAL_S)
             await self._update_health()
             self._poller.adapt()
 
     async def report_lockouts(self) -> None:
-        """Tell the cluster when holders cannot connect to this node. Never returns; cancel it."""
+        """Periodically report to the cluster if a TLS problem keeps holders from connecting. Runs until cancelled."""
         while True:
             await self._node.signs.report_lockouts(self._node.access)
             await asyncio.sleep(READINESS_INTERVAL_S)
@@ -247,24 +254,24 @@ class ApiServer:
         self._draining = True
         while self._waiting:
             self._waiting.pop().reschedule(0)
-        self._note_idle()
+        self._signal_if_idle()
 
     async def leave(self, grace_s: float) -> None:
-        """Drain, give running calls `grace_s` seconds to end, and refuse new ones until the process exits.
+        """Drain the server, and wait up to `grace_s` seconds for the running calls to finish.
 
-        The server stays open. A call that arrives while it closes would get CANCELLED, which clients must not retry.
-        When the process exits, they get UNAVAILABLE.
+        The server stays open, and refuses new calls until the process exits. Closing it would give arriving calls the
+        status CANCELLED, which clients must not retry. When the process exits, they get UNAVAILABLE instead.
         """
         await self.drain()
         try:
             async with asyncio.timeout(grace_s):
                 await self._idle.wait()
         except TimeoutError:
-            pass  # what still runs is cut off now; its clients repeat it elsewhere
+            pass  # The remaining calls are abandoned. Their clients retry on another node.
         await self._node.signs.stop()
 
     async def stop(self, grace_s: float) -> None:
-        """`leave`, then close the server. For a process that keeps running."""
+        """Call `leave`, and then close the server. Use this if the process keeps running afterwards."""
         if self._server is None:
             return
         await self.leave(grace_s)
@@ -283,8 +290,13 @@ class ApiServer:
     # -- Around every call ---------------------------------------------------------------------------------------------
 
     async def invoke(self, name: str, request: Message, *, token: str = "", peer: str = "console") -> Any:
-        """Call a unary method, such as "CleanupService.Pause", in process with the same checks. Raises `CallError`."""
-        (method, right), call, running = METHODS[name], Call(self._node, lambda: None), self._calls
+        """Call a unary method, such as "CleanupService.Pause", in process, with the same checks as a gRPC call.
+
+        Raise `CallError` if the call fails.
+        """
+        method, right = METHODS[name]
+        call = Call(self._node, lambda: None)
+        running = self._calls
         result = audit.CANCELLED
         try:
             call.rights = Rights(self._node.access, Credentials(token and token_proof(token)), name, right)
@@ -296,115 +308,154 @@ class ApiServer:
             result = error
             raise
         except Exception as error:
-            result = self._failure(error, name, repeatable=not call.wrote or bool(call.request_id))
+            result = self._to_call_error(error, name, repeatable=not call.wrote or bool(call.request_id))
             raise result from error
         finally:
             running.discard(call)
-            self._note_idle()
-            if (is_logged := audit.selector(right, type(request))) and is_logged(call, request):
+            self._signal_if_idle()
+            is_logged = audit.audit_filter(right, type(request))
+            if is_logged and is_logged(call, request):
                 audit.log_call(call, name, peer, request, result)
         call.fill_header(response.header, self._node.gateway.header())
         return response
 
     def _handler(self, name: str, row: Row) -> Any:
-        """Wrap a method: count, admit, parse, authorize, answer, report failures, and log operators' calls."""
-        (method, right), described = row, descriptor_pool.Default().FindMethodByName(name)
-        service, short_name = described.containing_service.full_name, name.removeprefix(f"{PACKAGE}.")
-        streams, many, guard = described.server_streaming, described.client_streaming, self._node.access
-        kind = "bidi_stream" if many else "server_stream" if streams else "unary"
-        observer = self._observer.method(service, described.name, kind)
-        read, write = reader(GetMessageClass(described.input_type)), methodcaller("SerializeToString")
-        judged_here = guard.mode is not Mode.OFF and not (many and right.renews)  # those judge each message
-        is_logged = audit.selector(right, GetMessageClass(described.input_type))
+        """Build the gRPC handler for the method with this full name, of the kind that its descriptor requires."""
+        method, right = row
+        descriptor = descriptor_pool.Default().FindMethodByName(name)
+        parse = reader(GetMessageClass(descriptor.input_type))
+        serialize = methodcaller("SerializeToString")
+        serve = self._wrap_method(descriptor, method, right, parse)
+        if descriptor.client_streaming:
+            return grpc.stream_stream_rpc_method_handler(serve, parse, serialize)
+        # A single request is parsed inside `serve`, so that a malformed one gets a documented error.
+        if descriptor.server_streaming:
+            return grpc.unary_stream_rpc_method_handler(serve, None, serialize)
+        return grpc.unary_unary_rpc_method_handler(serve, None, serialize)
+
+    def _wrap_method(
+        self, descriptor: Any, method: Callable[[Any, Any], Any], right: Right, parse: Callable[[bytes], Any]
+    ) -> Callable[[Any, Context], Any]:
+        """Return the coroutine function that serves one call of a method.
+
+        It admits, parses and authorizes the call, runs the method, converts any exception to a gRPC status, and records
+        metrics and the audit line. The steps are inline, because this code runs for every request.
+        """
+        name = descriptor.full_name
+        short_name = name.removeprefix(f"{PACKAGE}.")
+        service = descriptor.containing_service.full_name
+        streams_requests, streams_responses = descriptor.client_streaming, descriptor.server_streaming
+        counts_as_stream = streams_responses or right.waits
+        guard = self._node.access
+        observer = self._observer.method(service, descriptor.name, _rpc_kind(descriptor))
+        # A keep-alive stream authorizes each of its messages itself.
+        authorizes_here = guard.mode is not Mode.OFF and not (streams_requests and right.renews)
+        is_logged = audit.audit_filter(right, GetMessageClass(descriptor.input_type))
 
         async def serve(received: Any, context: Context) -> Any:
-            began_s, code, call = time.monotonic(), "CANCELLED", Call(self._node, context.time_remaining)
-            running, request, result = self._calls, None, audit.CANCELLED
+            began_s = time.monotonic()
+            call = Call(self._node, context.time_remaining)
+            running = self._calls
+            code, request, result = "CANCELLED", None, audit.CANCELLED
             observer.started()
             try:
                 if service == HEALTH:
-                    response = await method(read(received), context)
+                    response = await method(parse(received), context)
                 else:
-                    if guard.looks_at_callers:
+                    if guard.identifies_callers:
                         call.rights = Rights(guard, credentials_of(context), short_name, right)
-                    running = self._admit(call, right, streams=streams or right.waits, peek=lambda: read(received))
-                    request = received if many else read(received)
+                    running = self._admit(call, right, streams=counts_as_stream, peek=lambda: parse(received))
+                    request = received if streams_requests else parse(received)
                     call.begin(request)
-                    if judged_here:
+                    if authorizes_here:
                         await access.authorize(call, request)
-                    if streams:
-                        response = await self._stream(call, method(call, request), context)
+                    if streams_responses:
+                        response = await self._send_stream(call, method(call, request), context)
                     else:
-                        work = self._until_drained(method(call, request)) if right.waits else method(call, request)
-                        response = self._signed(call, await work, context)
+                        work = (
+                            self._await_unless_drained(method(call, request)) if right.waits else method(call, request)
+                        )
+                        response = self._add_response_header(call, await work, context)
                 code, result = "OK", response
                 return response  # noqa: TRY300 - it belongs with the lines above
-            except aio.BaseError:  # a library aborted the call, or the client left
+            except aio.BaseError:  # A library aborted the call, or the client disconnected.
                 code = getattr(context.code(), "name", code)
                 raise
-            except Exception as error:  # noqa: BLE001 - the client gets a published error for every exception
-                # Streams write nothing but renewals, which are harmless to repeat.
-                repeatable = streams or not call.wrote or bool(call.request_id)
-                failure = self._failure(error, name, repeatable=repeatable, plain=self._is_plain(context))
-                code, status, result = failure.answer.code.name, failure.status(), failure
+            except Exception as error:  # noqa: BLE001 - the client gets a documented error for every exception
+                # Streams write only renewals, which are safe to retry.
+                repeatable = streams_responses or not call.wrote or bool(call.request_id)
+                result = failure = self._to_call_error(
+                    error, name, repeatable=repeatable, plain=self._is_plaintext(context)
+                )
+                code, status = failure.answer.code.name, failure.status()
                 trailers = errors.trailing_metadata(status, failure.leader())
                 await context.abort(failure.answer.code, status.message, trailers)
             finally:
                 running.discard(call)
                 observer.finished(code, time.monotonic() - began_s)
-                self._note_idle()
+                self._signal_if_idle()
                 if is_logged and is_logged(call, request):
                     audit.log_call(call, short_name, context.peer(), request, result)
 
-        if many:
-            return grpc.stream_stream_rpc_method_handler(serve, read, write)
-        wrap = grpc.unary_stream_rpc_method_handler if streams else grpc.unary_unary_rpc_method_handler
-        return wrap(serve, None, write)
+        return serve
 
     def _admit(self, call: Call, right: Right, *, streams: bool, peek: Callable[[], object] = object) -> set[Call]:
-        """Add the call to its group, and return that. No other work takes the place of a renewal or a comeback."""
+        """Add the call to the set of running calls of its kind, and return that set. Raise `Overloaded` if it is full.
+
+        Renewals have their own sets, so that other calls cannot crowd them out. An acquire that is exempt from limits,
+        such as one that regains an expired lease, may also use the renewals' set. `peek` parses the request if that is
+        needed to decide.
+        """
         if self._draining:
             raise Draining(DRAINED)
         self._node.budget.note_call()
         limits = self._node.limits
-        if right is ATTACHES and call.rights.sight.can(LEASE):  # each takes 25 KiB, and every program has one
-            running, most = self._node.session_streams, (limits.streams_max + 1) // 2
-            if len(running) >= most and _has_few_streams(call, peek(), running, most):
-                most += most // STREAMS_RESERVE_SHARE
+        if right is ATTACHES and call.rights.effective_grant.can(LEASE):
+            # Session streams have their own limit, because every program has one, and each takes 25 KiB.
+            running, limit = self._node.session_streams, (limits.streams_max + 1) // 2
+            if len(running) >= limit and _has_few_streams(call, peek(), running, limit):
+                limit += limit // STREAMS_RESERVE_SHARE
         elif streams:
-            renews = right.renews and call.rights.sight.can(LEASE)
-            running, most = self._renewal_streams if renews else self._streams, limits.streams_max
+            renews = right.renews and call.rights.effective_grant.can(LEASE)
+            running = self._renewal_streams if renews else self._streams
+            limit = limits.streams_max
+        elif right.renews:
+            running, limit = self._renewals, RENEWALS_MAX
         else:
-            running, most = (self._renewals, RENEWALS_MAX) if right.renews else (self._calls, limits.calls_max)
-            if len(running) >= most and right is LEASES and access.passes_limits(call, peek()):
-                running, most = self._renewals, RENEWALS_MAX
-        if len(running) >= most:
-            raise Overloaded(f"the node serves {most} calls already; ask another one, or later")
+            running, limit = self._calls, limits.calls_max
+            if len(running) >= limit and right is LEASES and access.is_exempt_from_limits(call, peek()):
+                running, limit = self._renewals, RENEWALS_MAX
+        if len(running) >= limit:
+            raise Overloaded(f"the node serves {limit} calls already; ask another one, or later")
         running.add(call)
         if not streams and len(running) >= CROWD_MIN:
             self._poller.saw_crowd = True
         return running
 
-    def _note_idle(self) -> None:
+    def _signal_if_idle(self) -> None:
+        """Wake `leave` if the server is draining, and the last call that it waits for has finished."""
         if self._draining and not (self._calls or self._streams or self._renewals or self._renewal_streams):
             self._idle.set()
 
-    async def _stream(self, call: Call, responses: AsyncGenerator[Any, None], context: Context) -> Any:
-        """Write the responses until they end, or until a drain.
+    async def _send_stream(self, call: Call, responses: AsyncGenerator[Any, None], context: Context) -> Any:
+        """Send a stream's responses until they end. Raise `Draining` if the server drains first.
 
-        A drain never interrupts a write: gRPC sends no status while one is pending, so the client would wait for ever.
-        Nor does it interrupt the stream of a session: to end ten thousand of those would take seconds.
+        A drain never interrupts a write, because gRPC sends no status while a write is pending, and the client would
+        wait forever. A drain does not interrupt a waiting session stream either, because ending ten thousand of them
+        would take seconds.
         """
-        is_spared = call in self._node.session_streams
+        is_session_stream = call in self._node.session_streams
         async with aclosing(responses):
             while not self._draining:
                 waiting = anext(responses, None)
-                if (response := await (waiting if is_spared else self._until_drained(waiting))) is None:
+                response = await (waiting if is_session_stream else self._await_unless_drained(waiting))
+                if response is None:
                     return
-                await context.write(self._signed(call, response, context))
+                await context.write(self._add_response_header(call, response, context))
         raise Draining(DRAINED)
 
-    async def _until_drained(self, work: Awaitable[Any]) -> Any:
+    async def _await_unless_drained(self, work: Awaitable[Any]) -> Any:
+        """Await `work` and return its result. If the server drains first, cancel it and raise `Draining`."""
         drained = asyncio.timeout(None)
         try:
             async with drained:
@@ -417,35 +468,53 @@ class ApiServer:
         finally:
             self._waiting.discard(drained)
 
-    def _signed(self, call: Call, response: Any, context: Context) -> Any:
-        """Add the header. After a write, a follower also sends the leader's address as trailing metadata."""
+    def _add_response_header(self, call: Call, response: Any, context: Context) -> Any:
+        """Fill in the response's header, and return the response.
+
+        After a write, a follower also sends the leader's address as trailing metadata.
+        """
         if hasattr(response, "header"):
             header = self._node.gateway.header()
             call.fill_header(response.header, header)
-            if call.wrote and header.leader_api and header.leader_id != header.node_id and self._is_plain(context):
+            if call.wrote and header.leader_api and header.leader_id != header.node_id and self._is_plaintext(context):
                 context.set_trailing_metadata(((errors.LEADER_METADATA, header.leader_api),))
         return response
 
-    def _is_plain(self, context: Context) -> bool:
-        """Members' addresses may be plaintext ports, so a caller with TLS is never sent there."""
+    def _is_plaintext(self, context: Context) -> bool:
+        """Return True if the call came without TLS.
+
+        Only such callers get the leader's address, because a member's address may be a plaintext port.
+        """
         return self._node.access.tls is None or not _has_tls(context.auth_context())
 
-    def _failure(self, error: Exception, name: str, *, repeatable: bool, plain: bool = True) -> errors.CallError:
+    def _to_call_error(self, error: Exception, name: str, *, repeatable: bool, plain: bool = True) -> errors.CallError:
+        """Convert any exception from a method to a `CallError`. An unexpected exception is logged as a bug."""
         header = self._node.gateway.header()
         if isinstance(error, errors.CallError):
             error.add_incarnation(header.cluster_id, header.incarnation)
             return error
         if isinstance(error, OperatingError):
-            error.leader = (error.leader or header.leader_api or None) if plain else None
+            if plain:
+                error.leader = error.leader or header.leader_api or None
+            else:
+                error.leader = None
             return errors.of_operating_error(error, repeatable=repeatable)
         service, _, method = name.rpartition(".")
         _log.error("call_failed_by_a_bug", service=service, method=method, exc_info=error)
         return errors.of_reason("INTERNAL", f"{method} failed because of a bug in the server; see its log")
 
 
+def _rpc_kind(descriptor: Any) -> str:
+    """Return the label for a method's kind in the metrics."""
+    if descriptor.client_streaming:
+        return "bidi_stream"
+    return "server_stream" if descriptor.server_streaming else "unary"
+
+
 def credentials_of(context: Context) -> Credentials:
-    """Only the hash of a token leaves this function."""
-    proof, properties = "", context.auth_context()
+    """Extract the caller's bearer token and client certificate from a call. Only the token's hash is returned."""
+    proof = ""
+    properties = context.auth_context()
     for key, value in context.invocation_metadata() or ():
         if key == "authorization" and isinstance(value, str) and value[:7].lower() == "bearer ":
             proof = token_proof(value[7:].strip())
@@ -460,10 +529,14 @@ def _has_tls(properties: Mapping[str, Iterable[bytes]]) -> bool:
 
 
 def _server_credentials(guard: Access, *, clients: bool) -> grpc.ServerCredentials:
-    """TLS with the certificates in force. gRPC asks for changes at every connection, on a thread of its own."""
+    """Return TLS server credentials that always use the node's current certificates.
+
+    gRPC polls for new certificates on every connection, from its own thread. With `clients`, client certificates are
+    required.
+    """
     served: Certificates | None = None
 
-    def changed() -> Any:
+    def fetch_new_configuration() -> Any:
         nonlocal served
         if served is guard.certificates:
             return None
@@ -472,7 +545,9 @@ def _server_credentials(guard: Access, *, clients: bool) -> grpc.ServerCredentia
         authority = served.client_authority if clients else None
         return grpc.ssl_server_certificate_configuration([(served.key, served.chain)], authority)
 
-    return grpc.dynamic_ssl_server_credentials(changed(), changed, require_client_authentication=clients)
+    return grpc.dynamic_ssl_server_credentials(
+        fetch_new_configuration(), fetch_new_configuration, require_client_authentication=clients
+    )
 
 
 def _listen(server: aio.Server, address: str, tls: grpc.ServerCredentials | None = None) -> int:
@@ -483,7 +558,7 @@ def _listen(server: aio.Server, address: str, tls: grpc.ServerCredentials | None
 
 
 class _Routes(grpc.GenericRpcHandler):
-    """Wraps each method at its first call, so that only methods in use have metrics."""
+    """Routes calls to their handlers. A handler is built at its first call, so only methods in use have metrics."""
 
     def __init__(self, methods: Mapping[str, Row], wrap: Callable[[str, Row], Any]) -> None:
         self._routes = {
@@ -496,7 +571,10 @@ class _Routes(grpc.GenericRpcHandler):
         return None if route is None else route()
 
 
-def _has_few_streams(call: Call, request: object, running: set[Call], most: int) -> bool:
-    """Whether the caller may use the reserve, so that one grant, or else namespace, cannot take all streams."""
+def _has_few_streams(call: Call, request: object, running: set[Call], limit: int) -> bool:
+    """Return True if the caller's tenant has few enough session streams to use the reserve.
+
+    The tenant is the caller's grant, or else its namespace. The reserve keeps one tenant from taking all streams.
+    """
     tenant = call.rights.grant.name or getattr(request, "namespace", "") or DEFAULT_NAMESPACE
-    return sum((each.rights.grant.name or each.namespace) == tenant for each in running) < most // FEW_STREAMS_SHARE
+    return sum((each.rights.grant.name or each.namespace) == tenant for each in running) < limit // FEW_STREAMS_SHARE

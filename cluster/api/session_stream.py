@@ -1,7 +1,7 @@
-"""`AttachSession`: while its stream is open, this node renews a session whose heartbeats are overdue.
+"""Serves `AttachSession`: while a session's stream is open, this node renews the session if its heartbeats are overdue.
 
-`machine/overdue.py` decides what such a renewal does, and `stream_closes` what the stream's close means. A stream
-that waits adds nothing to the log.
+`machine/overdue.py` decides what such a renewal does, and `stream_closes.py` decides what it means when the stream
+closes. An idle stream adds nothing to the Raft log.
 """
 
 import asyncio
@@ -22,26 +22,45 @@ from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionRespo
 QUIET_S_MIN = 5.0
 QUIET_S_MAX = 20.0
 RESPONSES_PER_S = 250
-"""A proxy closes a stream that is quiet for long, often after 30 s. So each gets a response now and then: at this rate
-for all streams together, within those bounds."""
+"""The total rate of keep-alive responses on all session streams.
+
+A proxy closes a stream that is idle for long, often after 30 s, so each stream gets periodic responses. The interval on
+one stream stays between `QUIET_S_MIN` and `QUIET_S_MAX`.
+"""
 AGE_MS_MAX = 1_000
-"""A follower's clock moves only with entries. An older entry suggests an outage, in which cluster time stands still."""
+"""The most time that is added to the last entry's cluster time to estimate the current cluster time.
+
+A follower's clock advances only with log entries. An older last entry suggests an outage, during which cluster time
+stops.
+"""
 LATE_S_MAX = 2.0
+"""How much later than planned a response may arrive before the previous response's `valid_for_ms` runs out."""
 PROBE_S = 0.1
+"""How long to wait between a probe response and the renewal, so that a proxy has time to close the stream."""
 PROBE_EVERY_S = 1.0
-"""A proxy may notice that a client was killed only when it passes on a response. So one comes shortly before each
-renewal, but so rarely that an hour's responses fit into the client's window."""
+"""The shortest interval between the probe responses that precede renewals.
+
+A proxy may notice that a client was killed only when it forwards a response, so a response is sent shortly before a
+renewal. The interval is long enough for an hour's responses to fit into the client's flow control window.
+"""
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 0.5
 DENIED_S_MAX = 60.0
-"""A stream outlasts a mistake in the grants, because its client may be unable to open another. But not for longer."""
+"""How long a stream stays open after the grants have stopped allowing it.
+
+The delay lets it survive a brief mistake in the grants, because its client may be unable to open another stream.
+"""
 
 
 async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIterator[AttachSessionResponse]:
+    """Keep a stream open for a session, and renew the session while its heartbeats are overdue.
+
+    If the client's side closes the stream, `StreamCloses` decides whether to report that the holder has exited.
+    """
     require("session_id", request.session_id)
     if not 0 <= request.heartbeat_ms <= DAY_MS:
         raise errors.invalid("heartbeat_ms", f"is {request.heartbeat_ms}; it must be 0 (not known) to {DAY_MS}")
-    if refusal := call.node.machine.check_feature_level([_by_stream(call, request)]):
+    if refusal := call.node.machine.check_feature_level([_build_stream_renewal(call, request)]):
         raise errors.of_refusal(refusal)
     began_s = asyncio.get_running_loop().time()
     stream_id = call.node.draw_id()
@@ -54,7 +73,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     own_streams = call.node.streams.own_streams
     with own_streams.serving(request.session_id):
         if await _due_in_ms(call, stream) is None:
-            await call.read()  # the session has not reached this node yet
+            await call.read()  # The session has not been replicated to this node yet.
         try:
             async with aclosing(_serve(call, request, stream)) as responses:
                 async for response in responses:
@@ -62,7 +81,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
         except (asyncio.CancelledError, GeneratorExit):
             if not call.node.stream_closes.is_stopped:
                 own_streams.record_stream_end(stream_id)
-            if not call.has_deadline:  # that would end the stream of a program that runs on
+            if not call.has_deadline:  # A deadline can also end the stream of a program that is still running.
                 call.node.stream_closes.add(stream)
             raise
 
@@ -70,6 +89,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
 async def _serve(
     call: Call, request: AttachSessionRequest, stream: Watched
 ) -> AsyncGenerator[AttachSessionResponse, None]:
+    """Yield keep-alive responses, and renew the session whenever that is due, until the session has ended."""
     loop = asyncio.get_running_loop()
     respond_at_s = 0.0
     probe_at_s = 0.0
@@ -80,14 +100,14 @@ async def _serve(
             allowed_s = loop.time()
         elif loop.time() > allowed_s + DENIED_S_MAX:
             await access.authorize(call, request)
-        probes = due_in_ms <= 0 and loop.time() >= probe_at_s
-        if probes or loop.time() >= min(respond_at_s, stream.probe_s(responded_s)):
+        should_probe = due_in_ms <= 0 and loop.time() >= probe_at_s
+        if should_probe or loop.time() >= min(respond_at_s, stream.probe_s(responded_s)):
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             valid_for_s = quiet_s + LATE_S_MAX if call.node.gateway.header().leader_id else 0
             yield AttachSessionResponse(valid_for_ms=round(valid_for_s * 1_000))
             responded_s = loop.time()
             respond_at_s = loop.time() + quiet_s
-        if probes:
+        if should_probe:
             probe_at_s = loop.time() + PROBE_EVERY_S
             await asyncio.sleep(PROBE_S)
         if due_in_ms > 0:
@@ -96,26 +116,28 @@ async def _serve(
         else:
             wait_s = retry_s
             retry_s = min(2 * retry_s, RETRY_S_MAX)
-            with suppress(errors.CallError, OperatingError):  # the grant or the leader may be back in time
-                await _renew(call, request)
+            with suppress(errors.CallError, OperatingError):  # The grant or the leader may return before the expiry.
+                await _renew_attached_session(call, request)
         await asyncio.sleep(min(wait_s, min(respond_at_s, stream.probe_s(responded_s)) - loop.time()))
 
 
 async def _due_in_ms(call: Call, stream: Watched) -> int | None:
+    """Return the time until the stream should renew its session, or None if the local state has no such session."""
     view = await call.node.gateway.read(Consistency.STALE, timeout_s=RETRY_S_MAX)
-    stream.look(view)
+    stream.update_last_heartbeat(view)
     clock_ms = max(view.clock_ms, view.machine.clock_ms + min(view.age_ms, AGE_MS_MAX))
     return view.machine.stream_due_in_ms(stream.session_id, clock_ms)
 
 
-async def _renew(call: Call, request: AttachSessionRequest) -> None:
-    """Judge the stream by the grants of this moment, and renew the session if that is due. Raises a refusal."""
+async def _renew_attached_session(call: Call, request: AttachSessionRequest) -> None:
+    """Authorize the stream against the current grants, and renew its session. Raise `CallError` if that is refused."""
     call.restart_timeout()
     if call.rights.checked:
         call.rights.identify()
         await access.authorize(call, request)
-    await lease.renew_one_session(call, _by_stream(call, request))
+    await lease.renew_one_session(call, _build_stream_renewal(call, request))
 
 
-def _by_stream(call: Call, request: AttachSessionRequest) -> RenewSessions:
+def _build_stream_renewal(call: Call, request: AttachSessionRequest) -> RenewSessions:
+    """Build the operation by which the node renews a session on behalf of its open stream."""
     return RenewSessions(call.entered_ms, call.namespace, (request.session_id,), by_stream=True)

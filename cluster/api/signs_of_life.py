@@ -1,8 +1,11 @@
-"""Commits refused calls as signs of life, so that a failing check deletes nothing.
+"""Commits refused calls as signs of life, so that a failing access check does not cause deletions.
+
+A "sign of life" is a `NoteRefusal` operation. It records that a holder is alive although its call was refused.
 
 Invariants:
-- A sign is committed even if its caller hangs up, and is tried again while there is no leader.
-- Only what changes the state enters the log. A stranger adds at most one id for each renewal by the real holder.
+- A sign is committed even if its caller disconnects, and is retried while there is no leader.
+- Only signs that change the state enter the Raft log. An unauthorized caller can therefore add at most one id for each
+  renewal by the real holder.
 """
 
 import asyncio
@@ -25,51 +28,63 @@ from garbagetruck.cluster.machine.queries import LeaseFilter
 from garbagetruck.cluster.machine.validation import ITEMS_PER_OPERATION_MAX
 
 WAITING_IDS_MAX = 200_000
-"""Signs that would change nothing, as far as this node knows, may take a tenth of this."""
+"""The limit on the total size of the queued signs, counted in ids.
+
+Once the queue is a tenth full, it refuses signs that would change nothing according to this node's state.
+"""
 HOLDER_WEIGHT = 500
-"""Looking up a holder costs about as much as so many ids."""
+"""The queue size of a sign that names a holder: looking up a holder costs about as much as this many ids."""
 RESOURCE_WEIGHT = 2
-"""Likewise for a resource."""
+"""The queue size of each resource in a sign: looking up a resource costs about as much as this many ids."""
 ROUND_TIMEOUT_S = 3.0
 ROUND_PAUSE_S = 0.02
 PAUSE_REASON = "a holder was refused during an upgrade; check its grant and `cleanup preview` before you resume"
 CANNOT_CONNECT = "holders could not connect during an upgrade; check the certificates and `cleanup preview` first"
 
 Owns = Callable[[str], bool]
-"""Whether a caller may act as this holder."""
+"""A predicate that returns True if the caller may use the given holder name."""
 
 _log = structlog.get_logger(__name__)
 
 
 class SignsOfLife:
-    """Works in rounds: one linearizable read and at most one commit for all signs that wait."""
+    """Queues signs of life, and commits them in the background.
+
+    Each round handles all queued signs with one linearizable read and at most one commit.
+    """
 
     def __init__(self, gateway: Gateway, machine: Machine) -> None:
         self._gateway = gateway
         self._machine = machine
         self._waiting: dict[tuple[NoteRefusal, Owns | None], asyncio.Event] = {}
-        self._ids = 0
+        self._queued_weight = 0
         self._task: asyncio.Task[None] | None = None
 
     def add(self, sign: NoteRefusal, owns: Owns | None = None) -> asyncio.Event:
-        """Returns an event that is set when the sign is in the state. Raises `Overloaded`.
+        """Queue a sign, and return an event that is set once it is recorded. Raise `Overloaded` if the queue is full.
 
-        With `owns`, the call was not judged yet. Its ids then count only if their holders turn out to be others.
+        Pass `owns` if the call's access check was not finished. The sign then keeps only the ids that belong to other
+        holders.
         """
         if sign.proven and not self._machine.features.wide_lockouts:
             sign = replace(sign, proven=False)
         if (sign, owns) not in self._waiting:
-            if self._ids >= WAITING_IDS_MAX or (self._ids >= WAITING_IDS_MAX // 10 and not self._is_news(sign)):
+            is_full = self._queued_weight >= WAITING_IDS_MAX
+            is_busy = self._queued_weight >= WAITING_IDS_MAX // 10
+            if is_full or (is_busy and not self._would_change_state(sign)):
                 raise Overloaded("too many refused renewals wait to be recorded; ask another node, or later")
-            self._ids += _size(sign)
+            self._queued_weight += _queue_weight(sign)
             self._waiting[sign, owns] = asyncio.Event()
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._run(), name="signs-of-life")
+            self._task = asyncio.create_task(self._commit_until_empty(), name="signs-of-life")
         return self._waiting[sign, owns]
 
     async def report_lockouts(self, access: Access) -> None:
-        """Commit what keeps holders from connecting to this node now. The node never sees their failed handshakes."""
-        with suppress(Overloaded):  # the next call tries again
+        """Commit a sign if a removed client CA or an invalid certificate keeps holders from connecting to this node.
+
+        Such holders leave no refused calls, because the node never sees their failed handshakes.
+        """
+        with suppress(Overloaded):  # The next call of this method retries.
             if removed := access.history.removed_authorities:
                 await self.add(NoteRefusal(0, DEFAULT_NAMESPACE, "", cause=LockoutCause.AUTHORITY_REMOVED)).wait()
                 access.note_removal_told(removed)
@@ -81,13 +96,13 @@ class SignsOfLife:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _run(self) -> None:
+    async def _commit_until_empty(self) -> None:
         while self._waiting:
             signs = list(self._waiting)
             try:
                 if await self._commit(signs):
                     for sign, owns in signs:
-                        self._ids -= _size(sign)
+                        self._queued_weight -= _queue_weight(sign)
                         self._waiting.pop((sign, owns)).set()
             except OperatingError as error:
                 await asyncio.sleep(error.retry_after_ms / 1_000)
@@ -97,37 +112,47 @@ class SignsOfLife:
             await asyncio.sleep(ROUND_PAUSE_S)
 
     async def _commit(self, waiting: list[tuple[NoteRefusal, Owns | None]]) -> bool:
-        """Returns whether they are settled. Older members cannot read a sign, so the namespace is paused for them."""
+        """Commit the signs that would change the state. Return False if they must be retried.
+
+        If some members are too old to decode a sign, pause the cleanups of its namespace, or of the whole cluster,
+        instead.
+        """
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
-        signs = (self._of_others(sign, owns) if owns else sign for sign, owns in waiting)
-        news = list(filter(self._is_news, signs))
+        signs = (self._keep_only_foreign_ids(sign, owns) if owns else sign for sign, owns in waiting)
+        effective = list(filter(self._would_change_state, signs))
         entered_ms = self._gateway.entered_ms()
-        merged = self._merged([each for each in news if self._is_readable(each)])
+        merged = self._merge_signs([each for each in effective if self._is_supported_by_cluster(each)])
         operations: list[NoteRefusal | PauseCleanups] = [replace(each, entered_ms=entered_ms) for each in merged]
-        paused = sorted({"" if each.cause else each.namespace for each in news if not self._is_readable(each)})
+        paused = sorted(
+            {"" if each.cause else each.namespace for each in effective if not self._is_supported_by_cluster(each)}
+        )
         operations += [
             PauseCleanups(entered_ms, name, "", "", PAUSE_REASON if name else CANNOT_CONNECT) for name in paused
         ]
         outcomes = await self._gateway.submit(operations, timeout_s=ROUND_TIMEOUT_S) if operations else ()
         return not any(isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD for each in outcomes)
 
-    def _of_others(self, sign: NoteRefusal, owns: Owns) -> NoteRefusal:
-        def foreign(ids: tuple[str, ...]) -> tuple[str, ...]:
+    def _keep_only_foreign_ids(self, sign: NoteRefusal, owns: Owns) -> NoteRefusal:
+        """Return the sign with only the ids of existing leases and sessions whose holder the caller does not own."""
+
+        def foreign_ids(ids: tuple[str, ...]) -> tuple[str, ...]:
             holders = zip(ids, self._machine.holders_by_id(sign.namespace, ids), strict=True)
             return tuple(each for each, holder in holders if holder is not None and not owns(holder))
 
-        return replace(sign, lease_ids=foreign(sign.lease_ids), session_ids=foreign(sign.session_ids))
+        return replace(sign, lease_ids=foreign_ids(sign.lease_ids), session_ids=foreign_ids(sign.session_ids))
 
-    def _is_readable(self, sign: NoteRefusal) -> bool:
+    def _is_supported_by_cluster(self, sign: NoteRefusal) -> bool:
+        """Return True if the cluster's feature level allows this kind of sign in the Raft log."""
         features = self._machine.features
         return features.wide_lockouts if sign.resources or sign.prefixes or sign.cause else features.lockouts
 
-    def _is_news(self, sign: NoteRefusal) -> bool:
+    def _would_change_state(self, sign: NoteRefusal) -> bool:
+        """Return True if committing the sign, or the pause that replaces it, would change the state."""
         machine = self._machine
         namespace = machine.namespace(sign.namespace)
         if namespace is None:
             return False
-        if self._is_readable(sign):
+        if self._is_supported_by_cluster(sign):
             return machine.refusal_changes_state(sign)
         if sign.resources or sign.prefixes or sign.cause:
             return machine.refusal_changes_state(sign) and not (
@@ -139,8 +164,8 @@ class SignsOfLife:
             known = bool(page.items or page.next_after)
         return known and not namespace.paused
 
-    def _merged(self, signs: list[NoteRefusal]) -> Iterator[NoteRefusal]:
-        """The same signs in few operations, without ids that are repeated or change nothing."""
+    def _merge_signs(self, signs: list[NoteRefusal]) -> Iterator[NoteRefusal]:
+        """Merge the signs into few operations, without duplicate ids and ids that would change nothing."""
         groups: dict[tuple[str, str, bool, str], set[Any]] = {}
         for sign in signs:
             for field in "lease_ids", "session_ids", "resources", "lost":
@@ -149,11 +174,12 @@ class SignsOfLife:
         yield from dict.fromkeys(replace(each, lease_ids=(), session_ids=()) for each in wide)
         for (namespace, grant, keep, field), ids in groups.items():
             blank: Any = NoteRefusal(0, namespace, grant, keep=keep)
-            new = [each for each in sorted(ids) if self._is_news(replace(blank, **{field: (each,)}))]
+            new = [each for each in sorted(ids) if self._would_change_state(replace(blank, **{field: (each,)}))]
             for batch in batched(new, ITEMS_PER_OPERATION_MAX):
                 yield replace(blank, **{field: tuple(batch)})
 
 
-def _size(sign: NoteRefusal) -> int:
+def _queue_weight(sign: NoteRefusal) -> int:
+    """Return the sign's size in the queue, counted in ids."""
     named = len(sign.lease_ids) + len(sign.session_ids) + RESOURCE_WEIGHT * (len(sign.resources) + len(sign.lost))
     return named + (HOLDER_WEIGHT if sign.holder or sign.prefixes else 1)

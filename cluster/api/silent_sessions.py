@@ -1,7 +1,7 @@
 """Asks every node whether a session's holder is still connected, before `CloseSilentSession` closes it (I18).
 
-The operation carries the time at which the holder was last heard before the nodes were asked. Opening a stream counts
-as a heartbeat, so the machine refuses the close if the holder has connected since.
+The close operation carries the time of the holder's last heartbeat before the nodes were asked. Opening a stream counts
+as a heartbeat, so the state machine refuses the close if the holder has connected since then.
 """
 
 import asyncio
@@ -19,25 +19,28 @@ ASK_S_MAX = 2.0
 
 
 async def require_disconnected(call: Call, session_id: str) -> int:
-    """Return when the session's holder was last heard. Raises `CallError` if it has an open stream, or may have one."""
+    """Return the time of the session's last heartbeat.
+
+    Raise `CallError` if its holder has, or may have, an open stream.
+    """
     view = await call.read()
     session = view.machine.session(session_id, view.clock_ms)
     heard_ms = view.machine.session_heard_ms(session_id)
     if session is None or heard_ms is None or session.namespace != call.namespace:
-        return 0  # the machine answers for a session that is over
+        return 0  # The session is unknown or has ended. The state machine handles both cases.
     stream_id = view.machine.latest_stream_id(session_id)
     if not stream_id:
         return heard_ms
-    # Only a learner that serves nobody can be below this level.
+    # A member below this feature level can only be a learner that serves no clients, so it need not be asked.
     nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
-    answers = await asyncio.gather(*(_ask(call, each, session_id, stream_id) for each in nodes))
-    if found := _reason_to_spare(dict(zip(nodes, answers, strict=True))):
+    answers = await asyncio.gather(*(_query_stream_state(call, each, session_id, stream_id) for each in nodes))
+    if found := _reason_to_keep_session(dict(zip(nodes, answers, strict=True))):
         raise errors.of_refusal(close_refusal(session.holder, *found))
     return heard_ms
 
 
-async def _ask(call: Call, node_id: str, session_id: str, stream_id: str) -> Sighting | None:
-    """Return the node's answer, or None if it gives none in time."""
+async def _query_stream_state(call: Call, node_id: str, session_id: str, stream_id: str) -> Sighting | None:
+    """Ask one node about the state of the session's stream. Return None if the node does not answer in time."""
     try:
         async with asyncio.timeout(min(ASK_S_MAX, call.timeout_s / 2)):
             return await call.node.streams.query_stream_state(node_id, session_id, stream_id)
@@ -45,17 +48,19 @@ async def _ask(call: Call, node_id: str, session_id: str, stream_id: str) -> Sig
         return None
 
 
-def _reason_to_spare(answers: Mapping[str, Sighting | None]) -> tuple[Spared, str] | None:
-    def nodes_with(answer: Sighting | None) -> str:
+def _reason_to_keep_session(answers: Mapping[str, Sighting | None]) -> tuple[Spared, str] | None:
+    """Return (reason, explanation) if the nodes' answers show that the holder may be connected, or else None."""
+
+    def nodes_that_answered(answer: Sighting | None) -> str:
         return " or ".join(sorted(node_id for node_id, each in answers.items() if each is answer))
 
-    if nodes := nodes_with(Sighting.OPEN):
+    if nodes := nodes_that_answered(Sighting.OPEN):
         return Spared.CONNECTED, f"is connected: its stream to {nodes} is open"
-    if nodes_with(Sighting.ENDED):
+    if nodes_that_answered(Sighting.ENDED):
         return None
-    if nodes := nodes_with(None):
+    if nodes := nodes_that_answered(None):
         return Spared.NODE_UNREACHABLE, f"may be connected to {nodes}, which did not answer"
-    if nodes := nodes_with(Sighting.RESTARTED):
+    if nodes := nodes_that_answered(Sighting.RESTARTED):
         ago = format_duration(RECONNECT_MS)
         return Spared.NODE_RESTARTED, f"may only have lost its stream when {nodes} restarted, less than {ago} ago"
     return None

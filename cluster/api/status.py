@@ -1,8 +1,9 @@
-"""Builds the cluster's status from the machine and from what the nodes report: counts, nodes, warnings, notices."""
+"""Builds the cluster's status from the state machine and the nodes' reports: counts, nodes, warnings and notices."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
+from typing import Any
 
 from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, compute_quorum
 from garbagetruck.base.reasons import WarningDetail, WarningReason
@@ -14,7 +15,7 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
 from garbagetruck.cluster.api.restarts import restart_warnings
 from garbagetruck.cluster.api.stores import StoreReport
-from garbagetruck.cluster.api.translate import message_of
+from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.features import format_members_behind, members_below_level
 from garbagetruck.cluster.machine.machine import Machine
@@ -28,71 +29,82 @@ ROLES: Mapping[NodeRole, cluster_pb2.NodeRole.ValueType] = {
     NodeRole.CANDIDATE: cluster_pb2.NODE_ROLE_CANDIDATE,
 }
 NOTICES_MAX = 250
-"""Each list of notices is cut to this length, so that a status always fits into one message."""
+"""The most notices in each list of a status, so that the status always fits into one gRPC message."""
 EMPTY_NODE = (
     "has no state of a cluster yet, so ask another node. If it was started with --join, it waits for"
     " `garbagetruck member add`; otherwise it waits for a majority of its members"
 )
 
 AnyWarning = str | WarningDetail
-"""A plain sentence has the reason "other"."""
+"""A warning with its node and reason, or a plain string, which gets the reason "other"."""
 
 
 def cluster_status(
-    call: Call, view: ReadView, members: tuple[MemberRecord, ...], heard: dict[str, NodeStatus]
+    call: Call, view: ReadView, members: tuple[MemberRecord, ...], statuses: dict[str, NodeStatus]
 ) -> cluster_pb2.ClusterStatus:
-    where = call.node.gateway.header()
-    warnings: list[AnyWarning] = [*notices.critical_warnings(heard.values(), where.leader_id)]
-    if not where.cluster_id:
-        warnings.append(f"{where.node_id} {EMPTY_NODE}")
-    warnings.extend(status_warnings(members, heard, where.leader_id))
-    report = StoreReport(members, heard, where.leader_id)
+    """Build the cluster's status, as far as the caller may see it.
+
+    `statuses` has the reports of the nodes that answered.
+    """
+    header = call.node.gateway.header()
+    warnings: list[AnyWarning] = [*notices.critical_warnings(statuses.values(), header.leader_id)]
+    if not header.cluster_id:
+        warnings.append(f"{header.node_id} {EMPTY_NODE}")
+    warnings.extend(status_warnings(members, statuses, header.leader_id))
+    report = StoreReport(members, statuses, header.leader_id)
     disabled = dict(report.warnings())
     warnings.extend(disabled)
-    warnings.extend(access_warnings(heard.values()))
-    warnings.extend(levels(members, view.machine.feature_level))
-    differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), heard)
+    warnings.extend(access_warnings(statuses.values()))
+    warnings.extend(feature_level_warnings(members, view.machine.feature_level))
+    differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), statuses)
     warnings.extend(differences)
-    keeps = dict(notices.keep_warnings(view.machine, view.clock_ms)) if where.cluster_id else {}
+    keeps = dict(notices.keep_warnings(view.machine, view.clock_ms)) if header.cluster_id else {}
     advised = {each.warning: advice for each, advice in disabled.items()} | differences | keeps
     status = cluster_pb2.ClusterStatus(
-        cluster_id=where.cluster_id,
+        cluster_id=header.cluster_id,
         healthy=not warnings,
-        leader_id=where.leader_id,
-        term=where.term,
+        leader_id=header.leader_id,
+        term=header.term,
         clock_ms=view.clock_ms,
-        nodes=[node_message(member, heard.get(member.id), call.node.last_heard.get(member.id)) for member in members],
+        nodes=[
+            node_message(member, statuses.get(member.id), call.node.last_heard.get(member.id)) for member in members
+        ],
         incarnation=view.machine.incarnation,
         warning_advice={warning: advice for warning, advice in advised.items() if advice},
         feature_level=view.machine.feature_level,
-        quorum=message_of(cluster_pb2.Quorum, _quorum(members, heard, where.leader_id)),
+        quorum=build_message(cluster_pb2.Quorum, _quorum(members, statuses, header.leader_id)),
     )
     add_counts(status, view.machine, view.clock_ms)
-    add_notices(status.cleanup, view, heard.get(where.leader_id), report, call.rights.sight)
-    status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
-    add_removed(
-        status.cleanup, (each for each in view.machine.removed_bytes_by_handler() if call.rights.sees(each.namespace))
+    add_notices(status.cleanup, view, statuses.get(header.leader_id), report, call.rights.effective_grant)
+    status.cleanup.unknown_handlers.extend(unknown_handlers(statuses.values()))
+    add_removed_bytes(
+        status.cleanup,
+        (each for each in view.machine.removed_bytes_by_handler() if call.rights.may_see(each.namespace)),
     )
-    warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
-    restarts = list(restart_warnings(heard, call.node.access.wall_ms()))
+    # The warnings from here on do not make the cluster unhealthy.
+    warnings.extend(expiry_warnings(statuses.values(), call.node.access.wall_ms()))
+    restarts = list(restart_warnings(statuses, call.node.access.wall_ms()))
     warnings.extend(restarts)
-    _forbid_stopping(status.quorum, restarts, with_cause=call.rights.sees(""))
-    warnings.extend(handler_warnings(heard.values()))
-    warnings.extend(_reuse_warnings(view.machine))
-    warnings.extend(report.second_names())
-    warnings.extend(removal_warnings(heard.values()))
+    _mark_unsafe_to_stop(status.quorum, restarts, with_cause=call.rights.may_see(""))
+    warnings.extend(handler_warnings(statuses.values()))
+    warnings.extend(_reused_root_warnings(view.machine))
+    warnings.extend(report.duplicate_handler_warnings())
+    warnings.extend(removed_authority_warnings(statuses.values()))
     warnings.extend(keeps)
-    warnings.extend(notices.space_warnings(heard.values()))
-    warnings.extend(notices.clock_warnings(heard.values()))
-    warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
+    warnings.extend(notices.space_warnings(statuses.values()))
+    warnings.extend(notices.clock_warnings(statuses.values()))
+    warnings.extend(f"{each.node_id}: {text}" for each in statuses.values() for text in each.history_warnings)
     _add_warnings(status, warnings)
-    if not call.rights.sees(""):
-        _hide_others(status, call.rights.sight)
+    if not call.rights.may_see(""):
+        _hide_other_tenants(status, call.rights.effective_grant)
     return status
 
 
-def _forbid_stopping(quorum: cluster_pb2.Quorum, restarts: Sequence[WarningDetail], *, with_cause: bool) -> None:
-    """No node may stop while one could not come back. A missing majority is the more urgent reason, and stays."""
+def _mark_unsafe_to_stop(quorum: cluster_pb2.Quorum, restarts: Sequence[WarningDetail], *, with_cause: bool) -> None:
+    """Mark the cluster as unsafe to stop if any node would fail after a restart.
+
+    An existing reason, such as a missing majority, is more urgent and is not replaced.
+    """
     if restarts and quorum.safe_to_stop:
         hidden = f'{restarts[0].node_id} could not come back from a restart; only a grant on "*" can see why'
         quorum.safe_to_stop = False
@@ -100,22 +112,25 @@ def _forbid_stopping(quorum: cluster_pb2.Quorum, restarts: Sequence[WarningDetai
 
 
 def _add_warnings(status: cluster_pb2.ClusterStatus, warnings: Sequence[AnyWarning]) -> None:
-    """Add the warnings and their details, the critical ones first."""
+    """Add the warnings and their details to the status, with the critical warnings first."""
     details = [WarningDetail("", WarningReason.OTHER, each) if isinstance(each, str) else each for each in warnings]
     for each in sorted(details, key=lambda each: not isinstance(each.warning, notices.Critical)):
         status.warnings.append(each.warning)
-        status.warning_details.append(message_of(cluster_pb2.WarningDetail, each))
+        status.warning_details.append(build_message(cluster_pb2.WarningDetail, each))
         if isinstance(each.warning, notices.Critical):
             status.critical_warnings.append(each.warning)
 
 
-def _reuse_warnings(machine: Machine) -> Iterator[WarningDetail]:
+def _reused_root_warnings(machine: Machine) -> Iterator[WarningDetail]:
     for progress_file in machine.reused_roots():
         yield WarningDetail("", WarningReason.ROOT_REUSED, notices.reused_root_warning(progress_file))
 
 
-def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
-    """Leave the counts to a grant for a part of the cluster, but no name or error that belongs to others."""
+def _hide_other_tenants(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
+    """Remove the names and errors of other tenants from the status, for a grant that covers part of the cluster.
+
+    The counts stay.
+    """
     cleanup = status.cleanup
     status.warnings[:] = [] if status.healthy else ['the cluster needs attention; only a grant on "*" can see why']
     status.critical_warnings[:] = status.warnings if status.critical_warnings else []
@@ -132,12 +147,12 @@ def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
 
 
 def node_message(member: MemberRecord, now: NodeStatus | None, last: NodeStatus | None) -> cluster_pb2.NodeStatus:
-    """A node's current status, or its last known one if it did not answer."""
+    """Build a member's status message from its current status, or from its last known status if it did not answer."""
     known = now or last
     role = cluster_pb2.NODE_ROLE_UNREACHABLE if now is None else ROLES[now.role]
     if known is None:
-        return message_of(cluster_pb2.NodeStatus, member, role=role)
-    return message_of(
+        return build_message(cluster_pb2.NodeStatus, member, role=role)
+    return build_message(
         cluster_pb2.NodeStatus,
         member,
         known,
@@ -146,38 +161,45 @@ def node_message(member: MemberRecord, now: NodeStatus | None, last: NodeStatus 
         digest=digest_bytes(known.digest),
         feature_level=member.feature_level,
         access=None if known.access is None else access_message(known.access),
-        spaces=[message_of(cluster_pb2.Space, each) for each in known.spaces],
+        spaces=[build_message(cluster_pb2.Space, each) for each in known.spaces],
     )
 
 
-def _quorum(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> Quorum:
-    """A node that answers does not count while it is sick, shuts down, or lacks the leader or a connection with it."""
-    sick = [(name, warning) for name, warning in _sick(heard, leader_id) if name in heard]
-    apart = {name for each in heard.values() for name in each.voters_apart} | dict(sick).keys()
+def _quorum(members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus], leader_id: str) -> Quorum:
+    """Compute how many failures the cluster tolerates, and whether a node can safely be stopped.
+
+    A node that answers still does not count if it failed a health check, is not ready, knows no leader, or has no Raft
+    connection to the leader.
+    """
+    sick = [(name, warning) for name, warning in _failed_health_checks(statuses, leader_id) if name in statuses]
+    apart = {name for each in statuses.values() for name in each.voters_apart} | dict(sick).keys()
     serving = {
         name: each
-        for name, each in heard.items()
+        for name, each in statuses.items()
         if each.role is (NodeRole.LEADER if name == leader_id else NodeRole.FOLLOWER)
         and not (each.not_ready or each.leader_id == "" or name in apart)
     }
     quorum = compute_quorum({each.id: each.role for each in members}, serving, leader_id)
-    reasons = [f"the disk of {name} is almost full" for name, each in heard.items() if each.storage_low]
-    reasons += (warning for _, warning in sick if not quorum.safe_to_stop)
+    reasons = [f"the disk of {name} is almost full" for name, each in statuses.items() if each.storage_low]
+    if not quorum.safe_to_stop:
+        reasons.extend(warning for _, warning in sick)
     return replace(quorum, safe_to_stop=False, unsafe_because=reasons[0]) if reasons else quorum
 
 
-def _sick(heard: Mapping[str, NodeStatus], leader_id: str) -> Iterator[tuple[str, str]]:
-    """(node, warning) for what failed in the checks. All links between the other nodes work.
+def _failed_health_checks(statuses: Mapping[str, NodeStatus], leader_id: str) -> Iterator[tuple[str, str]]:
+    """Yield (node id, warning) for each failed health check.
 
-    A link has two ends. The one with more broken links is blamed, or else one that is silent, or does not lead.
+    A broken link is blamed on one of its two nodes, so that all links between the nodes that are not blamed work. The
+    node with more broken links is blamed. In a tie, prefer a node that did not answer, and then a node that is not the
+    leader.
     """
-    failures = [(name, what, peer) for name, each in heard.items() for what, peer in each.failures]
+    failures = [(name, what, peer) for name, each in statuses.items() for what, peer in each.failures]
     yield from (
         (peer or name, f"{peer or name} has failed to {what}") for name, what, peer in failures if what != REACH
     )
     links = {frozenset((name, peer)) for name, what, peer in failures if what == REACH}
     while ends := Counter(name for link in links for name in link):
-        name = max(ends, key=lambda each: (ends[each], each not in heard, each != leader_id, each))
+        name = max(ends, key=lambda each: (ends[each], each not in statuses, each != leader_id, each))
         peers = sorted(peer for link in links if name in link for peer in link - {name})
         yield name, f"{name} has failed to exchange a large message with {', '.join(peers)}"
         links = {link for link in links if name not in link}
@@ -194,8 +216,9 @@ def access_message(facts: AccessFacts) -> access_pb2.AccessStatus:
     return message
 
 
-def access_warnings(heard: Iterable[NodeStatus]) -> Iterator[AnyWarning]:
-    facts = {status.node_id: status.access for status in heard if status.access is not None}
+def access_warnings(statuses: Iterable[NodeStatus]) -> Iterator[AnyWarning]:
+    """Yield a warning for each node with unusable grants or TLS files, and one if the nodes' grants differ."""
+    facts = {status.node_id: status.access for status in statuses if status.access is not None}
     for node_id, each in facts.items():
         if each.grants_problem:
             effect = "keeps its last good grants" if each.grants_digest else "has no grants"
@@ -205,12 +228,13 @@ def access_warnings(heard: Iterable[NodeStatus]) -> Iterator[AnyWarning]:
             yield WarningDetail(node_id, WarningReason.TLS_NOT_TAKEN, warning)
     digests = {node_id: each.grants_digest for node_id, each in facts.items() if each.grants_digest}
     if len(set(digests.values())) > 1:
-        told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
-        yield f"the grants differ: {told}; give every node the same file"
+        listing = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
+        yield f"the grants differ: {listing}; give every node the same file"
 
 
-def removal_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
-    if nodes := sorted(each.node_id for each in heard if each.access is not None and each.access.authority_removed):
+def removed_authority_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
+    """Yield a warning if any node reports that a client CA was removed recently."""
+    if nodes := sorted(each.node_id for each in statuses if each.access is not None and each.access.authority_removed):
         yield (
             f"an authority of clients was removed ({', '.join(nodes)}); resources that were leased with a client"
             f" certificate, and are no longer renewed, get the hold {REFUSED_HOLD}"
@@ -222,31 +246,31 @@ def digest_bytes(digest: int) -> bytes:
 
 
 def status_warnings(
-    members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str
+    members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus], leader_id: str
 ) -> list[AnyWarning]:
-    """One sentence for each problem of the nodes, apart from `notices.critical_warnings`."""
+    """Return a warning for each problem with the nodes, except those that `notices.alarms` reports."""
     found: list[AnyWarning] = [
         WarningDetail(member.id, WarningReason.NODE_UNREACHABLE, f"{member.id} ({member.api}) does not answer")
         for member in members
-        if member.id not in heard
+        if member.id not in statuses
     ]
-    committed = max((status.commit_index for status in heard.values()), default=0)
-    for status in heard.values():
+    committed = max((status.commit_index for status in statuses.values()), default=0)
+    for status in statuses.values():
         behind = committed - status.applied_index
         if behind > LAG_ENTRIES_MAX:
             found.append(f"{status.node_id} has {behind} entries of the log still to apply")
-    found.extend(status.membership_waits for status in heard.values() if status.membership_waits)
-    found.extend(warning for _, warning in _sick(heard, leader_id))
-    found.extend(_apart(members, heard, leader_id))
-    found.extend(f"{status.node_id}: {status.archive_waits}" for status in heard.values() if status.archive_waits)
+    found.extend(status.membership_waits for status in statuses.values() if status.membership_waits)
+    found.extend(warning for _, warning in _failed_health_checks(statuses, leader_id))
+    found.extend(_connection_warnings(members, statuses, leader_id))
+    found.extend(f"{status.node_id}: {status.archive_waits}" for status in statuses.values() if status.archive_waits)
     found.extend(
         f"{number} {'cleanup waits' if number == 1 else 'cleanups wait'} for the handler {handler!r}, which"
         f" {status.node_id}, the leader, does not have: register it there, or let a node lead that has it"
-        for status in heard.values()
+        for status in statuses.values()
         for handler, number in status.unknown_handlers
     )
     digests: dict[int, NodeStatus] = {}
-    for status in heard.values():
+    for status in statuses.values():
         other = digests.setdefault(status.applied_index, status)
         if other.digest != status.digest:
             found.append(
@@ -256,10 +280,15 @@ def status_warnings(
     return found
 
 
-def _apart(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> Iterator[str]:
-    """Warn of nodes that answer but lack a leader or a Raft connection. Silent nodes have their own warning."""
-    silent = {member.id for member in members} - heard.keys()
-    for status in heard.values():
+def _connection_warnings(
+    members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus], leader_id: str
+) -> Iterator[str]:
+    """Yield a warning for each node that answers, but knows no leader or lacks a Raft connection.
+
+    Nodes that do not answer are skipped, because they get a separate warning.
+    """
+    silent = {member.id for member in members} - statuses.keys()
+    for status in statuses.values():
         if leader_id and status.leader_id == "":
             yield f"{status.node_id} knows no leader"
         apart = [each for each in status.voters_apart if each not in silent]
@@ -267,8 +296,8 @@ def _apart(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], lea
             yield f"{status.node_id} leads, and has no Raft connection with {', '.join(apart)}"
 
 
-def levels(members: Sequence[MemberRecord], level: int) -> list[str]:
-    """Warn of members that keep the cluster at `level`, or are below it and cannot follow."""
+def feature_level_warnings(members: Sequence[MemberRecord], level: int) -> list[str]:
+    """Return warnings about members that keep the cluster at feature level `level`, or are too old to follow it."""
     below = [member for member in members if 0 < member.feature_level < level]
     found = [f"{each.id} reads feature level {each.feature_level} only, and the cluster uses {level}" for each in below]
     behind = members_below_level(members, level + 1)
@@ -278,43 +307,49 @@ def levels(members: Sequence[MemberRecord], level: int) -> list[str]:
     return found
 
 
-def handler_warnings(heard: Collection[NodeStatus]) -> Iterator[AnyWarning]:
-    """Changes of the handlers that some node has refused, or has not seen."""
-    for each in heard:
+def handler_warnings(statuses: Collection[NodeStatus]) -> Iterator[AnyWarning]:
+    """Yield a warning for each node that rejected a new handler configuration, and one if the configurations differ."""
+    for each in statuses:
         if each.handlers_problem:
             reason = each.handlers_reason or WarningReason.HANDLERS_NOT_TAKEN
             yield WarningDetail(each.node_id, reason, f"{each.node_id}: {each.handlers_problem}")
-    digests = {each.node_id: each.handlers_digest for each in heard if each.handlers_digest}
+    digests = {each.node_id: each.handlers_digest for each in statuses if each.handlers_digest}
     if len(set(digests.values())) > 1:
-        told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
-        yield f"the nodes have different handlers ({told}); give all of them the same [handlers] tables"
+        listing = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
+        yield f"the nodes have different handlers ({listing}); give all of them the same [handlers] tables"
 
 
-def unknown_handlers(heard: Iterable[NodeStatus]) -> list[cluster_pb2.WaitingHandler]:
-    """The handlers that cleanups wait for and that the leader lacks."""
+def unknown_handlers(statuses: Iterable[NodeStatus]) -> list[cluster_pb2.WaitingHandler]:
+    """Return the handlers that cleanups are waiting for, but that the leader does not have."""
     return [
         cluster_pb2.WaitingHandler(handler=handler, waiting=waiting)
-        for status in heard
+        for status in statuses
         for handler, waiting in status.unknown_handlers
     ]
 
 
-def _fleet_brake(machine: Machine) -> cluster_pb2.FleetBrakeStatus:
+def _fleet_brake_message(machine: Machine) -> cluster_pb2.FleetBrakeStatus:
     fleet = machine.fleet_brake
     if fleet is None:
         return cluster_pb2.FleetBrakeStatus()
     holders = {"missing_holders": machine.fleet_missing_holders, "holders": fleet.known_holders}
-    return message_of(cluster_pb2.FleetBrakeStatus, fleet, fleet.settings, **holders)
+    return build_message(cluster_pb2.FleetBrakeStatus, fleet, fleet.settings, **holders)
 
 
 def add_notices(
-    status: cluster_pb2.CleanupStatus, view: ReadView, leader: NodeStatus | None, report: StoreReport, sight: Grant
+    status: cluster_pb2.CleanupStatus,
+    view: ReadView,
+    leader: NodeStatus | None,
+    report: StoreReport,
+    effective_grant: Grant,
 ) -> None:
-    """Add the cleanup notices. Only the leader cleans, so only its handlers count."""
+    """Add the notices about delayed and ineffective cleanups. Only the leader's handlers count, as only it cleans."""
     machine = view.machine
     clock_ms = view.clock_ms
-    unknown, absent = (leader.unknown_handlers, leader.absent_workers) if leader is not None else ((), ())
-    disabled = [(name, reason, report.advice(name)) for name, reason in (leader.disabled_handlers if leader else ())]
+    unknown = leader.unknown_handlers if leader else ()
+    absent = leader.absent_workers if leader else ()
+    disabled_handlers = leader.disabled_handlers if leader else ()
+    disabled = [(name, reason, report.advice(name)) for name, reason in disabled_handlers]
     held_back = notices.held_back_notices(
         machine,
         clock_ms,
@@ -322,35 +357,44 @@ def add_notices(
         disabled,
         absent,
         discarding=leader.discarding_handlers if leader else (),
-        may_name=lambda name: sight.can(READ) and sight.covers(name),
+        may_name=lambda name: effective_grant.can(READ) and effective_grant.covers(name),
     )
     for messages, found, sees in (
-        (status.held_back, held_back, sight.enters),
-        (status.finds_nothing, notices.nothing_found_notices(machine, with_names=sight.can(READ)), sight.covers),
+        (status.held_back, held_back, effective_grant.enters),
+        (
+            status.finds_nothing,
+            notices.nothing_found_notices(machine, with_names=effective_grant.can(READ)),
+            effective_grant.covers,
+        ),
     ):
-        seen = [
-            each for each in found if (sight.covers("") if each.handler else not each.namespace or sees(each.namespace))
-        ]
+        seen = [each for each in found if _may_see_notice(each, effective_grant, sees)]
         for each in sorted(seen, key=lambda each: each.severity.rank)[:NOTICES_MAX]:
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
-    for row in notices.list_overdue_cleanups(machine, clock_ms, leader, sight.enters):
+    for row in notices.list_overdue_cleanups(machine, clock_ms, leader, effective_grant.enters):
         status.overdue.add(namespace=row.namespace, reason=row.reason, age_ms=row.age_ms, severity=row.severity)
 
 
-def add_removed(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> None:
-    """Add the largest rows, and one without names for the rest, so that the sum stays right."""
+def _may_see_notice(notice: Any, grant: Grant, may_see_namespace: Callable[[str], bool]) -> bool:
+    """Return True if the caller may see the notice. A notice about a handler requires a grant for the whole cluster."""
+    if notice.handler:
+        return grant.covers("")
+    return not notice.namespace or may_see_namespace(notice.namespace)
+
+
+def add_removed_bytes(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> None:
+    """Add the rows with the most removed bytes, and one unnamed row for all others, so that the total is correct."""
     ranked = sorted(rows, key=lambda each: each.deleted_bytes + each.trashed_bytes, reverse=True)
-    status.removed.extend(message_of(cluster_pb2.Removed, each) for each in ranked[:NOTICES_MAX])
+    status.removed.extend(build_message(cluster_pb2.Removed, each) for each in ranked[:NOTICES_MAX])
     if rest := ranked[NOTICES_MAX:]:
         counts = "deleted_bytes", "trashed_bytes", "unknown_sizes"
         status.removed.add(**{name: min(sum(getattr(each, name) for each in rest), 2**63 - 1) for name in counts})
 
 
 def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: int) -> None:
-    """Add the machine's counts and bounds to a status."""
+    """Add the state machine's counts and limits to a status."""
     summary = machine.summary()
     keeps = machine.keep_statistics()
-    cleanup = message_of(
+    cleanup = build_message(
         cluster_pb2.CleanupStatus,
         summary,
         paused_namespaces=[namespace.name for namespace in machine.namespaces() if namespace.paused],
@@ -360,12 +404,12 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
         not_yet_long=summary.postponed_long,
         record_since_ms=machine.deletions_since_ms,
         record_since_wall_ms=machine.time_of_day(machine.deletions_since_ms),
-        fleet_brake=_fleet_brake(machine),
+        fleet_brake=_fleet_brake_message(machine),
         breakers=[
-            message_of(cluster_pb2.BreakerStatus, each, trying=bool(each.trial_token)) for each in machine.breakers()
+            build_message(cluster_pb2.BreakerStatus, each, trying=bool(each.trial_token)) for each in machine.breakers()
         ],
     )
-    bounds = message_of(
+    bounds = build_message(
         cluster_pb2.ClusterBounds,
         machine.bounds,
         stories_ms_max=machine.stories_ms_max,
@@ -373,7 +417,7 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
         keeps_mib_max=keeps.bytes_max // MIB,
     )
     since_ms = keeps.complete_since_ms
-    kept = message_of(
+    kept = build_message(
         cluster_pb2.KeepStatus, keeps, since_ms=since_ms, since_wall_ms=since_ms and machine.time_of_day(since_ms)
     )
-    status.MergeFrom(message_of(cluster_pb2.ClusterStatus, summary, cleanup=cleanup, keeps=kept, bounds=bounds))
+    status.MergeFrom(build_message(cluster_pb2.ClusterStatus, summary, cleanup=cleanup, keeps=kept, bounds=bounds))

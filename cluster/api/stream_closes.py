@@ -1,12 +1,12 @@
-"""Tells the cluster when a session's stream was closed in a way that shows that its program is gone.
+"""Reports to the cluster that a session's stream has closed, if the close shows that the holder's program has exited.
 
-gRPC does not say why a call was cancelled. So a close is reported only if nothing else explains it:
+gRPC does not give the reason why a call was cancelled. So a close is reported only if it has no other explanation:
 
-- The holder was heard so shortly before that no heartbeat was overdue, and no ping has timed out.
-- This node is not stopping, and has not answered a heartbeat of the session since.
+- The holder's last heartbeat was so recent that no heartbeat was overdue, and no ping can have timed out.
+- This node is not stopping, and has not answered a heartbeat for the session since the close.
 
-A report that is lost only delays: the holder then counts as silent, and is waited for.
-`machine/departures.py` records the others.
+A lost report only delays the cleanup, because the holder then counts as silent, and the cluster waits for it.
+`machine/departures.py` records the reports that arrive.
 """
 
 import asyncio
@@ -21,43 +21,66 @@ from garbagetruck.cluster.machine.departures import ON_TIME_MS_MAX
 from garbagetruck.cluster.machine.operations import NoteStreamClosed
 
 PING_TIMEOUT_MS = 25_000
-FIRST_PROBE_SHARE, NEXT_PROBE_SHARE = 0.75, 0.06
-"""Of the time in which a close shows an exit. HAProxy notices a kill only when it passes on the second response."""
+FIRST_PROBE_SHARE = 0.75
+"""The delay between a heartbeat and the first probe response, as a fraction of `Watched.on_time_s`."""
+NEXT_PROBE_SHARE = 0.06
+"""The interval between further probe responses, as a fraction of `Watched.on_time_s`.
+
+One probe is not enough, because HAProxy notices a killed client only when it forwards the second response.
+"""
 SETTLE_S_MAX = 1.0
-"""A close is reported at once, and again after this time: the program's last calls may have renewed the session."""
+"""The longest delay before a close is reported a second time.
+
+The second report is needed because the program's last calls may have renewed the session after the first report.
+"""
 TIMEOUT_S = 3.0
 RETRY_S = 0.2
 
 
 def on_time_ms(heartbeat_ms: int) -> int:
-    """After how long a heartbeat is late, unless half of the TTL is shorter.
+    """Return how long after a heartbeat the next one counts as late. Callers also cap this at half of the TTL.
 
-    One may still arrive after a ping was lost. So this time and the pause before it should be below the ping's timeout.
+    A heartbeat may still arrive after a ping was lost. So this time plus the interval between heartbeats should be less
+    than the ping timeout.
     """
-    return int(min(ON_TIME_MS_MAX, 1.5 * heartbeat_ms or inf))
+    if not heartbeat_ms:
+        return int(ON_TIME_MS_MAX)
+    return int(min(ON_TIME_MS_MAX, 1.5 * heartbeat_ms))
 
 
 @dataclass(slots=True)
 class Watched:
-    """A stream, and when its holder was last heard by this node's clock. Cluster time stands still in an outage."""
+    """A session's stream, with the time of its holder's last heartbeat.
+
+    That time is tracked on this node's clock, because cluster time stops during an outage.
+    """
 
     namespace: str
     session_id: str
     stream_id: str
     ttl_s: float
     on_time_s: float
-    """For how long after a heartbeat a close shows an exit."""
+    """A close counts as the program's exit only if it comes within this time after a heartbeat."""
     heard_s: float
+    """The time of the last heartbeat, on the event loop's clock."""
     heard_ms: int | None = None
+    """The time of the last heartbeat in cluster time, or None if the session is not known."""
     offset_s: float = inf
-    """This node's clock minus cluster time, at the last look. It only grows, so a later heartbeat is dated early."""
+    """This node's clock minus cluster time, at the last update.
+
+    The offset only grows, so using the previous value dates a new heartbeat too early, never too late.
+    """
 
     def probe_s(self, responded_s: float) -> float:
-        """When a response is due that lets a proxy notice a kill in time. Infinite once it is too late for that."""
+        """Return when to send the next probe response, so that a proxy notices a killed client within `on_time_s`.
+
+        Return infinity if it is already too late for that.
+        """
         due_s = max(self.heard_s + FIRST_PROBE_SHARE * self.on_time_s, responded_s + NEXT_PROBE_SHARE * self.on_time_s)
         return due_s if due_s < self.heard_s + self.on_time_s else inf
 
-    def look(self, view: ReadView) -> None:
+    def update_last_heartbeat(self, view: ReadView) -> None:
+        """Update the time of the last heartbeat from a view of the state."""
         now_s = asyncio.get_running_loop().time()
         heard_ms = view.machine.session_heard_ms(self.session_id)
         offset_s = now_s - (view.age_ms + view.machine.clock_ms) / 1_000 if view.age_ms >= 0 else -inf
@@ -68,12 +91,15 @@ class Watched:
 
 
 class StreamCloses:
-    """One task for each close that is still to be reported."""
+    """Reports closed session streams to the cluster, with one background task for each pending report."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._reports: dict[str, set[asyncio.Task[None]]] = {}
-        """By session. Its earlier stream may close after its latest."""
+        """The pending reports by session id.
+
+        A session can have several, as an older stream may close after the newest.
+        """
         self._is_stopped = False
 
     def __len__(self) -> int:
@@ -81,50 +107,58 @@ class StreamCloses:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether this node is stopping, so that the end of a stream says nothing about its client."""
+        """True if this node is stopping, in which case the end of a stream shows nothing about its client."""
         return self._is_stopped
 
     def add(self, stream: Watched) -> None:
-        """Call it when gRPC has cancelled the stream."""
+        """Start reporting the close of a stream. Call this when gRPC has cancelled the stream."""
         if self._is_stopped:
             return
-        report = self._report(stream, asyncio.get_running_loop().time())
+        report = self._report_close(stream, asyncio.get_running_loop().time())
         task = asyncio.create_task(report, name="stream-close")
         self._reports.setdefault(stream.session_id, set()).add(task)
-        task.add_done_callback(partial(self._forget, stream.session_id))
+        task.add_done_callback(partial(self._remove_report, stream.session_id))
 
-    def withdraw(self, session_id: str) -> None:
-        """Call it when a heartbeat is answered. A dead program's calls were cancelled with its stream."""
+    def cancel_reports(self, session_id: str) -> None:
+        """Cancel the session's pending reports. Call this when a heartbeat of the session has been answered.
+
+        The heartbeat proves that the program is alive, because a dead program's calls are cancelled together with its
+        stream.
+        """
         for task in self._reports.get(session_id, ()):
             task.cancel()
 
     async def stop(self) -> None:
-        """Call it before this node ends any stream."""
+        """Cancel all pending reports, and ignore further closes. Call this before this node ends any stream itself."""
         self._is_stopped = True
         tasks = [task for some in self._reports.values() for task in some]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _forget(self, session_id: str, task: asyncio.Task[None]) -> None:
+    def _remove_report(self, session_id: str, task: asyncio.Task[None]) -> None:
         self._reports[session_id].remove(task)
         if not self._reports[session_id]:
             del self._reports[session_id]
 
-    async def _report(self, stream: Watched, closed_s: float) -> None:
-        await self._insist(stream, closed_s)
+    async def _report_close(self, stream: Watched, closed_s: float) -> None:
+        await self._submit_with_retries(stream, closed_s)
         await asyncio.sleep(min(stream.ttl_s / 4, SETTLE_S_MAX))
-        await self._insist(stream, closed_s)
+        await self._submit_with_retries(stream, closed_s)
 
-    async def _insist(self, stream: Watched, closed_s: float) -> None:
+    async def _submit_with_retries(self, stream: Watched, closed_s: float) -> None:
+        """Submit the report, and retry for as long as the cluster is unavailable."""
         while True:
-            with suppress(OperatingError):  # the session cannot expire without a leader either
-                return await self._submit(stream, closed_s)
+            with suppress(OperatingError):  # Retrying is in time, because no session expires without a leader.
+                return await self._submit_report(stream, closed_s)
             await asyncio.sleep(RETRY_S)
 
-    async def _submit(self, stream: Watched, closed_s: float) -> None:
+    async def _submit_report(self, stream: Watched, closed_s: float) -> None:
+        """Commit `NoteStreamClosed` if it would change the state, and the stream closed soon enough after a
+        heartbeat.
+        """
         view = await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=TIMEOUT_S)
-        stream.look(view)
+        stream.update_last_heartbeat(view)
         if stream.heard_ms is None or not view.machine.stream_close_changes_state(stream.session_id, stream.stream_id):
             return
         if closed_s - stream.heard_s < stream.on_time_s:

@@ -1,9 +1,9 @@
-"""ResourceService.InspectTargets: the canonical targets of cleanups, and whether the cluster tracks or keeps them.
+"""ResourceService.InspectTargets: returns the canonical targets of cleanups, and whether they are tracked or kept.
 
 Invariants:
-- Only a refusal of one cleanup's parameters is an item's `INVALID`. A denial, or an unknown or disabled handler, fails
-  the call, so that no caller takes it for `UNTRACKED`.
-- A caller learns what it could learn by acquiring the target, or by listing the whole cluster, and no more.
+- An item is reported as `INVALID` only if its cleanup's parameters are rejected. Denied access, or an unknown or
+  disabled handler, fails the whole call, so that a caller cannot mistake it for `UNTRACKED`.
+- A caller learns no more than it could learn by acquiring the target, or by listing the whole cluster.
 """
 
 from collections.abc import Sequence
@@ -26,17 +26,17 @@ async def inspect_targets(
     call: Call, request: resource_pb2.InspectTargetsRequest
 ) -> resource_pb2.InspectTargetsResponse:
     call.check_items("items", len(request.items))
-    machine = (await call.read()).machine  # each slice sees it as it is then, which is no older
+    machine = (await call.read()).machine  # Later slices may see a newer state, but never an older one.
     response = resource_pb2.InspectTargetsResponse()
     size_bytes = 0
     for batch in batched(request.items, ITEMS_PER_SLICE):
         await call.node.budget.wait("lists")
-        found = [_completed(call, each) for each in batch]
+        found = [_resolve_or_explain(call, each) for each in batch]
         valid = [each for each in found if isinstance(each, CleanupSpec)]
         if request.names_only:
             standings = iter([resource_pb2.STANDING_UNSPECIFIED] * len(valid))
         else:
-            _need_targets(call.rights, valid)
+            _require_target_access(call.rights, valid)
             standings = map(STANDINGS.__getitem__, machine.classify_targets(valid))
         targets = ["" if isinstance(each, str) else call.node.cleanups.to_current_target(each) for each in found]
         problems = [each if isinstance(each, str) else "" for each in found]
@@ -46,18 +46,19 @@ async def inspect_targets(
         size_bytes += len("".join(targets + problems).encode())
         if size_bytes > pages.RESPONSE_BYTES_MAX:
             break
-    keeps = machine.keep_statistics()  # last, because the memory may have lost keeps meanwhile
-    response.keeps_remembered, response.keeps_since_ms = keeps.remembered, keeps.complete_since_ms
+    keeps = machine.keep_statistics()  # Read this last, because old keeps may have been evicted during the call.
+    response.keeps_remembered = keeps.remembered
+    response.keeps_since_ms = keeps.complete_since_ms
     response.keeps_since_wall_ms = keeps.complete_since_ms and machine.time_of_day(keeps.complete_since_ms)
     return response
 
 
-def _completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec | str:
-    """The cleanup with its target, or why an acquire would refuse its parameters."""
+def _resolve_or_explain(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec | str:
+    """Return the cleanup with its canonical target, or the error message if an acquire would reject its parameters."""
     if call.rights.checked:
-        _need_handler(call.rights, spec.handler)
+        _require_handler_access(call.rights, spec.handler)
     try:
-        cleanup = access.completed(call, spec)
+        cleanup = access.resolve_cleanup(call, spec)
         for key, value in cleanup.parameters:
             if len(value) > PARAMETER_VALUE_BYTES_MAX or not (value.isascii() and value.isprintable()):
                 check_text(f"cleanup.parameters[{key}]", value, PARAMETER_VALUE_BYTES_MAX)
@@ -68,7 +69,8 @@ def _completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec | 
     return cleanup
 
 
-def _need_handler(rights: Rights, handler: str) -> None:
+def _require_handler_access(rights: Rights, handler: str) -> None:
+    """Refuse the call unless the grant may use this handler, and may inspect at least some targets."""
     grant = rights.grant
     if grant.handlers and handler not in grant.handlers:
         rights.deny(f"name a cleanup of the handler {handler[:HANDLER_BYTES_MAX]!r}", grant.handlers)
@@ -76,8 +78,11 @@ def _need_handler(rights: Rights, handler: str) -> None:
         rights.refuse(f'grant "{grant.name}" may not inspect targets; list them in its `cleanups`')
 
 
-def _need_targets(rights: Rights, cleanups: Sequence[CleanupSpec]) -> None:
+def _require_target_access(rights: Rights, cleanups: Sequence[CleanupSpec]) -> None:
+    """Refuse the call unless the grant covers the whole cluster, or may clean each of these targets."""
     grant = rights.grant
-    for each in () if grant.covers("") else cleanups:
+    if grant.covers(""):
+        return
+    for each in cleanups:
         if not grant.may_clean(each.target):
             rights.deny(f'inspect "{each.target}"', grant.cleanups)

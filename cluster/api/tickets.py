@@ -1,7 +1,8 @@
-"""The form of a ticket, and the lease behind it.
+"""Encodes and decodes tickets, and finds the lease that belongs to a ticket.
 
-A ticket is a lease of that kind, under a reserved holder. The lease's id is a hash of the ticket's whole text, which
-has a secret and the thing's place. So nobody can derive a ticket from a list of leases, or change the place in one.
+A ticket is backed by a lease of the kind TICKET, under a reserved holder name. The lease's id is a hash of the ticket's
+whole text, which contains a secret and the file's location. So nobody can derive a ticket from a list of leases, or
+change the location in a ticket.
 """
 
 import base64
@@ -25,7 +26,10 @@ TICKET_FORM = re.compile(rf"{TICKET_PREFIX}[\w-]*", re.ASCII)
 
 
 class Ticket(msgspec.Struct, array_like=True, frozen=True):
-    """FORMAT: tickets wait in applications' queues while the nodes are upgraded."""
+    """The contents of a ticket.
+
+    FORMAT: this must stay compatible, because tickets wait in applications' queues while the nodes are upgraded.
+    """
 
     secret: bytes
     root: str
@@ -36,15 +40,19 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True):
 
 
 def write(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
-    """The text begins with a checksum, which also covers the cluster and the namespace."""
+    """Encode a ticket as text. The text starts with a checksum that also covers the cluster's id and the namespace."""
     body = msgspec.msgpack.encode(Ticket(secret, place.root, place.path, place.root_id, place.host, place.handler))
     issuer = f"{call.node.machine.cluster_id}\n{call.namespace}\n".encode()
     checksum = hashlib.blake2b(issuer + body, digest_size=CHECKSUM_BYTES).digest()
     return TICKET_PREFIX + base64.urlsafe_b64encode(checksum + body).decode().rstrip("=")
 
 
-def place_of(call: Call, text: str) -> temporary_pb2.Place:
-    """Raises `CallError`. A ticket that is damaged or misdirected is not called gone: its message would be dropped."""
+def decode_place(call: Call, text: str) -> temporary_pb2.Place:
+    """Decode a ticket, and return the location of its file. Raise `CallError` if the ticket is invalid.
+
+    A ticket that is damaged, or was sent to the wrong cluster, is not reported as GONE, because its receiver would then
+    drop the message that carried it.
+    """
     remedy = f"pass on exactly its text, which begins with {TICKET_PREFIX}"
     if not TICKET_FORM.fullmatch(text):
         raise errors.invalid("ticket", f"is not a ticket, or has quotes or other text around it; {remedy}")
@@ -54,7 +62,8 @@ def place_of(call: Call, text: str) -> temporary_pb2.Place:
     except (ValueError, msgspec.MsgspecError):
         raise errors.invalid("ticket", f"is incomplete; {remedy}") from None
     secret = fields.pop("secret")
-    if write(call, secret, place := temporary_pb2.Place(**fields)) != text:
+    place = temporary_pb2.Place(**fields)
+    if write(call, secret, place) != text:
         problem = f"was changed, or was made in another cluster or in another namespace than {call.namespace!r}"
         raise errors.invalid("ticket", f"{problem}; pass it on unchanged, and use the sender's cluster and namespace")
     return place
@@ -65,26 +74,34 @@ def lease_id_of(text: str) -> str:
 
 
 def lease_of(call: Call, text: str) -> LeaseView | None:
-    """The ticket's lease, also if it has ended, as far as this node knows."""
+    """Return the ticket's lease, active or ended, from this node's state. Return None if the lease is not known."""
     machine = call.node.machine
     lease = machine.lease(lease_id_of(text), machine.clock_ms)
     return lease if lease and (lease.namespace, lease.kind) == (call.namespace, LeaseKind.TICKET) else None
 
 
-def is_for(lease: LeaseView, resource: Resource) -> bool:
-    """Whether it is a lease of this generation. A later one began with a higher token."""
+def is_lease_of_generation(lease: LeaseView, resource: Resource) -> bool:
+    """Return True if the lease belongs to this generation of the resource.
+
+    The number of a later generation would be higher than the lease's fencing token.
+    """
     return lease.resource == resource.name and resource.generation <= lease.fencing_token
 
 
-def generation_for(call: Call, asked: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> int:
-    """The generation that an acquire may lease by its ticket. A holder that comes back needs no valid one."""
+def allowed_generation(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> int:
+    """Return the generation that an acquire may lease by presenting its ticket. Refuse the call if there is none.
+
+    A holder that is regaining an expired lease is allowed even if its ticket is no longer valid.
+    """
     machine = call.node.machine
     namespace = call.namespace
-    lease = lease_of(call, asked.ticket)
-    resource = machine.resource(namespace, asked.resource)
-    if lease is not None and isinstance(resource, Resource) and is_for(lease, resource):
-        return asked.generation or resource.generation
-    if not machine.is_comeback_attempt(namespace, asked.resource, asked.generation, asked.holder, asked.session_id):
+    lease = lease_of(call, request.ticket)
+    resource = machine.resource(namespace, request.resource)
+    if lease is not None and isinstance(resource, Resource) and is_lease_of_generation(lease, resource):
+        return request.generation or resource.generation
+    if not machine.is_comeback_attempt(
+        namespace, request.resource, request.generation, request.holder, request.session_id
+    ):
         why = "the cluster does not know the ticket" if lease is None else "the ticket's thing is gone"
         call.rights.refuse(why, "GONE", field="ticket")
-    return asked.generation
+    return request.generation

@@ -1,7 +1,7 @@
-"""Translates between the API's messages and the machine's operations, outcomes and records.
+"""Converts between the API's protobuf messages and the state machine's records, and writes the summary for `Explain`.
 
-All functions are pure. The messages of long lists are filled field by field, and only where there is a value: protobuf
-takes as long for an empty field, and longer for a keyword argument.
+All functions are pure. Messages that occur in long lists are filled field by field, and empty fields are skipped. This
+is faster, because protobuf takes as long to set an empty value, and takes longer for a keyword argument.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -46,19 +46,22 @@ M = TypeVar("M", bound=Message)
 # -- Shared fields -----------------------------------------------------------------------------------------------------
 
 
-def message_of(kind: type[M], *records: object, **given: Any) -> M:
-    """Fill each field that is not given from the last record that has an attribute of its name. Not for long lists."""
+def build_message(kind: type[M], *records: object, **given: Any) -> M:
+    """Build a protobuf message by copying the records' attributes to the fields of the same name.
+
+    A later record overrides an earlier one, and `given` overrides all records. This is too slow for long lists.
+    """
     names = kind.DESCRIPTOR.fields_by_name
     return kind(**{name: getattr(each, name) for each in records for name in names if hasattr(each, name)} | given)
 
 
 def labels(pairs: Mapping[str, str]) -> Labels:
-    """A map of the wire as the machine keeps it: sorted pairs."""
+    """Convert a protobuf map of labels to the state machine's form, which is a tuple of sorted pairs."""
     return tuple(sorted(pairs.items())) if pairs else ()
 
 
-def remaining(remaining_ms: tuple[int, ...]) -> tuple[int, ...]:
-    """Remaining times for the API. A refused item has -1 in the machine, and 0 here."""
+def clamp_remaining_times(remaining_ms: tuple[int, ...]) -> tuple[int, ...]:
+    """Convert a batch's remaining times for the API. A refused item has -1 in the state machine, and 0 in the API."""
     return remaining_ms if min(remaining_ms, default=0) >= 0 else tuple(max(0, each) for each in remaining_ms)
 
 
@@ -72,7 +75,7 @@ LEASE_STATES: Mapping[LeaseState, lease_pb2.LeaseState.ValueType] = {
 
 
 def lease_message(view: LeaseView, machine: Queries | None = None) -> lease_pb2.Lease:
-    """With `machine`, the message includes wall-clock times."""
+    """Build a `Lease` message. If `machine` is given, include the wall-clock times."""
     message = lease_pb2.Lease()
     message.id = view.id
     message.namespace = view.namespace
@@ -89,7 +92,8 @@ def lease_message(view: LeaseView, machine: Queries | None = None) -> lease_pb2.
     if view.session_id:
         message.session_id = view.session_id
     if view.end_reason:
-        message.end_reason, message.ended_ms = view.end_reason, view.ended_ms
+        message.end_reason = view.end_reason
+        message.ended_ms = view.ended_ms
     if view.labels:
         message.labels.update(dict(view.labels))
     if machine is not None:
@@ -133,8 +137,8 @@ def event_message(event: Event, machine: Queries) -> event_pb2.Event:
     )
 
 
-def event_types(numbers: Iterable[int]) -> frozenset[EventType]:
-    """The types that a watch is filtered by; empty for none given. Unknown numbers are refused, not ignored."""
+def parse_event_types(numbers: Iterable[int]) -> frozenset[EventType]:
+    """Convert a request's event type numbers to a set of `EventType`. Raise `CallError` for an unknown number."""
     wanted = set()
     for position, number in enumerate(numbers):
         if number not in TYPES_BY_NUMBER:
@@ -168,7 +172,7 @@ ENDINGS: Mapping[CleanupOutcome, str] = {
 
 
 def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
-    """The outcome of the resource's cleanup so far."""
+    """Return the outcome of the resource's cleanup, or its progress so far if it has not finished."""
     if isinstance(resource, Tombstone):
         return OUTCOMES[resource.outcome]
     if machine.batch_progress(resource) and resource.state is not ResourceState.DEAD_LETTER:
@@ -177,7 +181,7 @@ def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.Cl
 
 
 def outcomes_of(resource: Resource | Tombstone, machine: Queries) -> set[event_pb2.CleanupOutcome.ValueType]:
-    """The outcomes by which a search finds it. A partly deleted one may also wait, or have failed."""
+    """Return all outcomes by which a search finds the resource. A partly deleted one may also be waiting or failed."""
     if isinstance(resource, Resource) and machine.batch_progress(resource):
         return {event_pb2.CLEANUP_OUTCOME_GOES_ON, _latest_outcome_of(resource, machine)}
     return {outcome_of(resource, machine)}
@@ -190,44 +194,53 @@ def _latest_outcome_of(resource: Resource, machine: Queries) -> event_pb2.Cleanu
     return event_pb2.CLEANUP_OUTCOME_FAILED if resource.last_error else event_pb2.CLEANUP_OUTCOME_UNSPECIFIED
 
 
-def ending_of(cleaned: Tombstone) -> str:
-    """How a cleanup ended, in a sentence that names its target."""
+def describe_ending(cleaned: Tombstone) -> str:
+    """Describe how a cleanup ended, in a phrase that names its target."""
     outcome = cleaned.outcome if cleaned.claim_token else CleanupOutcome.SETTLED
-    told = _ending(outcome, cleaned.cleanup.target, cleaned.trash[-1] if cleaned.trash else 0)
+    trash_until_ms = cleaned.trash[-1] if cleaned.trash else 0
+    text = _format_ending(outcome, cleaned.cleanup.target, trash_until_ms)
     if outcome is CleanupOutcome.ALREADY_GONE and cleaned.attempts > 1:
-        return f"{told} (an earlier attempt may have deleted it)"
-    return told
+        return f"{text} (an earlier attempt may have deleted it)"
+    return text
 
 
-def _endings_of(cleaned: Tombstone) -> str:
-    """How all of a resource's cleanups ended."""
-    earlier = zip(
-        cleaned.steps.cleanups if cleaned.steps else (), cleaned.outcomes[:-1], _trash_times(cleaned), strict=False
-    )
-    told = (_ending(outcome, each.target, until_ms) for each, outcome, until_ms in earlier)
-    return "; ".join((*told, ending_of(cleaned)))
+def _describe_all_endings(cleaned: Tombstone) -> str:
+    """Describe how each of a resource's cleanups ended, in one string."""
+    cleanups = cleaned.steps.cleanups if cleaned.steps else ()
+    earlier = zip(cleanups, cleaned.outcomes[:-1], _trash_times(cleaned), strict=False)
+    texts = (_format_ending(outcome, each.target, until_ms) for each, outcome, until_ms in earlier)
+    return "; ".join((*texts, describe_ending(cleaned)))
 
 
-def _ending(outcome: CleanupOutcome, target: str, trash_until_ms: int) -> str:
-    return f"{_in_trash(trash_until_ms)}: {target}" if trash_until_ms else f"{ENDINGS[outcome]} {target}"
+def _format_ending(outcome: CleanupOutcome, target: str, trash_until_ms: int) -> str:
+    return f"{_format_trash_period(trash_until_ms)}: {target}" if trash_until_ms else f"{ENDINGS[outcome]} {target}"
 
 
-def _in_trash(until_ms: int) -> str:
+def _format_trash_period(until_ms: int) -> str:
     return f"in the trash until {format_moment(until_ms)}"
 
 
 def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
-    """One for each cleanup, and then zeros without end."""
+    """Yield for each finished cleanup until when its target stays in the trash (0 if it is not there), then 0
+    forever.
+    """
     return chain(record.trash, repeat(0))
 
 
 def progress_of(resource: Resource, machine: Queries, clock_ms: int | None = None) -> str:
-    """How far its cleanup has come, as a sentence; empty at first. With `clock_ms`, it names the next attempt."""
-    parts = (_deleted_part(resource, machine), _last_answer(resource, machine.handler_answer(resource), clock_ms))
+    """Describe the progress of the resource's cleanup, or return "" if there is none yet.
+
+    If `clock_ms` is given, also say when the next attempt is due.
+    """
+    parts = (
+        _describe_partial_deletion(resource, machine),
+        _describe_last_answer(resource, machine.handler_answer(resource), clock_ms),
+    )
     return "; ".join(filter(None, parts))
 
 
-def _deleted_part(resource: Resource, machine: Queries) -> str:
+def _describe_partial_deletion(resource: Resource, machine: Queries) -> str:
+    """Describe how much of the target has already been deleted, or return "" if nothing has."""
     progress = machine.batch_progress(resource)
     if progress is None:
         answer = machine.handler_answer(resource)
@@ -238,24 +251,31 @@ def _deleted_part(resource: Resource, machine: Queries) -> str:
     return f"partly deleted: {sentences.describe_deleted_rows(progress)} so far"
 
 
-def _last_answer(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None) -> str:
+def _describe_last_answer(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None) -> str:
+    """Describe the handler's last answer or error, or return "" if there is neither.
+
+    If `clock_ms` is given, also say when the next attempt is due.
+    """
     if answer is None and not resource.last_error:
         return ""
-    told = f"failed: {resource.last_error}" if answer is None else f"{ANSWERS[answer.kind][1]} {answer.because}"
+    text = f"failed: {resource.last_error}" if answer is None else f"{ANSWERS[answer.kind][1]} {answer.because}"
     if clock_ms is not None and resource.state is ResourceState.DUE and resource.due_ms > clock_ms:
-        return f"{told}; again in {format_remaining(resource.due_ms - clock_ms)}"
-    return told
+        return f"{text}; again in {format_remaining(resource.due_ms - clock_ms)}"
+    return text
 
 
 def description_of(obstacle: Obstacle) -> str:
-    """A description may end in a reason that is empty."""
+    """Return the obstacle's description, without the trailing colon that an empty reason leaves."""
     return obstacle.description.removesuffix(": ")
 
 
 def resource_message(
     resource: Resource | Tombstone, view: ReadView, leases: Iterable[lease_pb2.Lease], missing: Obstacle | None
 ) -> resource_pb2.Resource:
-    """`missing`: why this node or the leader could not run its cleanup now."""
+    """Build the `Resource` message for a tracked or cleaned resource.
+
+    `missing` is the obstacle if the cleanup's handler or worker is unavailable, or else None.
+    """
     machine = view.machine
     if isinstance(resource, Tombstone):
         return resource_pb2.Resource(
@@ -263,7 +283,7 @@ def resource_message(
             name=resource.name,
             generation=resource.generation,
             state=resource_pb2.RESOURCE_STATE_CLEANED,
-            cleanup=cleanup_spec(resource.cleanup),
+            cleanup=cleanup_spec_message(resource.cleanup),
             target=resource.cleanup.target,
             fencing_token=max(resource.fencing_token, resource.claim_token),
             labels=dict(resource.labels),
@@ -271,20 +291,21 @@ def resource_message(
             attempts=resource.attempts,
             cleaned_wall_ms=machine.time_of_day(resource.cleaned_ms),
             cleanup_outcome=OUTCOMES[overall_outcome(resource.outcomes or (resource.outcome,))],
-            outcome_detail=_endings_of(resource),
-            steps=steps_of(resource),
+            outcome_detail=_describe_all_endings(resource),
+            steps=step_messages(resource),
             step_outcomes=[OUTCOMES[each] for each in resource.outcomes],
             trash_until_wall_ms=max(resource.trash, default=0),
         )
     message = resource_pb2.Resource()
-    _write_shared(message, resource, view, missing)
+    _set_common_fields(message, resource, view, missing)
     message.name = resource.name
     message.fencing_token = resource.fencing_token
     message.grace_ms = machine.grace_ms(resource)
     message.lease_count = len(resource.leases)
-    message.created_ms, message.created_wall_ms = resource.created_ms, machine.time_of_day(resource.created_ms)
+    message.created_ms = resource.created_ms
+    message.created_wall_ms = machine.time_of_day(resource.created_ms)
     if resource.cleanup is not None:
-        _write_spec(message.cleanup, resource.cleanup)
+        _copy_cleanup_spec(message.cleanup, resource.cleanup)
     if resource.claim is not None:
         message.fencing_token = max(resource.fencing_token, resource.claim.token)
     if leases:
@@ -304,18 +325,23 @@ def resource_message(
 def cleanup_message(
     resource: Resource, view: ReadView, obstacle: Obstacle | None, missing: Obstacle | None
 ) -> cleanup_pb2.Cleanup:
-    """`obstacle`: what keeps it from being cleaned, None for nothing. `missing`: as for `resource_message`."""
+    """Build the `Cleanup` message for a resource whose cleanup has not finished.
+
+    `obstacle` is what blocks the cleanup, if anything. `missing` is the obstacle if its handler or worker is
+    unavailable.
+    """
     message = cleanup_pb2.Cleanup()
     machine = view.machine
     clock_ms = view.clock_ms
-    _write_shared(message, resource, view, missing)
+    _set_common_fields(message, resource, view, missing)
     message.resource = resource.name
     message.due_in_ms = max(0, resource.due_ms - clock_ms)
     message.last_holder = resource.last_holder
     if resource.cleanup is not None:
-        _write_spec(message.spec, resource.cleanup)
+        _copy_cleanup_spec(message.spec, resource.cleanup)
     if obstacle is not None:
-        message.blocked_by, message.blocked_because = obstacle.kind, description_of(obstacle)
+        message.blocked_by = obstacle.kind
+        message.blocked_because = description_of(obstacle)
         message.blocked_advice.extend(obstacle.advice)
     if answer := machine.handler_answer(resource):
         message.locked = answer.is_locked
@@ -325,17 +351,19 @@ def cleanup_message(
     return message
 
 
-def _write_shared(
+def _set_common_fields(
     message: resource_pb2.Resource | cleanup_pb2.Cleanup, resource: Resource, view: ReadView, missing: Obstacle | None
 ) -> None:
-    """Set the fields that both messages have."""
+    """Set the fields that the `Resource` and `Cleanup` messages have in common."""
     machine = view.machine
     end = machine.expected_end(resource, missing)
-    told = message.expected_end
-    told.kind, told.description = end.kind, description_of(end)
+    expected = message.expected_end
+    expected.kind = end.kind
+    expected.description = description_of(end)
     if end.until_ms:
-        told.at_ms, told.at_wall_ms = end.until_ms, machine.time_of_day(end.until_ms)
-        told.in_ms = max(0, end.until_ms - view.clock_ms)
+        expected.at_ms = end.until_ms
+        expected.at_wall_ms = machine.time_of_day(end.until_ms)
+        expected.in_ms = max(0, end.until_ms - view.clock_ms)
     if resource.labels:
         message.labels.update(dict(resource.labels))
     message.namespace = resource.namespace
@@ -345,29 +373,31 @@ def _write_shared(
     if resource.cleanup is not None:
         message.target = resource.cleanup.target
     if resource.orphaned_ms:
-        message.orphaned_ms, message.orphaned_wall_ms = resource.orphaned_ms, machine.time_of_day(resource.orphaned_ms)
+        message.orphaned_ms = resource.orphaned_ms
+        message.orphaned_wall_ms = machine.time_of_day(resource.orphaned_ms)
     if resource.due_ms:
-        message.due_ms, message.due_wall_ms = resource.due_ms, machine.time_of_day(resource.due_ms)
+        message.due_ms = resource.due_ms
+        message.due_wall_ms = machine.time_of_day(resource.due_ms)
     if resource.claims:
         message.attempts = resource.attempts
     if resource.last_error:
         message.last_error = resource.last_error
     if resource.claim is not None:
-        message.claim.CopyFrom(message_of(resource_pb2.Claim, resource.claim))
+        message.claim.CopyFrom(build_message(resource_pb2.Claim, resource.claim))
     if machine.is_in_doubt(resource):
         message.in_doubt = True
-    _write_steps(message, resource)
+    _set_step_fields(message, resource)
 
 
-def _write_steps(message: resource_pb2.Resource | cleanup_pb2.Cleanup, record: Resource | Tombstone) -> None:
+def _set_step_fields(message: resource_pb2.Resource | cleanup_pb2.Cleanup, record: Resource | Tombstone) -> None:
     if record.steps is not None:
-        message.steps.extend(steps_of(record) or ())
+        message.steps.extend(step_messages(record) or ())
     if record.outcomes:
         message.step_outcomes.extend(OUTCOMES[each] for each in record.outcomes)
 
 
 def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
-    """A row of the record of deletions."""
+    """Build the `Cleanup` message for a finished cleanup."""
     message = cleanup_pb2.Cleanup()
     message.namespace = cleaned.namespace
     message.resource = cleaned.name
@@ -375,37 +405,40 @@ def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
     message.state = resource_pb2.RESOURCE_STATE_CLEANED
     message.target = cleaned.cleanup.target
     message.attempts = cleaned.attempts
-    message.outcome, message.outcome_detail = OUTCOMES[cleaned.outcome], ending_of(cleaned)
+    message.outcome = OUTCOMES[cleaned.outcome]
+    message.outcome_detail = describe_ending(cleaned)
     message.last_holder = cleaned.last_holder
     if cleaned.labels:
         message.labels.update(dict(cleaned.labels))
     message.fencing_token = cleaned.claim_token
     message.trash_until_wall_ms = cleaned.trash[-1] if cleaned.trash else 0
-    message.cleaned_ms, message.cleaned_wall_ms = cleaned.cleaned_ms, machine.time_of_day(cleaned.cleaned_ms)
-    _write_spec(message.spec, cleaned.cleanup)
-    _write_steps(message, cleaned)
+    message.cleaned_ms = cleaned.cleaned_ms
+    message.cleaned_wall_ms = machine.time_of_day(cleaned.cleaned_ms)
+    _copy_cleanup_spec(message.spec, cleaned.cleanup)
+    _set_step_fields(message, cleaned)
     return message
 
 
-def cleanup_spec(spec: CleanupSpec) -> cleanup_spec_pb2.CleanupSpec:
+def cleanup_spec_message(spec: CleanupSpec) -> cleanup_spec_pb2.CleanupSpec:
     return cleanup_spec_pb2.CleanupSpec(handler=spec.handler, parameters=dict(spec.parameters))
 
 
-def _write_spec(message: cleanup_spec_pb2.CleanupSpec, spec: CleanupSpec) -> None:
+def _copy_cleanup_spec(message: cleanup_spec_pb2.CleanupSpec, spec: CleanupSpec) -> None:
     message.handler = spec.handler
     for key, value in spec.parameters:
         message.parameters[key] = value
 
 
-def steps_of(record: Resource | Tombstone) -> list[cleanup_spec_pb2.CleanupStep] | None:
+def step_messages(record: Resource | Tombstone) -> list[cleanup_spec_pb2.CleanupStep] | None:
+    """Return a message for each step of a resource that has several cleanups, or None if it has no steps."""
     steps = record.steps
     if steps is None:
         return None
-    # A client that does not know `step_outcomes` must not take a kept step for a deleted one.
+    # A kept step is not marked as done, because an older client without `step_outcomes` would think it was deleted.
     done = set(range(steps.done)) - {position for position, each in enumerate(record.outcomes) if each is KEPT}
     return [
         cleanup_spec_pb2.CleanupStep(
-            spec=cleanup_spec(each), target=each.target, done=position in done, trash_until_wall_ms=until_ms
+            spec=cleanup_spec_message(each), target=each.target, done=position in done, trash_until_wall_ms=until_ms
         )
         for position, (each, until_ms) in enumerate(zip(steps.cleanups, _trash_times(record), strict=False))
     ]
@@ -415,13 +448,13 @@ def _hold_messages(resource: Resource, machine: Queries) -> Iterator[resource_pb
     ends = dict(resource.hold_ends)
     for hold in resource.holds:
         until_ms = ends.get(hold.id, 0)
-        yield message_of(
+        yield build_message(
             resource_pb2.Hold, hold, until_ms=until_ms, until_wall_ms=until_ms and machine.time_of_day(until_ms)
         )
 
 
-def resource_states(numbers: Iterable[int], allowed: frozenset[ResourceState]) -> frozenset[ResourceState]:
-    """The states that a list is filtered by; empty for none given."""
+def parse_resource_states(numbers: Iterable[int], allowed: frozenset[ResourceState]) -> frozenset[ResourceState]:
+    """Convert a request's state numbers to a set of `ResourceState`. Raise `CallError` for a state not in `allowed`."""
     wanted = set()
     for position, number in enumerate(numbers):
         state = STATES_BY_NUMBER.get(number)
@@ -435,139 +468,172 @@ def resource_states(numbers: Iterable[int], allowed: frozenset[ResourceState]) -
 # -- Stories -----------------------------------------------------------------------------------------------------------
 
 HOLDERS_NAMED_MAX = 3
-"""How many holders the summary names."""
+"""The most holders that the summary of `Explain` lists by name."""
 
 
-def story_message(told: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
+def story_message(story: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
+    """Build the `Explain` response from the resource's story: its record, leases, obstacles and events."""
     machine = view.machine
-    leases = [lease_message(each, machine) for each in told.leases]
+    leases = [lease_message(each, machine) for each in story.leases]
     return resource_pb2.ExplainResponse(
-        resource=None if told.record is None else resource_message(told.record, view, leases, missing),
-        summary=summary_of(told, view),
+        resource=None if story.record is None else resource_message(story.record, view, leases, missing),
+        summary=summary_of(story, view),
         obstacles=[
-            message_of(resource_pb2.Obstacle, each, description=description_of(each)) for each in told.obstacles
+            build_message(resource_pb2.Obstacle, each, description=description_of(each)) for each in story.obstacles
         ],
-        history=[event_message(each, machine) for each in told.events],
-        ended_leases=[lease_message(each, machine) for each in told.ended_leases],
-        embargo_until_ms=told.embargo_until_ms,
-        kept=told.kept_ms is not None,
-        kept_wall_ms=0 if told.kept_ms is None else machine.time_of_day(_kept_ms(told, view)),
+        history=[event_message(each, machine) for each in story.events],
+        ended_leases=[lease_message(each, machine) for each in story.ended_leases],
+        embargo_until_ms=story.embargo_until_ms,
+        kept=story.kept_ms is not None,
+        kept_wall_ms=0 if story.kept_ms is None else machine.time_of_day(_keep_time_ms(story, view)),
     )
 
 
-def summary_of(told: Story, view: ReadView) -> str:
-    """The story in one sentence: what happened or will happen, and why."""
-    record = told.record
-    left_ms = told.embargo_until_ms - view.clock_ms
-    summary = _summary_of_resource(record, told, view) if isinstance(record, Resource) else _summary_of_end(told, view)
-    if told.kept_ms is not None and record is not None and record.cleanup and not (told.kept_targets or told.kept_by):
-        ago = _since(_kept_ms(told, view), view)
+def summary_of(story: Story, view: ReadView) -> str:
+    """Summarize in one sentence what has happened or will happen to the resource, and why."""
+    record = story.record
+    left_ms = story.embargo_until_ms - view.clock_ms
+    summary = (
+        _summarize_tracked(record, story, view) if isinstance(record, Resource) else _summarize_untracked(story, view)
+    )
+    was_name_kept = story.kept_ms is not None and not (story.kept_targets or story.kept_by)
+    if was_name_kept and record is not None and record.cleanup:
+        ago = _format_age(_keep_time_ms(story, view), view)
         if isinstance(record, Tombstone) and view.machine.is_kept(record.cleanup.target):
             return f"kept {ago} ago, and not cleaned until `lease acquire --unkeep`; before that: {summary}"
         summary += f"; another thing of this name was kept {ago} ago"
-    if record is None and told.events and (until_ms := told.events[-1].trash_until_ms):
-        summary += f"; what was removed: {_in_trash(until_ms)}"
+    if record is None and story.events and (until_ms := story.events[-1].trash_until_ms):
+        summary += f"; what was removed: {_format_trash_period(until_ms)}"
     if left_ms > 0 and not isinstance(record, Resource):
-        summary += f"; the name is blocked for {_span(left_ms)} more, because a late deletion may still arrive"
+        summary += f"; the name is blocked for {_format_span(left_ms)} more, because a late deletion may still arrive"
     return summary
 
 
-def _summary_of_end(told: Story, view: ReadView) -> str:
-    last = told.events[-1] if told.events else None
-    if isinstance(cleaned := told.record, Tombstone):
-        ago = _since(cleaned.cleaned_ms, view)
-        if not cleaned.claim_token:
-            said = [each.detail for each in told.events if each.type is EventType.CLEANUP_DONE]
-            return f"settled by hand {ago} ago ({said[-1] if said else 'by an operator'}); no handler ended it"
-        when = f"{ago} ago{_cause(told, 'because')}"
-        if cleaned.outcomes:
-            return f"all its cleanups were done {when}: {_endings_of(cleaned)}"
-        if cleaned.steps is not None:
-            earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
-            return f"all its cleanups were done {when}: first {earlier}; then {ending_of(cleaned)}"
-        if cleaned.outcome is CleanupOutcome.ALREADY_GONE and cleaned.attempts == 1 and DRAWN_NAME.search(cleaned.name):
-            return f"already gone, as is normal after keep_as or a rename: {cleaned.cleanup.target}; checked {when}"
-        return {
-            CleanupOutcome.DELETED: f"{ending_of(cleaned)}{'; moved there' if cleaned.trash else ''} {when}",
-            CleanupOutcome.ALREADY_GONE: f"{ending_of(cleaned)}; checked {when}",
-        }.get(cleaned.outcome, f"cleaned {when}")
-    if told.kept_ms is not None or (last and KEPT in last.outcomes):
-        return _summary_of_keep(told, last, view)
+def _summarize_untracked(story: Story, view: ReadView) -> str:
+    """Summarize what happened to a resource that was cleaned, kept or forgotten."""
+    last = story.events[-1] if story.events else None
+    if isinstance(story.record, Tombstone):
+        return _summarize_cleaned(story.record, story, view)
+    if story.kept_ms is not None or (last and KEPT in last.outcomes):
+        return _summarize_kept(story, last, view)
     if last is None:
         return "no longer tracked, and nothing more is remembered of it"
-    ago = _since(last.at_ms, view)
-    if last.type is EventType.CLEANUP_DONE:  # the record of it was forgotten before the event
-        return f"{last.outcome.replace('_', ' ') or 'cleaned'} {ago} ago{_cause(told, 'because')} ({last.detail})"
+    ago = _format_age(last.at_ms, view)
+    if last.type is EventType.CLEANUP_DONE:  # The tombstone was evicted, but this event remains.
+        outcome = last.outcome.replace("_", " ") or "cleaned"
+        return f"{outcome} {ago} ago{_describe_cause(story, 'because')} ({last.detail})"
     return f"no longer tracked for {ago} ({last.detail}), so nobody will clean it"
 
 
-def _summary_of_keep(told: Story, last: Event | None, view: ReadView) -> str:
-    """Of a name without a resource, which was kept, or whose last generation met a kept target."""
+def _summarize_cleaned(cleaned: Tombstone, story: Story, view: ReadView) -> str:
+    """Summarize how, when and why the resource's cleanup ended."""
+    ago = _format_age(cleaned.cleaned_ms, view)
+    if not cleaned.claim_token:
+        details = [each.detail for each in story.events if each.type is EventType.CLEANUP_DONE]
+        detail = details[-1] if details else "by an operator"
+        return f"settled by hand {ago} ago ({detail}); no handler ended it"
+    when = f"{ago} ago{_describe_cause(story, 'because')}"
+    if cleaned.outcomes:
+        return f"all its cleanups were done {when}: {_describe_all_endings(cleaned)}"
+    ending = describe_ending(cleaned)
+    if cleaned.steps is not None:
+        earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
+        return f"all its cleanups were done {when}: first {earlier}; then {ending}"
+    if cleaned.outcome is CleanupOutcome.ALREADY_GONE:
+        if cleaned.attempts == 1 and DRAWN_NAME.search(cleaned.name):
+            return f"already gone, as is normal after keep_as or a rename: {cleaned.cleanup.target}; checked {when}"
+        return f"{ending}; checked {when}"
+    if cleaned.outcome is CleanupOutcome.DELETED:
+        return f"{ending}; moved there {when}" if cleaned.trash else f"{ending} {when}"
+    return f"cleaned {when}"
+
+
+def _summarize_kept(story: Story, last: Event | None, view: ReadView) -> str:
+    """Summarize a name that has no resource any more, because it was kept, or its cleanup found the target kept."""
     ended = ""
-    if last and (KEPT in last.outcomes or last.holder):  # the end of a mere reader is no news
+    if last and (
+        KEPT in last.outcomes or last.holder
+    ):  # The end of a use that only read the file is not worth reporting.
         how = last.detail if KEPT in last.outcomes else f"forgotten {last.detail}"
-        ended = f"its last use ended {_since(last.at_ms, view)} ago: {how}"
+        ended = f"its last use ended {_format_age(last.at_ms, view)} ago: {how}"
         if len(set(last.outcomes)) > 1:
             ended += f" (its cleanups: {', '.join(each.replace('_', ' ') or 'done' for each in last.outcomes)})"
-    if told.kept_ms is None:
+    if story.kept_ms is None:
         return f"{ended}; the cluster remembers no keep under this name"
-    kept = f"kept {_since(_kept_ms(told, view), view)} ago, and not cleaned until `lease acquire --unkeep`"
+    kept = f"kept {_format_age(_keep_time_ms(story, view), view)} ago, and not cleaned until `lease acquire --unkeep`"
     return f"{kept}; {ended}" if ended else kept
 
 
-def _kept_ms(told: Story, view: ReadView) -> int:
-    """A keep records only its second. An event within that second tells more."""
-    last_ms = min((told.kept_ms or 0) + 999, view.clock_ms)
-    return max((each.at_ms for each in told.events if each.at_ms // 1_000 == last_ms // 1_000), default=last_ms)
+def _keep_time_ms(story: Story, view: ReadView) -> int:
+    """Return the cluster time of the keep. A keep stores only whole seconds, so an event in that second refines it."""
+    last_ms = min((story.kept_ms or 0) + 999, view.clock_ms)
+    return max((each.at_ms for each in story.events if each.at_ms // 1_000 == last_ms // 1_000), default=last_ms)
 
 
-def _cause(told: Story, conjunction: str) -> str:
-    """A clause that says what ended the resource's use. It is empty if that is no longer remembered."""
-    last = told.ended_leases[-1] if told.ended_leases else None
-    order = next((each for each in reversed(told.events) if each.type is EventType.GRACE_ENDED), None)
+def _describe_cause(story: Story, conjunction: str) -> str:
+    """Return a clause, starting with `conjunction`, that says what ended the resource's use, or "" if that is
+    unknown.
+    """
+    last = story.ended_leases[-1] if story.ended_leases else None
+    order = next((each for each in reversed(story.events) if each.type is EventType.GRACE_ENDED), None)
     ordered = order and f"{order.holder or 'an operator'} ordered its cleanup ({order.detail})"
     if order and order.at_ms >= (last.ended_ms if last else 0):
         return f", {conjunction} {ordered}"
     if last is None:
         return ""
-    if last.end_reason == EndReason.SESSION_CLOSED.value:  # its holder may have done that, or an operator
+    if last.end_reason == EndReason.SESSION_CLOSED.value:  # The holder or an operator may have closed it.
         return f", {conjunction} the session of {last.holder} was closed"
-    details = {each.lease_id: each.detail for each in told.events if each.type is EventType.LEASE_RELEASED}
+    details = {each.lease_id: each.detail for each in story.events if each.type is EventType.LEASE_RELEASED}
     how = "expired" if last.state is LeaseState.EXPIRED else "was released"
     by = details.get(last.id, "").removeprefix(last.end_reason)
     lease = "its ticket" if last.kind == TICKET else f"the lease of {last.holder}"
-    return f", {conjunction} {lease} {how}{by}{f' after {ordered}' if ordered else ''}"
+    after_order = f" after {ordered}" if ordered else ""
+    return f", {conjunction} {lease} {how}{by}{after_order}"
 
 
-def _since(at_ms: int, view: ReadView) -> str:
-    """By the wall clock where that is known, because cluster time stands still during an outage."""
+def _format_age(at_ms: int, view: ReadView) -> str:
+    """Format the time that has passed since the cluster time `at_ms`.
+
+    Wall-clock time is used if it is known, because cluster time stops during an outage.
+    """
     then_ms = view.machine.time_of_day(at_ms)
-    return _span(view.machine.time_of_day(view.clock_ms) - then_ms if then_ms else view.clock_ms - at_ms)
+    if then_ms:
+        return _format_span(view.machine.time_of_day(view.clock_ms) - then_ms)
+    return _format_span(view.clock_ms - at_ms)
 
 
-def _after_last_lease(resource: Resource, told: Story, machine: Queries) -> str:
-    """What happens to a resource that is in use, as the end of a sentence."""
+def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries) -> str:
+    """Return the clause that says what will happen to a live resource after its last lease ends."""
     if resource.cleanup is None:
-        return "" if told.kept_ms is None else "; it was kept, so it is not cleaned"
-    if other := next((each for each in told.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
+        return "" if story.kept_ms is None else "; it was kept, so it is not cleaned"
+    if other := next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
         return f"; after the last one it is not cleaned, because {description_of(other)}"
-    grace, short = (_span(machine.grace_ms(each)) for each in (resource, copy_as_if_released(resource)))
-    when = f"{grace} after the last one ends" if short == grace else f"{short} after a release ({grace} after expiry)"
-    when, ordered = ("as soon as the last one ends", ", by an operator's order") if resource.grace_ended else (when, "")
-    spared = f"; kept: {', '.join(told.kept_targets)}" if told.kept_targets else ""
-    return f"; {when} it is {'partly ' if spared else ''}cleaned{ordered}{spared}"
+    grace = _format_span(machine.grace_ms(resource))
+    grace_after_release = _format_span(machine.grace_ms(copy_as_if_released(resource)))
+    ordered = ""
+    if resource.grace_ended:
+        when = "as soon as the last one ends"
+        ordered = ", by an operator's order"
+    elif grace_after_release == grace:
+        when = f"{grace} after the last one ends"
+    else:
+        when = f"{grace_after_release} after a release ({grace} after expiry)"
+    if story.kept_targets:
+        return f"; {when} it is partly cleaned{ordered}; kept: {', '.join(story.kept_targets)}"
+    return f"; {when} it is cleaned{ordered}"
 
 
-def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str:
+def _summarize_tracked(resource: Resource, story: Story, view: ReadView) -> str:
+    """Summarize the state of a resource that is still tracked, and what its cleanup is waiting for."""
     clock_ms = view.clock_ms
-    kept = f"; {told.kept_by} made it permanent, so it is never cleaned" if told.kept_by else ""
+    kept = f"; {story.kept_by} made it permanent, so it is never cleaned" if story.kept_by else ""
     if resource.state is ResourceState.LIVE:
-        names = list(dict.fromkeys(each.holder for each in told.leases))
-        more = ", ..." if len(names) > HOLDERS_NAMED_MAX or len(told.leases) < len(resource.leases) else ""
+        names = list(dict.fromkeys(each.holder for each in story.leases))
+        more = ", ..." if len(names) > HOLDERS_NAMED_MAX or len(story.leases) < len(resource.leases) else ""
         holders = ", ".join(names[:HOLDERS_NAMED_MAX]) + more
-        after = kept or _after_last_lease(resource, told, view.machine)
+        after = kept or _describe_future_cleanup(resource, story, view.machine)
         return f"in use: {counted(len(resource.leases), 'lease')} of {holders}{after}"
-    since = f"an orphan for {_since(resource.orphaned_ms, view)}{_cause(told, 'since')}"
+    since = f"an orphan for {_format_age(resource.orphaned_ms, view)}{_describe_cause(story, 'since')}"
     if kept:
         return since + kept
     if resource.moved_away and resource.kept_as:
@@ -577,24 +643,26 @@ def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str
     if resource.interrupted is not None:
         done = counted(resource.interrupted.step, "cleanup")
         since += f", with {done} done before a restore; the first one runs again"
-    progress = _last_answer(resource, told.answer, clock_ms)
-    deleted = _deleted_part(resource, view.machine)
+    progress = _describe_last_answer(resource, story.answer, clock_ms)
+    deleted = _describe_partial_deletion(resource, view.machine)
     partly = f"; {deleted}" if deleted else ""
     if resource.state is ResourceState.CLAIMED and resource.claim is not None:
         before = f"; before that: {progress}" if progress else ""
-        return f"{since}, and being cleaned by {resource.claim.executor} (attempt {resource.claim.attempt}){partly}{before}"
+        claim = resource.claim
+        return f"{since}, and being cleaned by {claim.executor} (attempt {claim.attempt}){partly}{before}"
     since += partly
     if resource.state is ResourceState.DEAD_LETTER:
         return f"{since}; {counted(resource.failures, 'attempt')} to clean it failed, and it waits for an operator"
-    found = [each for each in told.obstacles if each.kind not in REPEATED]  # `progress` tells of those
+    found = [each for each in story.obstacles if each.kind not in REPEATED]  # `progress` already describes the others.
     first = min(found, key=lambda each: each.kind.ended_by is not EndedBy.PERSON, default=None)
     if first is None:
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"
     if progress:
-        since = f"{since}; {_last_answer(resource, told.answer, None)}"
-    until = f", for {_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
-    return f"{since}; not cleaned{'' if first.kind is Wait.KEPT else ' yet'} because {description_of(first)}{until}"
+        since = f"{since}; {_describe_last_answer(resource, story.answer, None)}"
+    until = f", for {_format_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
+    not_cleaned = "not cleaned" if first.kind is Wait.KEPT else "not cleaned yet"
+    return f"{since}; {not_cleaned} because {description_of(first)}{until}"
 
 
-def _span(span_ms: int) -> str:
+def _format_span(span_ms: int) -> str:
     return format_remaining(max(0, span_ms))

@@ -1,7 +1,7 @@
-"""WorkerService, and the list of handlers. The receiving node checks each call, and the leader answers it.
+"""WorkerService, and `ListHandlers`. The node that receives a call validates it, and the leader answers it.
 
-Invariant: a worker is accepted only for a handler and a host of which its grant covers something. The leader compares
-each task with the grant, too.
+Invariant: a worker is accepted only if its grant covers at least some targets of its handler and host. The leader also
+checks each task against the grant.
 """
 
 import re
@@ -27,59 +27,66 @@ _TASK_ID = re.compile(r"[!-~]{1,64}")
 
 
 async def poll(call: Call, request: worker_pb2.PollRequest) -> worker_pb2.PollResponse:
-    _check_offer(call, request)
+    """Wait for cleanup tasks for a worker, and return them. No tasks are returned if its grant changed meanwhile."""
+    _validate_poll_request(call, request)
     try:
-        _need_handler(call, request)
+        _require_handler_access(call, request)
     except errors.CallError:
-        await note_refused(call, request)
+        await report_refused_worker(call, request)
         raise
-    grant = call.rights.sight
-    response: worker_pb2.PollResponse = await _ask_leader(call, request)
-    if call.rights.enforced and response.tasks:  # the grant may have changed while the Poll waited
+    grant = call.rights.effective_grant
+    response: worker_pb2.PollResponse = await _forward_to_leader(call, request)
+    if call.rights.enforced and response.tasks:  # The grant may have changed while the poll waited.
         call.rights.identify()
-        call.rights.need_method(request)
-        if call.rights.sight != grant:
+        call.rights.check_method_access(request)
+        if call.rights.effective_grant != grant:
             return worker_pb2.PollResponse()
     return response
 
 
-async def note_refused(call: Call, request: worker_pb2.PollRequest) -> None:
-    """Tell the leader that a refused worker's host still exists, so that `when_absent` does not give it up (I12).
+async def report_refused_worker(call: Call, request: worker_pb2.PollRequest) -> None:
+    """Report to the leader that a refused worker's host still exists, so that `when_absent` does not abandon it (I12).
 
-    The message is a Poll without a worker, which gets no tasks. A stranger who knows a host's id can only keep that
-    host's resources on record.
+    The report is a Poll without a worker id, which gets no tasks. An unauthorized caller who knows a host's id can use
+    this only to keep that host's resources tracked.
     """
     if (request.handler, request.host) in call.node.machine.absent_hosts():
-        await _ask_leader(call, worker_pb2.PollRequest(handler=request.handler, host=request.host))
+        await _forward_to_leader(call, worker_pb2.PollRequest(handler=request.handler, host=request.host))
 
 
 async def begin(call: Call, request: worker_pb2.BeginRequest) -> worker_pb2.BeginResponse:
+    """Forward to the leader a worker's request to begin its tasks."""
     call.check_items("task_ids", len(request.task_ids))
     _check_ids(request.worker_id, "task_ids[{}]", request.task_ids)
-    response: worker_pb2.BeginResponse = await _ask_leader(call, request)
+    response: worker_pb2.BeginResponse = await _forward_to_leader(call, request)
     return response
 
 
 async def answer(call: Call, request: worker_pb2.AnswerRequest) -> worker_pb2.AnswerResponse:
-    """Only the ids are checked here. Refusing an odd reason would lose the report of a deletion."""
+    """Forward the results of a worker's tasks to the leader.
+
+    Only the ids are validated, because refusing an answer for its reason text would lose the report of a deletion.
+    """
     call.check_items("answers", len(request.answers))
     _check_ids(request.worker_id, "answers[{}].task_id", (each.task_id for each in request.answers))
-    response: worker_pb2.AnswerResponse = await _ask_leader(call, request)
+    response: worker_pb2.AnswerResponse = await _forward_to_leader(call, request)
     return response
 
 
 async def list_handlers(call: Call, request: cleanup_pb2.ListHandlersRequest) -> cleanup_pb2.ListHandlersResponse:
-    response: cleanup_pb2.ListHandlersResponse = await _ask_leader(call, request)
-    sight = call.rights.sight
-    usable = [each for each in response.handlers if not sight.handlers or each.name in sight.handlers]
-    if not (sight.can(READ) and sight.covers("")):
+    response: cleanup_pb2.ListHandlersResponse = await _forward_to_leader(call, request)
+    effective_grant = call.rights.effective_grant
+    usable = [
+        each for each in response.handlers if not effective_grant.handlers or each.name in effective_grant.handlers
+    ]
+    if not (effective_grant.can(READ) and effective_grant.covers("")):
         usable = [cleanup_pb2.Handler(name=each.name, kind=each.kind, per_host=each.per_host) for each in usable]
     return cleanup_pb2.ListHandlersResponse(handlers=usable)
 
 
-async def _ask_leader(call: Call, request: Message) -> Any:
+async def _forward_to_leader(call: Call, request: Message) -> Any:
     try:
-        return await call.node.workers.call(request, call.rights.sight, timeout_s=call.timeout_s)
+        return await call.node.workers.call(request, call.rights.effective_grant, timeout_s=call.timeout_s)
     except WorkerRefused as error:
         metadata = {"handler": getattr(request, "handler", "")} if error.reason == "UNKNOWN_HANDLER" else {}
         raise errors.of_reason(
@@ -88,7 +95,7 @@ async def _ask_leader(call: Call, request: Message) -> Any:
 
 
 def _check_ids(worker_id: str, field: str, task_ids: Iterable[str]) -> None:
-    """`field` has `{}` in place of a task's position."""
+    """Raise `CallError` if the worker id or a task id is malformed. In `field`, `{}` stands for the task's position."""
     if not _WORKER_ID.fullmatch(worker_id):
         raise errors.invalid("worker_id", "must be 16 to 64 random characters of 0-9 and a-z")
     for position, task_id in enumerate(task_ids):
@@ -96,7 +103,8 @@ def _check_ids(worker_id: str, field: str, task_ids: Iterable[str]) -> None:
             raise errors.invalid(field.format(position), "is not the id of a task; give one that Poll has sent")
 
 
-def _check_offer(call: Call, request: worker_pb2.PollRequest) -> None:
+def _validate_poll_request(call: Call, request: worker_pb2.PollRequest) -> None:
+    """Raise `CallError` if any field of a worker's Poll request is invalid."""
     if request.held:
         call.check_items("held", len(request.held))
     _check_ids(request.worker_id, "held[{}]", request.held)
@@ -114,7 +122,8 @@ def _check_offer(call: Call, request: worker_pb2.PollRequest) -> None:
         raise errors.invalid("machine", "must be given together with `host`")
 
 
-def _need_handler(call: Call, request: worker_pb2.PollRequest) -> None:
+def _require_handler_access(call: Call, request: worker_pb2.PollRequest) -> None:
+    """Refuse the worker unless its grant allows the handler, and covers at least some targets on its host."""
     grant = call.rights.grant
     prefix = worker_prefix(request.handler, request.host)
     if grant.handlers and request.handler not in grant.handlers:
