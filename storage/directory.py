@@ -38,7 +38,7 @@ from typing_extensions import override
 
 from garbagetruck.base.files import UNFINISHED, list_folder, path_exists, replace_file, sync_folder
 from garbagetruck.storage import rules
-from garbagetruck.storage.directory_files import locked, make_folder, storage_errors, write_all
+from garbagetruck.storage.directory_files import locked, make_folder, translate_os_errors, write_all
 from garbagetruck.storage.directory_history import DirectoryHistory
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
@@ -62,7 +62,7 @@ from garbagetruck.storage.records import (
     Span,
     StoredSnapshot,
     Writer,
-    is_name,
+    is_valid_id,
 )
 from garbagetruck.storage.rules import CHECKSUM_BYTES, CONTENT_DIGEST_BYTES, ContentDigest, entry_checksum
 
@@ -123,20 +123,20 @@ class ClusterFolder:
 
         def run_job() -> R:
             folder_lock = locked(self.folder) if lock else nullcontext()
-            with storage_errors(action, self.folder), folder_lock:
+            with translate_os_errors(action, self.folder), folder_lock:
                 return job()
 
         return await asyncio.get_running_loop().run_in_executor(self._executor, run_job)
 
-    def archive(self, incarnation: int) -> Path:
+    def archive_folder(self, incarnation: int) -> Path:
         return self.folder / "archive" / f"{incarnation:020d}"
 
-    def head(self, incarnation: int) -> "Head":
-        return read_record(self.archive(incarnation) / "head", Head) or Head()
+    def read_head(self, incarnation: int) -> "Head":
+        return read_record(self.archive_folder(incarnation) / "head", Head) or Head()
 
     def read_all_heads(self) -> dict[int, "Head"]:
         numbers = sorted(int(path.name) for path in list_folder(self.folder / "archive", "[0-9]*"))
-        return {number: self.head(number) for number in numbers}
+        return {number: self.read_head(number) for number in numbers}
 
     def whole(self) -> Sequence[StoredSnapshot]:
         """List the complete snapshots, newest first, skipping any whose header or trailer is damaged."""
@@ -147,9 +147,11 @@ class ClusterFolder:
         paths = sorted(path for path in list_folder(self.folder / "incarnations") if path.name.isdigit())
         return [found for path in paths if (found := read_record(path, Reservation))]
 
-    def require(self, incarnation: Incarnation) -> None:
+    def require_current(self, incarnation: Incarnation) -> None:
         """Raise Fenced unless `incarnation` is the highest reserved one."""
-        rules.require_incarnation(incarnation, *rules.fence(incarnation, self.read_reservations()))
+        rules.require_current_incarnation(
+            incarnation, *rules.look_up_reservation(incarnation, self.read_reservations())
+        )
 
 
 def _run_on_executor(
@@ -174,7 +176,7 @@ class DirectoryIncarnations(IncarnationStorage):
     @override
     @_run_on_executor("reserving an incarnation in", lock=True)
     def reserve(self, incarnation: Incarnation, *, by: str) -> None:
-        if rules.may_reserve(incarnation, *rules.fence(incarnation, self.cluster.read_reservations())):
+        if rules.may_reserve(incarnation, *rules.look_up_reservation(incarnation, self.cluster.read_reservations())):
             path = self.cluster.folder / "incarnations" / f"{incarnation.number:020d}"
             make_folder(path.parent)
             write_record(path, Reservation(incarnation, by))
@@ -235,14 +237,14 @@ class DirectorySink(SnapshotSink):
             self._unsynced_bytes += len(chunk)
             if self._unsynced_bytes >= GROUP_BYTES:
                 os.fdatasync(file.fileno())  # syncing early keeps the final sync short
-                self.cluster.require(self._header.incarnation)  # a fenced writer stops early
+                self.cluster.require_current(self._header.incarnation)  # a fenced writer stops early
                 self._unsynced_bytes = 0
 
     @override
     @_run_on_executor("finishing a snapshot in", lock=True)
     def finish(self) -> StoredSnapshot:
         digest = self._digest
-        self.cluster.require(self._header.incarnation)
+        self.cluster.require_current(self._header.incarnation)
         end = _TRAILER.pack(digest.chunks, digest.size_bytes, digest.digest())
         with self._open_for_append() as file:
             file.write(_CHUNK.pack(0, bytes(CHECKSUM_BYTES)) + end + _LENGTH.pack(crc32(end)))
@@ -279,7 +281,7 @@ class DirectorySnapshots(SnapshotStorage):
     def begin(self, header: SnapshotHeader) -> SnapshotSink:
         rules.check_header(header)
         cluster = self.cluster
-        cluster.require(header.incarnation)
+        cluster.require_current(header.incarnation)
         make_folder(cluster.snapshots)
         part = cluster.snapshots / f"{header.snapshot_id}{PARTIAL_SUFFIX}"
         if path_exists(part) or path_exists(part.with_suffix(COMPLETE_SUFFIX)):
@@ -331,14 +333,14 @@ class DirectorySnapshots(SnapshotStorage):
     @_run_on_executor("pruning snapshots in", lock=True)
     def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> list[str]:
         cluster = self.cluster
-        cluster.require(incarnation)
+        cluster.require_current(incarnation)
         complete = self.cluster.whole()
         to_delete = [
             cluster.snapshots / f"{each}{COMPLETE_SUFFIX}" for each in rules.superfluous(complete, retention, now_ms)
         ]
-        below = rules.overtaken_below(complete, retention)
+        below = rules.find_obsolete_cutoff(complete, retention)
         for path, header in self._iter_unfinished():
-            if header is None or rules.is_overtaken(header, below):
+            if header is None or rules.is_obsolete(header, below):
                 to_delete.append(path)
         for path in to_delete:
             path.unlink(missing_ok=True)
@@ -359,7 +361,7 @@ def _read_chunks(snapshot_id: str, file: BinaryIO) -> Iterator[bytes]:
             return
         if length > CHUNK_BYTES_MAX:
             break
-        yield seen.verified(file.read(length), checksum)
+        yield seen.verify_chunk(file.read(length), checksum)
     raise SnapshotDamaged(snapshot_id, "it is not what was written", seen.chunks)
 
 
@@ -504,7 +506,7 @@ def _read_segments(
                 if found != expected:
                     raise ArchiveDamaged(incarnation, max(index, expected))
                 if expected >= index:  # earlier entries are not verified, because a snapshot covers them
-                    yield rules.verified_entry(incarnation, ArchivedEntry(found, term, payload, at_ms), checksum)
+                    yield rules.verify_entry(incarnation, ArchivedEntry(found, term, payload, at_ms), checksum)
         index = segment.last_index + 1
     if index <= last:
         raise ArchiveDamaged(incarnation, index, "it is not there")
@@ -522,7 +524,7 @@ class DirectoryArchive(ArchiveStorage):
     @_run_on_executor("resuming the archive in", lock=True)
     def resume(self, writer: Writer) -> Span | None:
         head = self._require_writer(writer)
-        for left_by_a_crash in self.cluster.archive(writer.incarnation.number).glob(f"*{UNFINISHED}"):
+        for left_by_a_crash in self.cluster.archive_folder(writer.incarnation.number).glob(f"*{UNFINISHED}"):
             left_by_a_crash.unlink(missing_ok=True)
         self._save_head(writer, head)
         return head.spans[-1] if head.spans else None
@@ -534,7 +536,7 @@ class DirectoryArchive(ArchiveStorage):
         complete = self.cluster.whole()
         snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
         last_span = head.spans[-1] if head.spans else None
-        rules.require_covered(first_index, last_span, max(snapshot_indexes, default=None))
+        rules.require_valid_span_start(first_index, last_span, max(snapshot_indexes, default=None))
         span = Span(first_index, first_index - 1, 0)
         self._save_head(writer, replace(head, spans=(*head.spans, span)))
         return span
@@ -542,13 +544,13 @@ class DirectoryArchive(ArchiveStorage):
     @override
     @_run_on_executor("archiving entries in", lock=True)
     def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
-        rules.check_run(writer, entries)
+        rules.check_entry_batch(writer, entries)
         number = writer.incarnation.number
         last = entries[-1]
         head = self._require_writer(writer)
         last_span = head.spans[-1] if head.spans else None
-        rules.require_next(writer, last_span, entries)
-        grown = _append_to_segments(self.cluster.archive(number), number, head, entries)
+        rules.require_entries_follow_span(writer, last_span, entries)
+        grown = _append_to_segments(self.cluster.archive_folder(number), number, head, entries)
         span = Span(head.spans[-1].first_index, last.index, last.term)
         spans = (*head.spans[:-1], span)
         self._save_head(writer, replace(head, spans=spans, segments=grown, written_at_ms=last.archived_at_ms))
@@ -557,15 +559,15 @@ class DirectoryArchive(ArchiveStorage):
     @override
     @_run_on_executor("looking at the archive in")
     def spans(self, incarnation: int) -> Sequence[Span]:
-        return list(self.cluster.head(incarnation).spans)
+        return list(self.cluster.read_head(incarnation).spans)
 
     @override
     async def read(
         self, incarnation: int, from_index: int, to_index: int | None = None
     ) -> AsyncIterator[ArchivedEntry]:
-        head = await self.cluster.run("reading the archive in", lambda: self.cluster.head(incarnation))
-        last = rules.last_to_read(head.spans, incarnation, from_index, to_index)
-        entries = _read_segments(self.cluster.archive(incarnation), incarnation, head.segments, from_index, last)
+        head = await self.cluster.run("reading the archive in", lambda: self.cluster.read_head(incarnation))
+        last = rules.find_last_index_to_read(head.spans, incarnation, from_index, to_index)
+        entries = _read_segments(self.cluster.archive_folder(incarnation), incarnation, head.segments, from_index, last)
         while page := await self.cluster.run("reading the archive in", lambda: list(islice(entries, PAGE_ENTRIES_MAX))):
             for entry in page:
                 yield entry
@@ -579,12 +581,12 @@ class DirectoryArchive(ArchiveStorage):
         needed = rules.needed_from(spans, self.cluster.whole(), own=own, below_index=below_index)
         for number, index in needed.items():
             self._delete_below(number, index, keep_last=number == own)
-        return list(self.cluster.head(own).spans)
+        return list(self.cluster.read_head(own).spans)
 
     def _delete_below(self, number: int, needed_index: int, *, keep_last: bool) -> None:
         """Delete the segment files that lie entirely below `needed_index`, after removing them from the head."""
-        folder = self.cluster.archive(number)
-        head = self.cluster.head(number)
+        folder = self.cluster.archive_folder(number)
+        head = self.cluster.read_head(number)
         spans = rules.trimmed(head.spans, needed_index, keep_last=keep_last)
         kept = tuple(each for each in head.segments if any(each.overlaps(span) for span in spans))
         # Only whole files are deleted, so each span starts where its first remaining file starts.
@@ -604,17 +606,17 @@ class DirectoryArchive(ArchiveStorage):
 
         Raise Fenced if a later incarnation or term has replaced `writer`.
         """
-        self.cluster.require(writer.incarnation)
-        folder = self.cluster.archive(writer.incarnation.number)
+        self.cluster.require_current(writer.incarnation)
+        folder = self.cluster.archive_folder(writer.incarnation.number)
         make_folder(folder)
-        head = self.cluster.head(writer.incarnation.number)
-        rules.require_term(writer, head.term)
+        head = self.cluster.read_head(writer.incarnation.number)
+        rules.require_current_term(writer, head.term)
         return head
 
     def _save_head(self, writer: Writer, head: Head) -> None:
         """Store `head` with the writer's term, and count the write for `activity`."""
         head = replace(head, term=writer.term, writes=head.writes + 1)
-        write_record(self.cluster.archive(writer.incarnation.number) / "head", head)
+        write_record(self.cluster.archive_folder(writer.incarnation.number) / "head", head)
 
 
 class DirectoryStorage(Storage):
@@ -624,12 +626,12 @@ class DirectoryStorage(Storage):
     """
 
     def __init__(self, root: Path, cluster_id: str, executor: Executor) -> None:
-        assert is_name(cluster_id)
+        assert is_valid_id(cluster_id)
         self.cluster_id = cluster_id
         self.cluster = ClusterFolder(root / f"{PREFIX}{cluster_id}", executor)
         self.snapshots = DirectorySnapshots(self.cluster)
         self.archive = DirectoryArchive(self.cluster)
-        self.history = self._history = DirectoryHistory(self.cluster.folder / "history", self.cluster.require)
+        self.history = self._history = DirectoryHistory(self.cluster.folder / "history", self.cluster.require_current)
         self.incarnations = DirectoryIncarnations(self.cluster)
 
     @override

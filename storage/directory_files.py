@@ -16,7 +16,7 @@ LOCK_POLL_S = 0.005
 
 
 @contextmanager
-def storage_errors(action: str, path: Path) -> Iterator[None]:
+def translate_os_errors(action: str, path: Path) -> Iterator[None]:
     """Translate an OSError into the matching StorageFailed, with a message that starts with `action` and `path`."""
     try:
         yield

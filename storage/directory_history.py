@@ -35,7 +35,7 @@ from typing_extensions import override
 from garbagetruck.base.files import PRIVATE, replace_file
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.storage import history
-from garbagetruck.storage.directory_files import locked, storage_errors, write_all
+from garbagetruck.storage.directory_files import locked, translate_os_errors, write_all
 from garbagetruck.storage.errors import StorageDamaged
 from garbagetruck.storage.history import (
     PAGE_ROWS_MAX,
@@ -46,8 +46,8 @@ from garbagetruck.storage.history import (
     Page,
     Position,
     Search,
-    milliseconds,
-    moment,
+    datetime_to_ms,
+    ms_to_datetime,
 )
 from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import Incarnation
@@ -132,7 +132,7 @@ class DirectoryHistory(HistoryStorage):
     ) -> Extent:
         def append_rows() -> Extent:
             with self._lock_for_writing(incarnation) as head:
-                extent = history.appended(head.extent, incarnation, seen, reached, rows, gap)
+                extent = history.extent_after_append(head.extent, incarnation, seen, reached, rows, gap)
                 sizes = self._write_rows(head, rows)
                 self._save_head(Head(extent, sizes))
                 return extent
@@ -141,7 +141,7 @@ class DirectoryHistory(HistoryStorage):
 
     @override
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
-        search = history.storable_search(search)
+        search = history.sanitize_search(search)
         rows_max = min(rows_max, PAGE_ROWS_MAX)
         return await self._run_on_thread(
             self._reading, "searching the history in", lambda: self._search_page(search, after, rows_max)
@@ -154,8 +154,8 @@ class DirectoryHistory(HistoryStorage):
                 if head.extent is None:
                     return False
                 start_of_day_ms = before_ms - before_ms % DAY_MS
-                extent = history.expired(head.extent, start_of_day_ms)
-                first_kept_day = _to_utc_date(history.storable_ms(min(before_ms, extent.begins_at_ms)))
+                extent = history.extent_after_expiry(head.extent, start_of_day_ms)
+                first_kept_day = _to_utc_date(history.clamp_time_ms(min(before_ms, extent.begins_at_ms)))
                 old = sorted(day for day in head.sizes if day < first_kept_day)
                 if extent != head.extent:
                     self._save_head(replace(head, extent=extent))
@@ -166,7 +166,7 @@ class DirectoryHistory(HistoryStorage):
         return await self._run_on_thread(self._writing, "expiring the history in", delete_old_files)
 
     async def _run_on_thread(self, executor: Executor, action: str, job: Callable[[], R]) -> R:
-        with storage_errors(action, self._folder):
+        with translate_os_errors(action, self._folder):
             return await asyncio.get_running_loop().run_in_executor(executor, job)
 
     def _path_for_day(self, day: dt.date) -> Path:
@@ -246,7 +246,7 @@ class DirectoryHistory(HistoryStorage):
     def _write_rows(self, head: Head, rows: Sequence[HistoryRow]) -> dict[dt.date, int]:
         """Durably append the rows to their days' files, and return the new file sizes to store in the head."""
         lines = defaultdict(list)
-        for row in map(history.storable_row, rows):
+        for row in map(history.sanitize_row, rows):
             lines[_to_utc_date(row.at_ms)].append(_encode_row(row))
         sizes = dict.fromkeys(lines, 0) | head.sizes
         if sizes != head.sizes:
@@ -287,7 +287,7 @@ class DirectoryHistory(HistoryStorage):
 
 
 def _to_utc_date(at_ms: int) -> dt.date:
-    return moment(at_ms).date()
+    return ms_to_datetime(at_ms).date()
 
 
 def _days_since_epoch(day: dt.date) -> int:
@@ -301,7 +301,7 @@ _LINE = msgspec.json.Decoder(Line)
 
 def _encode_row(row: HistoryRow) -> bytes:
     line = Line(
-        ended_at=moment(row.at_ms),
+        ended_at=ms_to_datetime(row.at_ms),
         namespace=row.namespace,
         resource=row.resource,
         generation=row.generation,
@@ -312,7 +312,7 @@ def _encode_row(row: HistoryRow) -> bytes:
         last_holder=row.last_holder,
         labels=dict(row.labels),
         actor=row.actor,
-        trash_until=moment(row.trash_until_ms) if row.trash_until_ms else None,
+        trash_until=ms_to_datetime(row.trash_until_ms) if row.trash_until_ms else None,
         cause=row.cause,
         reason=row.reason,
         removed_bytes=row.removed_bytes,
@@ -322,7 +322,7 @@ def _encode_row(row: HistoryRow) -> bytes:
 
 def _row_from_line(line: Line) -> HistoryRow:
     return HistoryRow(
-        at_ms=milliseconds(line.ended_at),
+        at_ms=datetime_to_ms(line.ended_at),
         namespace=line.namespace,
         resource=line.resource,
         generation=line.generation,
@@ -333,7 +333,7 @@ def _row_from_line(line: Line) -> HistoryRow:
         last_holder=line.last_holder,
         labels=line.labels,
         actor=line.actor,
-        trash_until_ms=0 if line.trash_until is None else milliseconds(line.trash_until),
+        trash_until_ms=0 if line.trash_until is None else datetime_to_ms(line.trash_until),
         cause=line.cause,
         reason=line.reason,
         removed_bytes=line.removed_bytes,
@@ -352,7 +352,7 @@ def _iter_matching_rows(search: Search, block: bytes, start: int, path: Path) ->
             raise StorageDamaged(f"the line at byte {offset} of {path} is no row: {error}; delete that line") from error
         # Building a row costs more than decoding its line, so the filters that reject most lines run first.
         if (
-            search.grants(line.namespace, line.resource)
+            search.is_granted(line.namespace, line.resource)
             and line.resource.startswith(prefix)
             and search.matches_target(line.target)
             and search.matches(row := _row_from_line(line))

@@ -105,9 +105,9 @@ class Search:
 
     @cached_property
     def plain_target(self) -> str:
-        return plain(self.target)
+        return normalize_target(self.target)
 
-    def grants(self, namespace: str, name: str) -> bool:
+    def is_granted(self, namespace: str, name: str) -> bool:
         """Return True if the caller is allowed to see this resource.
 
         Check this before the other filters, so that they spend no time on rows that the caller may not see.
@@ -121,7 +121,7 @@ class Search:
 
     def matches(self, row: HistoryRow) -> bool:
         return (
-            self.grants(row.namespace, row.resource)
+            self.is_granted(row.namespace, row.resource)
             and self.since_ms <= row.at_ms <= self.until_ms
             and self.namespace in ("", row.namespace)
             and self.name in ("", row.resource)
@@ -133,7 +133,7 @@ class Search:
         )
 
     def matches_target(self, target: str) -> bool:
-        return not self.target or matches_search(plain(target), self.plain_target)
+        return not self.target or matches_search(normalize_target(target), self.plain_target)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,26 +157,26 @@ _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MILLISECOND = dt.timedelta(milliseconds=1)
 
 
-def storable(text: str) -> str:
+def sanitize_text(text: str) -> str:
     """Replace the characters that PostgreSQL or UTF-8 cannot store with U+FFFD."""
     return text if text.isprintable() else _UNSTORABLE.sub("\ufffd", text)
 
 
-def storable_ms(at_ms: int) -> int:
+def clamp_time_ms(at_ms: int) -> int:
     """Clamp a time to the range that the history can store."""
     return min(max(at_ms, 0), TIME_MS_MAX)
 
 
 @lru_cache(maxsize=16)  # the rows of one log entry share their time
-def moment(at_ms: int) -> dt.datetime:
+def ms_to_datetime(at_ms: int) -> dt.datetime:
     return _EPOCH + at_ms * _MILLISECOND
 
 
-def milliseconds(at: dt.datetime) -> int:
+def datetime_to_ms(at: dt.datetime) -> int:
     return (at - _EPOCH) // _MILLISECOND
 
 
-def storable_row(row: HistoryRow) -> HistoryRow:
+def sanitize_row(row: HistoryRow) -> HistoryRow:
     """Return the row with its texts, times and size adjusted to values that every backend can store."""
     if not 0 <= (row.removed_bytes or 0) <= INTEGER_MAX:
         row = msgspec.structs.replace(row, removed_bytes=None)
@@ -184,47 +184,47 @@ def storable_row(row: HistoryRow) -> HistoryRow:
     is_printable = "".join([*texts, *row.labels, *row.labels.values()]).isprintable()
     if is_printable and 0 <= row.at_ms <= TIME_MS_MAX and 0 <= row.trash_until_ms <= TIME_MS_MAX:
         return row
-    namespace, resource, handler, target, outcome, last_holder, actor, reason = map(storable, texts)
+    namespace, resource, handler, target, outcome, last_holder, actor, reason = map(sanitize_text, texts)
     return msgspec.structs.replace(
         row,
-        at_ms=storable_ms(row.at_ms),
+        at_ms=clamp_time_ms(row.at_ms),
         namespace=namespace,
         resource=resource,
         handler=handler,
         target=target,
         outcome=outcome,
         last_holder=last_holder,
-        labels={storable(key): storable(value) for key, value in row.labels.items()},
+        labels={sanitize_text(key): sanitize_text(value) for key, value in row.labels.items()},
         actor=actor,
-        trash_until_ms=storable_ms(row.trash_until_ms),
+        trash_until_ms=clamp_time_ms(row.trash_until_ms),
         reason=reason,
     )
 
 
-def storable_search(search: Search) -> Search:
-    """Apply the same adjustments to the search's filters that `storable_row` applies to rows."""
+def sanitize_search(search: Search) -> Search:
+    """Apply the same adjustments to the search's filters that `sanitize_row` applies to rows."""
     return replace(
         search,
-        namespace=storable(search.namespace),
-        name=storable(search.name),
-        name_prefix=storable(search.name_prefix),
-        granted_names=tuple(map(storable, search.granted_names)),
-        outcomes=frozenset(map(storable, search.outcomes)),
-        since_ms=storable_ms(search.since_ms),
-        until_ms=storable_ms(search.until_ms),
+        namespace=sanitize_text(search.namespace),
+        name=sanitize_text(search.name),
+        name_prefix=sanitize_text(search.name_prefix),
+        granted_names=tuple(map(sanitize_text, search.granted_names)),
+        outcomes=frozenset(map(sanitize_text, search.outcomes)),
+        since_ms=clamp_time_ms(search.since_ms),
+        until_ms=clamp_time_ms(search.until_ms),
     )
 
 
-def plain(target: str) -> str:
+def normalize_target(target: str) -> str:
     """Return the normalized form of a target, which is the form that searches compare."""
-    return storable(normalize_for_search(target))
+    return sanitize_text(normalize_for_search(target))
 
 
 # -- Changing the extent -----------------------------------------------------------------------------------------------
 # A backend calls these functions under its lock, and stores the result together with the rows.
 
 
-def appended(
+def extent_after_append(
     extent: Extent | None,
     incarnation: Incarnation,
     seen: Position | None,
@@ -233,7 +233,7 @@ def appended(
     gap: Gap | None,
 ) -> Extent:
     """Return the extent that results from an append. Raise HistoryMoved unless the position is still `seen`."""
-    assert reached.incarnation == incarnation.number and reached.at_ms == storable_ms(reached.at_ms)
+    assert reached.incarnation == incarnation.number and reached.at_ms == clamp_time_ms(reached.at_ms)
     current_position = None if extent is None else extent.position
     if seen != current_position:
         raise HistoryMoved
@@ -241,7 +241,7 @@ def appended(
         times = [reached.at_ms, *(row.at_ms for row in rows)]
         if gap:
             times.append(gap.from_ms)
-        extent = Extent(storable_ms(min(times)), reached)
+        extent = Extent(clamp_time_ms(min(times)), reached)
     else:
         assert reached != seen or not rows, "a repeated append would store these rows twice"
     extent = replace(extent, position=reached)
@@ -250,9 +250,9 @@ def appended(
 
 def with_gap(extent: Extent, gap: Gap) -> Extent:
     """Return the extent with `gap` added. Overlapping gaps are merged if they have the same reason."""
-    ends = storable_ms(gap.from_ms), storable_ms(gap.to_ms)  # a clock that was set back may have swapped them
+    ends = clamp_time_ms(gap.from_ms), clamp_time_ms(gap.to_ms)  # a clock that was set back may have swapped them
     gaps: list[Gap] = []
-    added = Gap(min(ends), max(ends), storable(gap.reason))
+    added = Gap(min(ends), max(ends), sanitize_text(gap.reason))
     for each in sorted([*extent.gaps, added], key=lambda it: it.from_ms):
         gaps.append(each)
         if len(gaps) > 1 and gaps[-2].reason == each.reason and gaps[-2].to_ms >= each.from_ms:
@@ -266,7 +266,7 @@ def _merge_gaps(first: Gap, second: Gap) -> Gap:
     return Gap(first.from_ms, max(first.to_ms, second.to_ms), first.reason)
 
 
-def expired(extent: Extent, before_ms: int) -> Extent:
+def extent_after_expiry(extent: Extent, before_ms: int) -> Extent:
     """Return the extent with its start moved forward to `before_ms`, but not past its current position."""
     begins_at_ms = max(extent.begins_at_ms, min(before_ms, extent.position.at_ms))
     return Extent(begins_at_ms, extent.position, tuple(extent.gaps_within(begins_at_ms)))

@@ -36,7 +36,7 @@ from garbagetruck.storage.records import (
     Span,
     StoredSnapshot,
     Writer,
-    is_name,
+    is_valid_id,
 )
 from garbagetruck.storage.rules import ContentDigest, entry_checksum
 
@@ -78,9 +78,11 @@ class KeptCluster:
     writes: int = 0
     written_at_ms: int | None = None
 
-    def require(self, incarnation: Incarnation) -> None:
+    def require_current(self, incarnation: Incarnation) -> None:
         """Raise Fenced unless `incarnation` is the highest reserved one."""
-        rules.require_incarnation(incarnation, *rules.fence(incarnation, self.incarnations.values()))
+        rules.require_current_incarnation(
+            incarnation, *rules.look_up_reservation(incarnation, self.incarnations.values())
+        )
 
     def whole(self) -> list[StoredSnapshot]:
         """List the complete snapshots, newest first."""
@@ -126,7 +128,7 @@ class MemorySink(SnapshotSink):
         Raise Fenced if superseded, or SnapshotUnknown if it was deleted.
         """
         assert self._kept.whole is None
-        self._cluster.require(self._kept.header.incarnation)
+        self._cluster.require_current(self._kept.header.incarnation)
         if self._cluster.snapshots.get(self._kept.header.snapshot_id) is not self._kept:
             raise SnapshotUnknown(self._kept.header.snapshot_id)
         return self._kept
@@ -140,7 +142,7 @@ class MemorySnapshots(SnapshotStorage):
     async def begin(self, header: SnapshotHeader) -> SnapshotSink:
         rules.check_header(header)
         cluster = self._cluster
-        cluster.require(header.incarnation)
+        cluster.require_current(header.incarnation)
         if header.snapshot_id in cluster.snapshots:
             raise SnapshotTaken(header.snapshot_id)
         for snapshot_id, kept in list(cluster.snapshots.items()):
@@ -163,7 +165,7 @@ class MemorySnapshots(SnapshotStorage):
         seen = ContentDigest(snapshot_id)
         stored, digest = kept.whole
         for chunk, checksum in kept.chunks:
-            yield seen.verified(chunk, checksum)
+            yield seen.verify_chunk(chunk, checksum)
         seen.verify_end((stored.chunks, stored.size_bytes, digest))
 
     @override
@@ -172,12 +174,12 @@ class MemorySnapshots(SnapshotStorage):
 
     @override
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
-        self._cluster.require(incarnation)
+        self._cluster.require_current(incarnation)
         complete = self._cluster.whole()
         to_delete = rules.superfluous(complete, retention, now_ms)
-        below = rules.overtaken_below(complete, retention)
+        below = rules.find_obsolete_cutoff(complete, retention)
         for snapshot_id, kept in self._cluster.snapshots.items():
-            if kept.whole is None and rules.is_overtaken(kept.header, below):
+            if kept.whole is None and rules.is_obsolete(kept.header, below):
                 to_delete.append(snapshot_id)
         for snapshot_id in to_delete:
             del self._cluster.snapshots[snapshot_id]
@@ -189,9 +191,9 @@ class MemoryArchive(ArchiveStorage):
         self._cluster = cluster
 
     def _require_writer(self, writer: Writer) -> KeptArchive:
-        self._cluster.require(writer.incarnation)
+        self._cluster.require_current(writer.incarnation)
         archive = self._cluster.archives[writer.incarnation.number]
-        rules.require_term(writer, archive.term)
+        rules.require_current_term(writer, archive.term)
         return archive
 
     @override
@@ -207,7 +209,7 @@ class MemoryArchive(ArchiveStorage):
         complete = self._cluster.whole()
         snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
         last_span = archive.spans[-1] if archive.spans else None
-        rules.require_covered(first_index, last_span, max(snapshot_indexes, default=None))
+        rules.require_valid_span_start(first_index, last_span, max(snapshot_indexes, default=None))
         archive.term = writer.term
         archive.spans.append(Span(first_index, first_index - 1, 0))
         self._cluster.writes += 1
@@ -215,10 +217,10 @@ class MemoryArchive(ArchiveStorage):
 
     @override
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
-        rules.check_run(writer, entries)
+        rules.check_entry_batch(writer, entries)
         archive = self._require_writer(writer)
         last_span = archive.spans[-1] if archive.spans else None
-        rules.require_next(writer, last_span, entries)
+        rules.require_entries_follow_span(writer, last_span, entries)
         number = writer.incarnation.number
         last = entries[-1]
         for entry in entries:
@@ -238,12 +240,14 @@ class MemoryArchive(ArchiveStorage):
         self, incarnation: int, from_index: int, to_index: int | None = None
     ) -> AsyncIterator[ArchivedEntry]:
         archive = self._cluster.archives[incarnation]
-        last_index = rules.last_to_read(archive.spans, incarnation, from_index, to_index)
+        last_index = rules.find_last_index_to_read(archive.spans, incarnation, from_index, to_index)
         for index in range(from_index, last_index + 1):
             if index not in archive.entries:
-                rules.last_to_read(archive.spans, incarnation, index)  # raises if the entry was trimmed meanwhile
+                rules.find_last_index_to_read(
+                    archive.spans, incarnation, index
+                )  # raises if the entry was trimmed meanwhile
                 raise ArchiveDamaged(incarnation, index, "it is not there")
-            yield rules.verified_entry(incarnation, *archive.entries[index])
+            yield rules.verify_entry(incarnation, *archive.entries[index])
 
     @override
     async def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
@@ -277,16 +281,16 @@ class MemoryHistory(HistoryStorage):
         gap: Gap | None = None,
     ) -> Extent:
         cluster = self._cluster
-        cluster.require(incarnation)
-        cluster.extent = history.appended(cluster.extent, incarnation, seen, reached, rows, gap)
-        for row in map(history.storable_row, rows):
+        cluster.require_current(incarnation)
+        cluster.extent = history.extent_after_append(cluster.extent, incarnation, seen, reached, rows, gap)
+        for row in map(history.sanitize_row, rows):
             cluster.rows_written += 1
             insort(cluster.rows, ((row.at_ms, cluster.rows_written), row))
         return cluster.extent
 
     @override
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
-        search = history.storable_search(search)
+        search = history.sanitize_search(search)
         rows = self._cluster.rows
         end = len(rows) if after is None else bisect_left(rows, (after,))
         start = max(0, end - min(rows_max, PAGE_ROWS_MAX))
@@ -297,9 +301,9 @@ class MemoryHistory(HistoryStorage):
     @override
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
         cluster = self._cluster
-        cluster.require(incarnation)
+        cluster.require_current(incarnation)
         if cluster.extent is not None:
-            cluster.extent = history.expired(cluster.extent, before_ms)
+            cluster.extent = history.extent_after_expiry(cluster.extent, before_ms)
             cutoff_ms = min(before_ms, cluster.extent.begins_at_ms)
             expired_count = bisect_left(cluster.rows, ((cutoff_ms, 0),))
             del cluster.rows[: min(expired_count, EXPIRE_ROWS_MAX)]
@@ -313,7 +317,7 @@ class MemoryIncarnations(IncarnationStorage):
 
     @override
     async def reserve(self, incarnation: Incarnation, *, by: str) -> None:
-        if rules.may_reserve(incarnation, *rules.fence(incarnation, self._cluster.incarnations.values())):
+        if rules.may_reserve(incarnation, *rules.look_up_reservation(incarnation, self._cluster.incarnations.values())):
             self._cluster.incarnations[incarnation.number] = Reservation(incarnation, by)
 
     @override
@@ -330,7 +334,7 @@ class MemoryStorage(Storage):
     """A storage backend that keeps the data of one cluster in an in-memory `Vault`."""
 
     def __init__(self, vault: Vault, cluster_id: str) -> None:
-        assert is_name(cluster_id)
+        assert is_valid_id(cluster_id)
         self._vault = vault
         self.cluster_id = cluster_id
         cluster = vault.clusters[cluster_id]

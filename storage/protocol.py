@@ -237,16 +237,16 @@ POLLS_PER_WATCH = 5
 async def watch(storage: Storage, watch_ms: int, sleep: Callable[[float], Awaitable[None]]) -> Activity:
     """Raise StillWriting if the cluster writes to the storage during the next `watch_ms`, by the local clock.
 
-    Returns the activity marker to pass to `look_again`. `sleep` takes seconds. Also raises StorageFailed.
+    Returns the activity marker to pass to `require_no_writes_since`. `sleep` takes seconds. Also raises StorageFailed.
     """
     first = await storage.incarnations.activity()
     for _ in range(POLLS_PER_WATCH):
         await sleep(watch_ms / POLLS_PER_WATCH / 1_000)
-        await look_again(storage, first)
+        await require_no_writes_since(storage, first)
     return first
 
 
-async def look_again(storage: Storage, seen: Activity) -> None:
+async def require_no_writes_since(storage: Storage, seen: Activity) -> None:
     """Raise StillWriting if the cluster has written to the storage since the marker `seen` was read."""
     if (await storage.incarnations.activity()).mark != seen.mark:
         raise StillWriting(

@@ -21,7 +21,7 @@ INTEGER_MAX = 2**63 - 1
 _NAME = re.compile(r"[A-Za-z0-9._-]+", re.ASCII)
 
 
-def is_name(text: str) -> bool:
+def is_valid_id(text: str) -> bool:
     """Return True if `text` is a valid id of a cluster, node, incarnation or snapshot.
 
     A valid id has 1 to 64 letters, digits, `.`, `_` or `-`.

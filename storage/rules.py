@@ -29,7 +29,7 @@ from garbagetruck.storage.records import (
     Span,
     StoredSnapshot,
     Writer,
-    is_name,
+    is_valid_id,
 )
 
 # -- Fencing -----------------------------------------------------------------------------------------------------------
@@ -37,7 +37,7 @@ from garbagetruck.storage.records import (
 # lock, or by checking and writing within one turn of the event loop.
 
 
-def fence(incarnation: Incarnation, reservations: Iterable[Reservation]) -> tuple[str | None, int]:
+def look_up_reservation(incarnation: Incarnation, reservations: Iterable[Reservation]) -> tuple[str | None, int]:
     """Return the id reserved under the incarnation's number, or None, and the highest reserved number."""
     ids = {each.incarnation.number: each.incarnation.id for each in reservations}
     return ids.get(incarnation.number), max(ids, default=0)
@@ -48,7 +48,7 @@ def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int)
 
     Raises IncarnationTaken if another id holds this number or a higher one.
     """
-    assert is_name(incarnation.id) and incarnation.number >= 1
+    assert is_valid_id(incarnation.id) and incarnation.number >= 1
     if reserved_id == incarnation.id:
         return False
     if incarnation.number <= highest:
@@ -56,7 +56,7 @@ def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int)
     return True
 
 
-def require_incarnation(incarnation: Incarnation, reserved_id: str | None, highest: int) -> None:
+def require_current_incarnation(incarnation: Incarnation, reserved_id: str | None, highest: int) -> None:
     """Raise Fenced unless `incarnation` is the highest reserved one.
 
     `reserved_id` is the id that the storage holds for the incarnation's number.
@@ -70,7 +70,7 @@ def require_incarnation(incarnation: Incarnation, reserved_id: str | None, highe
         )
 
 
-def require_term(writer: Writer, latest_term: int) -> None:
+def require_current_term(writer: Writer, latest_term: int) -> None:
     """Raise Fenced if a leader of a later term has written to the archive."""
     if writer.term < latest_term:
         raise Fenced(
@@ -80,7 +80,7 @@ def require_term(writer: Writer, latest_term: int) -> None:
         )
 
 
-def require_next(writer: Writer, span: Span | None, entries: Sequence[ArchivedEntry]) -> None:
+def require_entries_follow_span(writer: Writer, span: Span | None, entries: Sequence[ArchivedEntry]) -> None:
     """Raise ArchiveMoved unless `entries` directly follow `span`, and Fenced if their term is lower than the span's."""
     first = entries[0]
     if span is None or first.index != span.next_index:
@@ -93,7 +93,7 @@ def require_next(writer: Writer, span: Span | None, entries: Sequence[ArchivedEn
         )
 
 
-def require_covered(first_index: int, span: Span | None, furthest_snapshot: int | None) -> None:
+def require_valid_span_start(first_index: int, span: Span | None, furthest_snapshot: int | None) -> None:
     """Raise SpanUncovered unless a new span may start at `first_index`.
 
     `span` is the incarnation's last span, and `furthest_snapshot` is the index of its newest complete snapshot.
@@ -109,7 +109,9 @@ def require_covered(first_index: int, span: Span | None, furthest_snapshot: int 
 # -- Bounds ------------------------------------------------------------------------------------------------------------
 
 
-def last_to_read(spans: Sequence[Span], incarnation: int, from_index: int, to_index: int | None = None) -> int:
+def find_last_index_to_read(
+    spans: Sequence[Span], incarnation: int, from_index: int, to_index: int | None = None
+) -> int:
     """Return the last index that a read from `from_index` should yield: `to_index`, or the end of the span.
 
     Raises EntriesMissing if `from_index` is neither inside a span nor directly after one.
@@ -123,12 +125,12 @@ def last_to_read(spans: Sequence[Span], incarnation: int, from_index: int, to_in
 def check_header(header: SnapshotHeader) -> None:
     """Assert that the header's ids are valid and its numbers are in range."""
     names = header.snapshot_id, header.incarnation.id, header.node_id, header.digest
-    assert all(is_name(name) for name in names), f"{names} are to be names"
+    assert all(is_valid_id(name) for name in names), f"{names} are to be names"
     numbers = header.index, header.term, header.clock_ms, header.format, header.taken_at_ms
     assert all(0 <= number <= INTEGER_MAX for number in numbers), f"{numbers} are out of bounds"
 
 
-def check_run(writer: Writer, entries: Sequence[ArchivedEntry]) -> None:
+def check_entry_batch(writer: Writer, entries: Sequence[ArchivedEntry]) -> None:
     """Assert that the entries of one append have consecutive indexes and valid terms, and fit the size limits."""
     assert 0 < len(entries) <= RUN_ENTRIES_MAX, f"a run of {len(entries)} entries"
     assert sum(len(entry.payload) for entry in entries) <= RUN_BYTES_MAX, "a run has too many bytes"
@@ -156,7 +158,7 @@ def entry_checksum(incarnation: int, entry: ArchivedEntry) -> bytes:
     return hasher.digest()
 
 
-def verified_entry(incarnation: int, entry: ArchivedEntry, checksum: bytes) -> ArchivedEntry:
+def verify_entry(incarnation: int, entry: ArchivedEntry, checksum: bytes) -> ArchivedEntry:
     """Return `entry` if it matches `checksum`. Otherwise raise ArchiveDamaged."""
     if entry_checksum(incarnation, entry) != checksum:
         raise ArchiveDamaged(incarnation, entry.index)
@@ -185,7 +187,7 @@ class ContentDigest:
     def digest(self) -> bytes:
         return self._hasher.digest()
 
-    def verified(self, chunk: bytes, checksum: bytes) -> bytes:
+    def verify_chunk(self, chunk: bytes, checksum: bytes) -> bytes:
         """Add a chunk that was read to the digest, and return the chunk.
 
         Raise SnapshotDamaged if its checksum fails.
@@ -290,7 +292,7 @@ def trimmed(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool) -
     return left
 
 
-def overtaken_below(newest_first: Sequence[StoredSnapshot], retention: Retention) -> tuple[int, int]:
+def find_obsolete_cutoff(newest_first: Sequence[StoredSnapshot], retention: Retention) -> tuple[int, int]:
     """Return the (incarnation, index) below which an unfinished snapshot is obsolete and may be deleted.
 
     A snapshot is obsolete only once there are `count_min` newer complete ones, because its writer may still be active.
@@ -301,6 +303,6 @@ def overtaken_below(newest_first: Sequence[StoredSnapshot], retention: Retention
     return newest_first[retention.count_min - 1].age_key[:2]
 
 
-def is_overtaken(header: SnapshotHeader, below: tuple[int, int]) -> bool:
-    """Return True if the snapshot is older than the cutoff `below`, which comes from `overtaken_below`."""
+def is_obsolete(header: SnapshotHeader, below: tuple[int, int]) -> bool:
+    """Return True if the snapshot is older than the cutoff `below`, which comes from `find_obsolete_cutoff`."""
     return (header.incarnation.number, header.index) < below

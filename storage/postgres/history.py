@@ -31,8 +31,8 @@ from garbagetruck.storage.history import (
     Page,
     Position,
     Search,
-    milliseconds,
-    moment,
+    datetime_to_ms,
+    ms_to_datetime,
 )
 from garbagetruck.storage.postgres.connections import LOCK_KEY_HIGH, Connections, Record, Session, migrations
 from garbagetruck.storage.postgres.settings import PostgresSettings
@@ -99,7 +99,7 @@ class PostgresHistory(HistoryStorage):
     ) -> Extent:
         async with self._transaction("adding to the history") as session:
             before, rows_written = await self._lock_for_writing(session, incarnation)
-            extent = history.appended(before, incarnation, seen, reached, rows, gap)
+            extent = history.extent_after_append(before, incarnation, seen, reached, rows, gap)
             await self._store_extent(session, before, extent, rows_written + len(rows))
             if rows:
                 await session.copy("history", _COLUMNS, self._encode_rows(rows, rows_written))
@@ -107,7 +107,7 @@ class PostgresHistory(HistoryStorage):
 
     @override
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
-        search = history.storable_search(search)
+        search = history.sanitize_search(search)
         rows_max = min(rows_max, PAGE_ROWS_MAX)
         if search.name and not search.name.startswith(search.name_prefix):
             return Page([], None)
@@ -116,8 +116,8 @@ class PostgresHistory(HistoryStorage):
         else:
             name_range = search.name_prefix, search.name_prefix + _AFTER_ALL_NAMES
         at_ms, number = min(after or (TIME_MS_MAX, INTEGER_MAX), (search.until_ms, INTEGER_MAX))
-        below = moment(history.storable_ms(at_ms)), min(max(number, 0), INTEGER_MAX)
-        next_slice = self._cluster_id, *below, moment(search.since_ms), SLICE_ROWS_MAX
+        below = ms_to_datetime(history.clamp_time_ms(at_ms)), min(max(number, 0), INTEGER_MAX)
+        next_slice = self._cluster_id, *below, ms_to_datetime(search.since_ms), SLICE_ROWS_MAX
         filters = *name_range, search.namespace, list(search.outcomes), search.plain_target
         granted = list(search.granted_namespaces), list(search.granted_names)
         causes = list(search.causes), list(search.except_causes)
@@ -148,10 +148,10 @@ class PostgresHistory(HistoryStorage):
             before, rows_written = await self._lock_for_writing(session, incarnation)
             if before is None:
                 return False
-            extent = history.expired(before, before_ms)
+            extent = history.extent_after_expiry(before, before_ms)
             await self._store_extent(session, before, extent, rows_written)
             await session.rows("history_by_indexes")
-            below = moment(history.storable_ms(min(before_ms, extent.begins_at_ms)))
+            below = ms_to_datetime(history.clamp_time_ms(min(before_ms, extent.begins_at_ms)))
             deleted_count = await session.change("history_expire", self._cluster_id, below, EXPIRE_ROWS_MAX)
             return deleted_count == EXPIRE_ROWS_MAX
 
@@ -173,7 +173,7 @@ class PostgresHistory(HistoryStorage):
         """Lock out other writers, and return the extent and the number of rows written so far. Raises Fenced."""
         rows_written = await session.value("history_lock", self._cluster_id)
         fence = await session.row("incarnation_fence", self._cluster_id, incarnation.number)
-        rules.require_incarnation(incarnation, fence["reserved_id"], fence["highest"])
+        rules.require_current_incarnation(incarnation, fence["reserved_id"], fence["highest"])
         if rows_written is None:
             return None, 0
         return await self._fetch_extent(session), rows_written
@@ -184,10 +184,10 @@ class PostgresHistory(HistoryStorage):
             return None
         first = rows[0]
         return Extent(
-            milliseconds(first["begins_at"]),
-            Position(first["incarnation"], first["index"], milliseconds(first["reaches_at"])),
+            datetime_to_ms(first["begins_at"]),
+            Position(first["incarnation"], first["index"], datetime_to_ms(first["reaches_at"])),
             tuple(
-                Gap(milliseconds(row["from_at"]), milliseconds(row["to_at"]), row["reason"])
+                Gap(datetime_to_ms(row["from_at"]), datetime_to_ms(row["to_at"]), row["reason"])
                 for row in rows
                 if row["from_at"] is not None
             ),
@@ -200,27 +200,33 @@ class PostgresHistory(HistoryStorage):
         """
         cluster_id = self._cluster_id
         position = extent.position
-        values = moment(extent.begins_at_ms), moment(position.at_ms), position.incarnation, position.index, rows_written
+        values = (
+            ms_to_datetime(extent.begins_at_ms),
+            ms_to_datetime(position.at_ms),
+            position.incarnation,
+            position.index,
+            rows_written,
+        )
         statement = "history_extent_insert" if before is None else "history_extent_update"
         if not await session.change(statement, cluster_id, *values):
             raise HistoryMoved
         if before is None or before.gaps != extent.gaps:
             await session.change("history_gaps_delete", cluster_id)
             gaps: list[Record] = [
-                (cluster_id, number, moment(gap.from_ms), moment(gap.to_ms), gap.reason)
+                (cluster_id, number, ms_to_datetime(gap.from_ms), ms_to_datetime(gap.to_ms), gap.reason)
                 for number, gap in enumerate(extent.gaps, start=1)
             ]
             await session.copy("history_gaps", _GAP_COLUMNS, gaps)
 
     async def _encode_rows(self, rows: Sequence[HistoryRow], rows_written: int) -> AsyncIterator[Record]:
-        for number, row in enumerate(map(history.storable_row, rows), start=rows_written + 1):
+        for number, row in enumerate(map(history.sanitize_row, rows), start=rows_written + 1):
             if number % ROWS_PER_TURN == 0:
                 await asyncio.sleep(0)
-            normalized_target = history.plain(row.target)
+            normalized_target = history.normalize_target(row.target)
             yield (
                 self._cluster_id,
                 number,
-                moment(row.at_ms),
+                ms_to_datetime(row.at_ms),
                 row.namespace,
                 row.resource,
                 row.generation,
@@ -231,7 +237,7 @@ class PostgresHistory(HistoryStorage):
                 row.last_holder,
                 msgspec.json.encode(dict(row.labels)).decode(),
                 row.actor,
-                moment(row.trash_until_ms) if row.trash_until_ms else None,
+                ms_to_datetime(row.trash_until_ms) if row.trash_until_ms else None,
                 None if normalized_target == row.target else normalized_target,
                 row.cause,
                 row.reason,
@@ -240,12 +246,12 @@ class PostgresHistory(HistoryStorage):
 
 
 def _cursor_from_record(row: Any) -> Cursor:
-    return milliseconds(row["ended_at"]), row["number"]
+    return datetime_to_ms(row["ended_at"]), row["number"]
 
 
 def _row_from_record(row: Any) -> HistoryRow:
     return HistoryRow(
-        at_ms=milliseconds(row["ended_at"]),
+        at_ms=datetime_to_ms(row["ended_at"]),
         namespace=row["namespace"],
         resource=row["resource"],
         generation=row["generation"],
@@ -256,7 +262,7 @@ def _row_from_record(row: Any) -> HistoryRow:
         last_holder=row["last_holder"],
         labels=msgspec.json.decode(row["labels"]),
         actor=row["actor"],
-        trash_until_ms=0 if row["trash_until"] is None else milliseconds(row["trash_until"]),
+        trash_until_ms=0 if row["trash_until"] is None else datetime_to_ms(row["trash_until"]),
         cause=row["cause"],
         reason=row["reason"],
         removed_bytes=row["removed_bytes"],

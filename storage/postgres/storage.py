@@ -41,7 +41,7 @@ from garbagetruck.storage.records import (
     Span,
     StoredSnapshot,
     Writer,
-    is_name,
+    is_valid_id,
 )
 from garbagetruck.storage.rules import ContentDigest, entry_checksum
 
@@ -81,14 +81,14 @@ class PostgresIncarnations(IncarnationStorage):
 async def _lock_for_snapshot_write(session: Session, cluster_id: str, incarnation: Incarnation) -> None:
     """Raise Fenced if `incarnation` was superseded. Otherwise block new reservations until the transaction ends."""
     await session.rows("incarnation_lock_for_snapshot", cluster_id, incarnation.number)
-    rules.require_incarnation(incarnation, *await _read_fence(session, cluster_id, incarnation))
+    rules.require_current_incarnation(incarnation, *await _read_fence(session, cluster_id, incarnation))
 
 
 async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Writer) -> None:
     """Raise Fenced if `writer` was superseded. Otherwise block reservations and archive writers until the commit."""
     term = await session.value("incarnation_lock_for_archive", cluster_id, writer.incarnation.number)
-    rules.require_incarnation(writer.incarnation, *await _read_fence(session, cluster_id, writer.incarnation))
-    rules.require_term(writer, term)
+    rules.require_current_incarnation(writer.incarnation, *await _read_fence(session, cluster_id, writer.incarnation))
+    rules.require_current_term(writer, term)
 
 
 async def _read_fence(session: Session, cluster_id: str, incarnation: Incarnation) -> tuple[str | None, int]:
@@ -223,7 +223,7 @@ class PostgresSnapshots(SnapshotStorage):
                 if row is None or row["number"] != seen.chunks:
                     await self._fetch_complete_snapshot(snapshot_id)  # raises if the snapshot was deleted meanwhile
                     raise SnapshotDamaged(snapshot_id, "it is not there", seen.chunks)
-                yield seen.verified(row["chunk"], row["checksum"])
+                yield seen.verify_chunk(row["chunk"], row["checksum"])
         seen.verify_end((known["chunks"], known["size_bytes"], known["content_digest"]))
 
     @override
@@ -244,7 +244,7 @@ class PostgresSnapshots(SnapshotStorage):
                     deleted.append(snapshot_id)
         async with self._connections.transaction("pruning snapshots") as session:
             await _lock_for_snapshot_write(session, self._cluster_id, incarnation)
-            below = rules.overtaken_below(complete, retention)
+            below = rules.find_obsolete_cutoff(complete, retention)
             rows = await session.rows("snapshot_delete_overtaken", self._cluster_id, *below)
             deleted += [row["snapshot_id"] for row in rows]
         return deleted
@@ -309,14 +309,14 @@ class PostgresArchive(ArchiveStorage):
             await _lock_for_archive_write(session, self._cluster_id, writer)
             span_number, span = await self._fetch_last_span(session, writer)
             furthest = await session.value("snapshot_furthest", self._cluster_id, number)
-            rules.require_covered(first_index, span, furthest)
+            rules.require_valid_span_start(first_index, span, furthest)
             await session.change("span_insert", self._cluster_id, number, span_number + 1, first_index)
             await self._record_write(session, writer, None)
         return Span(first_index, first_index - 1, 0)
 
     @override
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
-        rules.check_run(writer, entries)
+        rules.check_entry_batch(writer, entries)
         cluster_id = self._cluster_id
         number = writer.incarnation.number
         last = entries[-1]
@@ -327,7 +327,7 @@ class PostgresArchive(ArchiveStorage):
         async with self._connections.transaction("archiving entries") as session:
             await _lock_for_archive_write(session, cluster_id, writer)
             span_number, span = await self._fetch_last_span(session, writer)
-            rules.require_next(writer, span, entries)
+            rules.require_entries_follow_span(writer, span, entries)
             assert span is not None
             await session.copy("archive_entries", _COLUMNS, records)
             await session.change("span_grow", cluster_id, number, span_number, last.index, last.term)
@@ -343,7 +343,7 @@ class PostgresArchive(ArchiveStorage):
     async def read(
         self, incarnation: int, from_index: int, to_index: int | None = None
     ) -> AsyncIterator[ArchivedEntry]:
-        last = rules.last_to_read(await self.spans(incarnation), incarnation, from_index, to_index)
+        last = rules.find_last_index_to_read(await self.spans(incarnation), incarnation, from_index, to_index)
         index = from_index
         while index <= last:
             async with self._connections.transaction("reading the archive") as session:
@@ -353,10 +353,10 @@ class PostgresArchive(ArchiveStorage):
             for row in rows or [None]:
                 if row is None or row["index"] != index:
                     # This raises EntriesMissing if the entry was trimmed meanwhile, which is not damage.
-                    rules.last_to_read(await self.spans(incarnation), incarnation, index)
+                    rules.find_last_index_to_read(await self.spans(incarnation), incarnation, index)
                     raise ArchiveDamaged(incarnation, index, "it is not there")
                 entry = ArchivedEntry(index, row["term"], row["payload"], row["archived_at_ms"])
-                yield rules.verified_entry(incarnation, entry, row["checksum"])
+                yield rules.verify_entry(incarnation, entry, row["checksum"])
                 index += 1
 
     @override
@@ -413,7 +413,7 @@ class PostgresStorage(Storage):
     """
 
     def __init__(self, settings: PostgresSettings, cluster_id: str) -> None:
-        assert is_name(cluster_id)
+        assert is_valid_id(cluster_id)
         self.cluster_id = cluster_id
         self.connections = Connections(settings, Schema(settings).prepare)
         self.snapshots = PostgresSnapshots(self.connections, cluster_id)

@@ -79,7 +79,10 @@ class StorageConfirmation:
 
     @contextmanager
     def confirm_on_success(self) -> Iterator[None]:
-        """Record a confirmation if the block succeeds. The block must make a write that the storage fences."""
+        """Record a confirmation if the block succeeds.
+
+        The block must make a write that the storage would refuse if the cluster had been restored elsewhere.
+        """
         sent_ns = self._boottime_ns()
         yield
         self._confirmed_ns = sent_ns
@@ -117,7 +120,7 @@ class IncarnationKeeper:
     storage: Storage
     random: Random
     now_ms: Callable[[], int]
-    """Returns the current cluster time on the leader."""
+    """A callback that returns the current cluster time on the leader."""
     confirmation: StorageConfirmation
 
     def __post_init__(self) -> None:
@@ -132,7 +135,7 @@ class IncarnationKeeper:
         return self.superseded or self.confirmation.is_overdue
 
     @property
-    def present(self) -> Incarnation | None:
+    def current_incarnation(self) -> Incarnation | None:
         """The cluster's current incarnation according to the log, or None if it has no id yet."""
         machine = self.machine
         return Incarnation(machine.incarnation, machine.incarnation_id) if machine.incarnation_id else None
@@ -160,7 +163,7 @@ class IncarnationKeeper:
                 )
             naming = NameIncarnation(self.random.randbytes(ID_BYTES).hex())
             await self.queue.submit((naming,), timeout_s=SUBMIT_TIMEOUT_S)
-        incarnation = self.present
+        incarnation = self.current_incarnation
         if incarnation is None:
             raise IncarnationNotReady("the cluster's incarnation has no id yet")
         # This call does not count as a confirmation, because it succeeds again even when a later incarnation exists.
@@ -200,7 +203,7 @@ class IncarnationKeeper:
         known = self.machine.cleanups_pause_reason
         if finding in known:
             return
-        # Overwrite any other pause reason, because `contradicts` relies on this reason after the log is compacted.
+        # Overwrite any other pause reason, because `log_diverges_from_archive` needs this one after log compaction.
         _log.error("another_incarnation", reason=finding, what="cleanups are paused")
         reason = f"{finding}; stop this cluster if that one is served"
         try:
@@ -223,12 +226,12 @@ PUT_BACK = (
 def put_back(span: Span) -> str:
     """Return the message that reports a disk rollback.
 
-    The message is stored in the reason for pausing cleanups, where `contradicts` searches for it.
+    The message is stored in the reason for pausing cleanups, where `log_diverges_from_archive` searches for it.
     """
     return f"the archive has other entries up to {span.last_index}; {PUT_BACK}"
 
 
-async def contradicts(
+async def log_diverges_from_archive(
     storage: Storage, cursor: LogCursor, incarnation: int, span: Span, pause_reason: str, up_to: int | None = None
 ) -> bool:
     """Return True if the log's entry differs from the archive's at the end of `span`, or at `up_to` if that is earlier.
@@ -279,7 +282,7 @@ class SnapshotCopier:
     random: Random
     wall_ms: Callable[[], int]
     pause_reason: Callable[[], str]
-    """Returns the reason why cleanups are paused, which may record an earlier disk rollback. See `contradicts`."""
+    """A callback that returns why cleanups are paused. The reason may record an earlier disk rollback."""
     disk: Disk
 
     def __post_init__(self) -> None:
@@ -317,7 +320,9 @@ class SnapshotCopier:
         restore would replay the archived entries on top of this snapshot.
         """
         for span in await self.storage.archive.spans(incarnation):
-            if await contradicts(self.storage, self.cursor, incarnation, span, self.pause_reason(), index):
+            if await log_diverges_from_archive(
+                self.storage, self.cursor, incarnation, span, self.pause_reason(), index
+            ):
                 raise NothingToCopy(put_back(span))
 
     async def _get_or_take_snapshot(self, *, fresh: bool) -> SnapshotHeader:
@@ -525,7 +530,7 @@ class Archiver(LeadershipObserver):
         if (await self.cursor.read(span.last_index)).applied_index < span.last_index:
             return False
         reason = self.keeper.pause_reason
-        return not await contradicts(self.storage, self.cursor, writer.incarnation.number, span, reason)
+        return not await log_diverges_from_archive(self.storage, self.cursor, writer.incarnation.number, span, reason)
 
     async def _archive_pending_entries(self, writer: Writer, span: Span | None) -> Span | None:
         """Archive the entries that have been applied so far, and return the last span.
@@ -591,7 +596,7 @@ class Archiver(LeadershipObserver):
 
     async def _poll_archive_progress(self) -> None:
         """As a follower, read how far the leader has archived, so that this node can compact its log."""
-        incarnation = self.keeper.present
+        incarnation = self.keeper.current_incarnation
         await self.sample_applied_index()
         if incarnation is None:
             return
@@ -608,7 +613,7 @@ class Archiver(LeadershipObserver):
     def _record_progress(self, span: Span) -> None:
         """Record that the archive reaches the end of `span`, and allow the log to be compacted up to there."""
         self.progress.archived(span.last_index)
-        # The log must also keep the last archived entry, because `contradicts` compares it with the archive.
+        # The log must also keep the last archived entry, because `log_diverges_from_archive` compares that entry.
         self.cursor.keep_from(span.last_index, self.backlog_bytes_max)
 
     def _record_success(self) -> None:

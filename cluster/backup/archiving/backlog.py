@@ -94,7 +94,7 @@ class Backlog:
             if self:  # `index` may be an internal Raft entry that only another node's backlog had
                 self.base = Mark(index, self.base.clock_ms)
 
-    def run(self, bytes_max: int | None) -> tuple[Mark, list[Ending]]:
+    def peek_batch(self, bytes_max: int | None) -> tuple[Mark, list[Ending]]:
         """Return the next batch to write to the history, as (position of its last entry, its endings).
 
         The batch has the oldest entries that fit into `bytes_max`, and at least one. If `bytes_max` is None, it has

@@ -30,7 +30,7 @@ from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.status import HistoryFacts
 from garbagetruck.storage.errors import Fenced, HistoryMoved, StorageError
-from garbagetruck.storage.history import Extent, Gap, HistoryRow, Position, storable_ms
+from garbagetruck.storage.history import Extent, Gap, HistoryRow, Position, clamp_time_ms
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import Incarnation
 
@@ -192,7 +192,7 @@ class Recorder(ApplyListener):
 
     async def _append_batch(self, incarnation: Incarnation, seen: Position | None, gap: Gap | None) -> None:
         # The first append determines when the history starts, so it takes only one entry to start as early as possible.
-        last, endings = self._backlog.run(None if seen is None else RUN_BYTES_MAX)
+        last, endings = self._backlog.peek_batch(None if seen is None else RUN_BYTES_MAX)
         reached = Position(incarnation.number, last.entry, self._to_wall_ms(last.clock_ms))
         times_ms = {at_ms: self._to_wall_ms(at_ms) for at_ms in {each.at_ms for each in endings}}
         rows = [_row_from_ending(each, times_ms[each.at_ms]) for each in endings]
@@ -213,7 +213,7 @@ class Recorder(ApplyListener):
         self._expired_ns = now_ns
         # Also extrapolate from an earlier wall-clock time, so that a recent forward jump deletes nothing early.
         now_ms = min(self._to_wall_ms(clock_ms), self._to_wall_ms(clock_ms - lookback_ms) + lookback_ms)
-        if await self.storage.history.expire(incarnation, storable_ms(now_ms - self.retention_ms)):
+        if await self.storage.history.expire(incarnation, clamp_time_ms(now_ms - self.retention_ms)):
             self._expired_ns = None
 
     def _update_extent(self, extent: Extent | None) -> None:
@@ -301,7 +301,7 @@ class Recorder(ApplyListener):
 
         This uses the replicated mapping, which is the same on every node. If there is none, it uses this node's clock.
         """
-        return storable_ms(self.machine.time_of_day(clock_ms) or self.wall_ms() - (self.machine.clock_ms - clock_ms))
+        return clamp_time_ms(self.machine.time_of_day(clock_ms) or self.wall_ms() - (self.machine.clock_ms - clock_ms))
 
     # -- reporting --------------------------------------------------------------------------------------------
 

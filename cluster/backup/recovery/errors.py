@@ -28,18 +28,18 @@ class SourceDamaged(RecoveryError):
     """The data to restore from is damaged, or was written by a newer version."""
 
 
-def unreadable_file(path: Path, offset: int | None, reason: str) -> SourceDamaged:
+def build_unreadable_file_error(path: Path, offset: int | None, reason: str) -> SourceDamaged:
     """Build the error for a source file that cannot be read, which advises restoring from another copy."""
     where = f"{path}" if offset is None else f"{path}, at offset {offset}"
     return SourceDamaged(f"{where}: {reason}. Restore from another node's folder, or from a copy, if there is one")
 
 
-def unreadable(error: StorageRefused | DiskFailed) -> SourceDamaged:
+def to_source_error(error: StorageRefused | DiskFailed) -> SourceDamaged:
     """Convert an error from reading the Raft log into a SourceDamaged error with advice for a restore."""
     match error:
         case JournalDamaged() | SnapshotDamaged():
-            return unreadable_file(error.path, error.offset, f"damaged: {error.reason}")
+            return build_unreadable_file_error(error.path, error.offset, f"damaged: {error.reason}")
         case StorageRefused():
-            return unreadable_file(error.path, error.offset, str(error))
+            return build_unreadable_file_error(error.path, error.offset, str(error))
         case _:
-            return unreadable_file(error.path, None, f"the disk refused: {error}")
+            return build_unreadable_file_error(error.path, None, f"the disk refused: {error}")

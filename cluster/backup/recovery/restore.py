@@ -27,7 +27,7 @@ from garbagetruck.cluster.backup.recovery.errors import (
     RestoreRefused,
     SourceAway,
     SourceDamaged,
-    unreadable,
+    to_source_error,
 )
 from garbagetruck.cluster.backup.recovery.sources import (
     BaseSnapshot,
@@ -38,11 +38,11 @@ from garbagetruck.cluster.backup.recovery.sources import (
     StoredSource,
     checksum_to_skip,
     find_base_snapshot,
+    get_entries_to_skip,
     longest_ttls_behind,
     plan,
     read,
     reading,
-    skips_of,
     without_collector,
 )
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, described, open_storage
@@ -73,7 +73,7 @@ from garbagetruck.storage.directory import PREFIX
 from garbagetruck.storage.errors import EntriesMissing
 from garbagetruck.storage.postgres.address import SCHEMES
 from garbagetruck.storage.postgres.settings import PostgresSettings
-from garbagetruck.storage.protocol import Storage, look_again, watch
+from garbagetruck.storage.protocol import Storage, require_no_writes_since, watch
 from garbagetruck.storage.records import Incarnation, Reservation
 
 # -- Writing the new folder --------------------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ def write_folder(path: Path, identity: NodeIdentity, beginning: Beginning) -> No
             " with --data-dir"
         ) from error
     except StorageRefused as error:
-        raise unreadable(error) from error
+        raise to_source_error(error) from error
 
 
 def _write_first_snapshot(raft: Path, identity: NodeIdentity, beginning: Beginning) -> None:
@@ -191,7 +191,7 @@ def restore(
     folder = settings.node.data_dir if data_dir is None else data_dir
     require_empty_destination(folder, source=source)
     with reading(
-        source, cluster_id=settings.cluster.id, skips=skips_of(settings), level=settings.node.feature_level
+        source, cluster_id=settings.cluster.id, skips=get_entries_to_skip(settings), level=settings.node.feature_level
     ) as found:
         highest = max(found.identity.incarnation, found.state.incarnation)
         # The source has no record of later restores, but `cluster.incarnation` in the configuration may reflect them.
@@ -402,13 +402,13 @@ def restore_from_storage(
     """
     require_feature_level(settings, Features.successions.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
-    section = section_of(settings.storage, wanted.source)
+    section = build_storage_section(settings.storage, wanted.source)
     require_empty_destination(folder, source=section.folder)
     return asyncio.run(_run_storage_restore(settings, section, wanted, random, folder))
 
 
 @asynccontextmanager
-async def opened(section: StorageSection, cluster_id: str, who: str = "snapshot") -> AsyncIterator[Storage]:
+async def open_for_recovery(section: StorageSection, cluster_id: str, who: str = "snapshot") -> AsyncIterator[Storage]:
     """Open a storage for a CLI command, and translate its errors into RecoveryError."""
     with ThreadPoolExecutor(1, thread_name_prefix="storage") as executor:
         try:
@@ -426,7 +426,7 @@ async def opened(section: StorageSection, cluster_id: str, who: str = "snapshot"
             raise SourceAway(str(error)) from error
 
 
-def section_of(section: StorageSection, source: str) -> StorageSection:
+def build_storage_section(section: StorageSection, source: str) -> StorageSection:
     """Return `section` with `source` as its address or folder. Raises RecoveryError for an invalid address."""
     if source.partition("://")[0] not in SCHEMES:
         return replace(section, kind="directory", folder=Path(source).absolute())
@@ -453,11 +453,11 @@ def without_password(source: str) -> str:
 async def _run_storage_restore(
     settings: NodeSettings, section: StorageSection, wanted: RestoreRequest, random: Random, folder: Path
 ) -> Restored[StoredSource]:
-    async with opened(section, settings.cluster.id, f"restore by {settings.node.id}") as storage:
+    async with open_for_recovery(section, settings.cluster.id, f"restore by {settings.node.id}") as storage:
         reserved, found = await _plan_restore(storage, wanted.point)
         base = None
         level = settings.node.feature_level
-        skips = skips_of(settings)
+        skips = get_entries_to_skip(settings)
         read_up_to = partial(read, storage, point=wanted.point, location=described(section), skips=skips, level=level)
         if found.snapshots[0] is None:
             await read_up_to(found)  # fail before fencing if there was no cluster yet at that point
@@ -494,7 +494,7 @@ async def find_base_while_watching(storage: Storage, found: Plan, level: int, wa
             finding = group.create_task(find_base_snapshot(storage, found, level))
     except BaseExceptionGroup as errors:
         raise errors.exceptions[0] from errors  # callers expect a single error
-    await look_again(storage, watching.result())
+    await require_no_writes_since(storage, watching.result())
     return finding.result()
 
 

@@ -13,7 +13,7 @@ from typing import BinaryIO, TypeVar
 
 from garbagetruck.base.files import PRIVATE, open_replacement_file
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, RecoveryError, SourceDamaged
-from garbagetruck.cluster.backup.recovery.restore import opened, section_of
+from garbagetruck.cluster.backup.recovery.restore import build_storage_section, open_for_recovery
 from garbagetruck.cluster.backup.recovery.sources import without_collector
 from garbagetruck.cluster.backup.storage_setup import described
 from garbagetruck.cluster.config.settings import StorageSection
@@ -26,7 +26,7 @@ from garbagetruck.cluster.raft.storage import Storage as RaftFolder
 from garbagetruck.cluster.replication.machine_snapshots import InspectionInPieces, decode_state
 from garbagetruck.storage import errors as storage_errors
 from garbagetruck.storage.protocol import Storage
-from garbagetruck.storage.records import StoredSnapshot, is_name
+from garbagetruck.storage.records import StoredSnapshot, is_valid_id
 
 # -- On a node's disk --------------------------------------------------------------------------------------------------
 
@@ -178,9 +178,9 @@ def locate(source: str, section: StorageSection | None, cluster_id: str) -> Stor
 
     The other storage settings come from `section`. Raises RecoveryError.
     """
-    if cluster_id and not is_name(cluster_id):
+    if cluster_id and not is_valid_id(cluster_id):
         raise NothingToRestore(f"{cluster_id!r} is no id of a cluster: 1 to 64 letters, digits, '.', '_' and '-'")
-    return StorageLocation(section_of(section or StorageSection(), source), cluster_id)
+    return StorageLocation(build_storage_section(section or StorageSection(), source), cluster_id)
 
 
 def list_stored(place: StorageLocation) -> Sequence[OutsideSnapshot]:
@@ -217,7 +217,7 @@ def migrate(source: str, section: StorageSection | None) -> tuple[str, str]:
         raise NothingToRestore(f"{source} is not a database; give an address like postgresql://...")
 
     async def run_migrations() -> None:
-        async with opened(replace(place.section, migrate=True), NO_CLUSTER) as storage:
+        async with open_for_recovery(replace(place.section, migrate=True), NO_CLUSTER) as storage:
             await storage.history.extent()  # this query needs all tables, so it triggers every migration
 
     asyncio.run(run_migrations())
@@ -264,10 +264,10 @@ async def _run_with_storage(place: StorageLocation, work: Callable[[Storage], Aw
     if len(ids) != 1:
         others = f"clusters {', '.join(ids)}: name one with --cluster" if ids else "no cluster at all"
         raise NothingToRestore(f"the storage has {others}")
-    async with opened(section, ids[0]) as storage:
+    async with open_for_recovery(section, ids[0]) as storage:
         return await work(storage)
 
 
 async def _list_cluster_ids(section: StorageSection) -> Sequence[str]:
-    async with opened(section, NO_CLUSTER) as storage:
+    async with open_for_recovery(section, NO_CLUSTER) as storage:
         return await storage.cluster_ids()

@@ -22,8 +22,8 @@ from garbagetruck.cluster.backup.recovery.errors import (
     NothingToRestore,
     RestoreRefused,
     SourceDamaged,
-    unreadable,
-    unreadable_file,
+    build_unreadable_file_error,
+    to_source_error,
 )
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.machine import quarantine
@@ -48,7 +48,7 @@ Skips = Mapping[int, int]
 """Maps the index of each entry in `node.skip_entries` to its checksum. A restore skips them, as a running node does."""
 
 
-def skips_of(settings: NodeSettings) -> Skips:
+def get_entries_to_skip(settings: NodeSettings) -> Skips:
     return {each.index: each.checksum for each in settings.node.skip_entries}
 
 
@@ -135,7 +135,7 @@ def _read_snapshot_file(path: Path, cluster_id: str, level: int) -> Source:
             " -o wide` shows"
         ) from error
     except StorageRefused as error:
-        raise unreadable(error) from error
+        raise to_source_error(error) from error
     if not state.cluster_id:
         raise NothingToRestore(f"{path} was saved before its cluster was founded")
     identity = NodeIdentity(
@@ -154,7 +154,7 @@ def _read_data_folder(folder: DataFolder, identity: NodeIdentity, skips: Skips, 
         log = read_log(raft, Owner(identity.cluster_id, identity.disk_id), lambda chunks: decode_state(chunks, level))
         written_s = max(each.stat().st_mtime for each in (raft, *raft.rglob("*")))
     except (StorageRefused, DiskFailed) as error:
-        raise unreadable(error) from error
+        raise to_source_error(error) from error
     state = _replay_log(log, raft, skips, level)
     if not state.cluster_id:
         raise NothingToRestore(f"{path} has a log without a cluster in it: its node never became part of one")
@@ -180,7 +180,9 @@ def _replay_log(log: SavedLog[State], raft: Path, skips: Skips, level: int) -> S
             else:
                 machine.apply(entry.payload)
         except FormatTooNew as error:
-            raise unreadable_file(raft / "journal", None, f"entry {entry.index}: {error}; {error.remedy}") from error
+            raise build_unreadable_file_error(
+                raft / "journal", None, f"entry {entry.index}: {error}; {error.remedy}"
+            ) from error
     return state
 
 
@@ -199,7 +201,7 @@ class Point:
     index: int | None = None
     wall_ms: int | None = None
 
-    def reaches(self, index: int, wall_ms: int) -> bool:
+    def includes(self, index: int, wall_ms: int) -> bool:
         """Return True if an entry or snapshot with this index and time is at or before the restore point."""
         is_within_index = self.index is None or index <= self.index
         is_within_time = self.wall_ms is None or wall_ms <= self.wall_ms
@@ -260,7 +262,7 @@ async def plan(storage: Storage, reserved: Sequence[Reservation], point: Point) 
             each
             for each in complete
             if each.header.incarnation == reservation.incarnation
-            and point.reaches(each.header.index, each.header.taken_at_ms)
+            and point.includes(each.header.index, each.header.taken_at_ms)
         ]
         if spans and spans[0].first_index == 1 and spans[0].last_index >= 1:
             found.append(None)
@@ -340,7 +342,7 @@ async def read(
     if any(span.first_index <= last_index + 1 <= span.last_index for span in plan.spans):
         try:
             async for entry in storage.archive.read(plan.incarnation, last_index + 1, point.index):
-                if not point.reaches(entry.index, entry.archived_at_ms):
+                if not point.includes(entry.index, entry.archived_at_ms):
                     break
                 if entry.payload:
                     count += 1
@@ -374,7 +376,8 @@ async def _require_snapshot_matches_archive(storage: Storage, plan: Plan, header
     """Raise SnapshotUnfit if the archived entry at the snapshot's index has a different term than the snapshot.
 
     That happens after the disks were rolled back to an earlier time. Rolled-back disks may also repeat the same terms,
-    which this check cannot detect. So the copier compares the entries themselves (`archiving.archiver.contradicts`).
+    which this check cannot detect. So the copier compares the entries themselves
+    (`archiving.archiver.log_diverges_from_archive`).
     """
     if not any(span.first_index <= header.index <= span.last_index for span in plan.spans):
         return
