@@ -102,7 +102,7 @@ def is_exempt_from_limits(call: Call, request: Any) -> bool:
         return False
 
     def is_reacquire(item: Any) -> bool:
-        return bool(item.generation) and machine.(
+        return bool(item.generation) and machine.is_comeback_attempt(
             namespace, item.resource, item.generation, item.holder, item.session_id
         )
 
@@ -260,11 +260,11 @@ def resolve_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSp
     try:
         return call.node.cleanups.resolve_cleanup(handler, {key: parameters[key] for key in parameters})
     except CallError as error:
-        effective_grant = call.rights.effective_grant
+        grant = call.rights.effective_grant
         unknown = error.answer.reason == "UNKNOWN_HANDLER"
-        is_own = handler in effective_grant.handlers and not unknown
-        is_other_handler = effective_grant.handlers and not is_own
-        may_reveal_places = ALL not in effective_grant.cleanups and (not is_own or error.field in PLACE_FIELDS)
+        is_own = handler in grant.handlers and not unknown
+        is_other_handler = grant.handlers and not is_own
+        may_reveal_places = ALL not in grant.cleanups and (not is_own or error.field in PLACE_FIELDS)
         if is_other_handler or may_reveal_places:
             # The message may list other handlers, or the roots, buckets and prefixes of other tenants.
             problem = "is not registered" if unknown else "does not accept it"
