@@ -1,1 +1,1 @@
-"""What an operator sees of a node over HTTP: metrics, probes and the console."""
+"""A node's HTTP interface for operators: Prometheus metrics, health probes and the web console."""

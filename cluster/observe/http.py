@@ -1,10 +1,11 @@
-"""A node's HTTP port: metrics, probes, and the console.
+"""A node's HTTP server, which serves the metrics, the health probes and the web console.
 
-- `/metrics`: Prometheus's text, or OpenMetrics where it is asked for.
-- `/livez`: 200 whenever the loop turns. That the node has no leader is no reason to restart it.
-- `/readyz`: 200 when the node can answer clients, else 503 with the reasons.
+- `/metrics`: the Prometheus text format, or OpenMetrics if the request's `Accept` header prefers it.
+- `/livez`: 200 while the event loop is running. A missing leader is no reason to restart the node, so it is ignored.
+- `/readyz`: 200 if the node can serve clients, otherwise 503 with the reasons.
 
-These three answer from memory, to everybody, under any `Host`, with or without TLS. The console guards its own paths.
+These three paths are served from memory. They need no authentication, accept any `Host` header, and work with or
+without TLS. The console has separate security checks for its paths.
 """
 
 import asyncio
@@ -19,12 +20,15 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.observe.console.site import FORM_BYTES_MAX, Console
 from garbagetruck.cluster.observe.console.visit import Curves, Invoke
 from garbagetruck.cluster.observe.listener import Certificate, Listener
-from garbagetruck.cluster.observe.metrics import GoCodes
+from garbagetruck.cluster.observe.metrics import GoStatusCodeCollector
 from garbagetruck.cluster.status import NodeStatus
 
 
 class HttpServer:
-    """Runs on the node's main loop. `start` once, then `stop`; both on the same loop."""
+    """Serves a node's metrics, health probes and console on one HTTP port.
+
+    Call `start` once, and later `stop`. Both must be called on the node's main event loop.
+    """
 
     def __init__(
         self,
@@ -38,7 +42,11 @@ class HttpServer:
         hosts: Sequence[str] = (),
         tls: tuple[Path, Path] | None = None,
     ) -> None:
-        """`port` 0 takes a free one. `hosts`: the console's DNS names. `tls`: its certificate and key."""
+        """Set up the server without opening its port.
+
+        If `port` is 0, a free port is chosen. `hosts` lists the DNS names under which the console may be accessed.
+        `tls` holds the paths of the console's certificate and private key.
+        """
         self._address = (host, port)
         self._status = status
         self._exposition = exposition
@@ -48,12 +56,12 @@ class HttpServer:
         self._listener: Listener | None = None
 
     async def start(self) -> int:
-        """Listen, and return the port. Raises `OSError` if the address or the certificate cannot be used."""
+        """Start listening, and return the port. Raise `OSError` if the address or the certificate cannot be used."""
         app = web.Application(client_max_size=FORM_BYTES_MAX)
-        app.router.add_get("/metrics", self._metrics)
-        app.router.add_get("/livez", self._livez)
-        app.router.add_get("/readyz", self._readyz)
-        app.add_routes(self._console.routes())
+        app.router.add_get("/metrics", self._handle_metrics)
+        app.router.add_get("/livez", self._handle_livez)
+        app.router.add_get("/readyz", self._handle_readyz)
+        app.add_routes(self._console.build_routes())
         self._listener = Listener(app, self._certificate)
         port = await self._listener.start(*self._address)
         self.curves.start()
@@ -67,20 +75,21 @@ class HttpServer:
         if listener is not None:
             await listener.stop()
 
-    async def _metrics(self, request: web.Request) -> web.Response:
-        exposition = GoCodes(self._exposition) if request.query.get("grpc_code") == "go" else self._exposition
-        asked = {"REQUEST_METHOD": "GET", "PATH_INFO": "/metrics", "HTTP_ACCEPT": request.headers.get("Accept", "")}
+    async def _handle_metrics(self, request: web.Request) -> web.Response:
+        exposition = (
+            GoStatusCodeCollector(self._exposition) if request.query.get("grpc_code") == "go" else self._exposition
+        )
+        environ = {"REQUEST_METHOD": "GET", "PATH_INFO": "/metrics", "HTTP_ACCEPT": request.headers.get("Accept", "")}
         headers: dict[str, str] = {}
-        body = make_wsgi_app(exposition)(
-            asked, lambda _status, answered: headers.update(answered)
-        )  # it picks the format
+        wsgi_app = make_wsgi_app(exposition)  # This app chooses the output format from the Accept header.
+        body = wsgi_app(environ, lambda _status, response_headers: headers.update(response_headers))
         return web.Response(body=b"".join(body), headers=headers)
 
-    async def _livez(self, _: web.Request) -> web.Response:
-        await asyncio.sleep(0)  # liveness means that the loop turns
+    async def _handle_livez(self, _: web.Request) -> web.Response:
+        await asyncio.sleep(0)  # Yielding once proves that the event loop is still running tasks.
         return web.Response(text="ok\n")
 
-    async def _readyz(self, _: web.Request) -> web.Response:
+    async def _handle_readyz(self, _: web.Request) -> web.Response:
         status = self._status()
         body = {
             "ready": not status.not_ready,

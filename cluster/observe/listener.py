@@ -1,11 +1,13 @@
-"""The sockets of the HTTP port: bounded in number and in time, with TLS and plain HTTP on one port.
+"""Accepts the HTTP port's connections, and limits their number and duration. TLS and plain HTTP share the port.
 
 Invariants:
-- At most `CONNECTIONS_MAX` connections are open, so this port cannot use up the descriptors that the journal needs.
-  The loop's own servers accept all that waits before anybody can count, which is why this module accepts by itself.
-- Silent connections give way to new ones, so probes are answered during a flood.
+- At most `CONNECTIONS_MAX` connections are open, so this port cannot use up the file descriptors that the Raft journal
+  needs. This module has its own accept loop, because asyncio's servers accept every pending connection before a limit
+  can be checked.
+- Connections that have not sent a complete request are closed to make room for new connections, so health probes are
+  still served during a flood.
 
-Must not know: paths and pages.
+This module must not depend on URL paths or pages.
 """
 
 import asyncio
@@ -27,9 +29,9 @@ from garbagetruck.cluster.access.certificates import is_for_servers_now
 
 CONNECTIONS_MAX = 64
 CONNECTION_S_MAX = 30.0
-"""The time for the handshake, one request and its response."""
+"""The timeout for a whole connection: the TLS handshake, one request and its response."""
 ROOM_WAIT_S = 1.0
-"""How long a new connection waits for a busy one to end, before the oldest is cut."""
+"""How long a new connection waits for a free slot before the oldest connection is closed."""
 BACKLOG = 2_048
 TLS_HANDSHAKE = b"\x16"
 """The first byte that a TLS client sends (RFC 8446, 5.1)."""
@@ -38,7 +40,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Certificate:
-    """A server's certificate and key, read again when they change. Only the first `context` raises `OSError`."""
+    """A TLS server certificate and its private key, which are reloaded when their files change."""
 
     def __init__(self, certificate: Path, key: Path) -> None:
         self._files = (certificate, key)
@@ -46,6 +48,11 @@ class Certificate:
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
+        """Return the SSL context, after reloading the certificate and key if their files have changed.
+
+        If the new files are unusable, return the previous context. Raise `OSError` only if no context has been loaded
+        yet.
+        """
         version = fingerprint_files(self._files)
         try:
             if self._context is None or version != self._version:
@@ -53,21 +60,23 @@ class Certificate:
                     return self._context
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
                 with pem_path(self._files[0]) as chain, pem_path(self._files[1]) as key:
-                    context.load_cert_chain(chain, key, password="")  # without one, OpenSSL would ask on the terminal
+                    # The empty password stops OpenSSL from prompting on the terminal for an encrypted key.
+                    context.load_cert_chain(chain, key, password="")
                 self._context = context
                 self._version = version
-        except OSError as error:  # in the middle of a renewal, the last good pair stays
+        except OSError as error:  # The files may be in the middle of a renewal, so keep the last working context.
             if self._context is None:
                 raise OSError("TLS certificate {} with key {}: {}".format(*self._files, error)) from error
         return self._context
 
 
 class _Connection(asyncio.Protocol):
-    """Passes everything on to aiohttp's protocol, which does not tell when its connection has ended."""
+    """Wraps aiohttp's protocol and forwards every callback to it, in order to detect when the connection has closed."""
 
     def __init__(self, inner: asyncio.Protocol) -> None:
         self._inner = inner
-        self.has_asked = False
+        self.has_sent_request = False
+        """True once the request has reached the application with its whole body."""
         self.ended = asyncio.Event()
 
     @override
@@ -97,33 +106,39 @@ class _Connection(asyncio.Protocol):
 
 
 @web.middleware
-async def _note_request(request: web.Request, handler: Handler) -> web.StreamResponse:
-    if request.transport is not None and isinstance(connection := request.transport.get_protocol(), _Connection):
-        connection.has_asked = request.content.is_eof()  # one whose body is unfinished still counts as silent
+async def _mark_request_received(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Mark the connection as having sent a complete request, unless the request's body is still arriving."""
+    if request.transport is not None:
+        connection = request.transport.get_protocol()
+        if isinstance(connection, _Connection):
+            connection.has_sent_request = request.content.is_eof()
     return await handler(request)
 
 
-async def _close_after(_: web.Request, response: web.StreamResponse) -> None:
+async def _disable_keep_alive(_: web.Request, response: web.StreamResponse) -> None:
     response.force_close()
     response.headers["Connection"] = "close"
 
 
 class Listener:
-    """Serves `app`, one request for each connection. `start` once, then `stop`."""
+    """Serves an aiohttp application, with one request per connection. Call `start` once, and later `stop`."""
 
     def __init__(self, app: web.Application, certificate: Certificate | None) -> None:
-        app.middlewares.append(_note_request)
-        app.on_response_prepare.append(_close_after)
+        app.middlewares.append(_mark_request_received)
+        app.on_response_prepare.append(_disable_keep_alive)
         self._runner = web.AppRunner(
             app, handler_cancellation=True, shutdown_timeout=ROOM_WAIT_S, access_log=None, auto_decompress=False
         )
         self._certificate = certificate
         self._accepting: dict[asyncio.Task[None], socket.socket] = {}
         self._open: dict[asyncio.Task[None], _Connection] = {}
-        """The oldest first."""
+        """The open connections, keyed by the task that serves each of them, the oldest first."""
 
     async def start(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raises `OSError`."""
+        """Listen on every usable address of `host`, and return the port.
+
+        Raise `OSError` if the certificate cannot be loaded, or if the port cannot be opened.
+        """
         if self._certificate is not None:
             self._certificate.context()
         await self._runner.setup()
@@ -134,33 +149,34 @@ class Listener:
                     (address[0], port, *address[2:]), family=family, backlog=BACKLOG, dualstack_ipv6=address[0] == "::"
                 )
             except OSError as error:
-                if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):  # as "localhost" without IPv6
+                # Skip an address that this machine lacks. For example, "localhost" may resolve to ::1 without IPv6.
+                if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                     continue
                 await self.stop()
                 raise OSError(error.errno, f"cannot listen on {host}:{port}: {error.strerror}".lower()) from error
             bound.settimeout(0)
             port = bound.getsockname()[1]
-            self._accepting[asyncio.create_task(self._accept(bound))] = bound
+            self._accepting[asyncio.create_task(self._accept_connections(bound))] = bound
         if not self._accepting:
-            raise OSError(errno.EADDRNOTAVAIL, f"cannot listen on {host}:{port}: it is no address of this machine")
+            raise OSError(errno.EADDRNOTAVAIL, f"cannot listen on {host}:{port}: it is not an address of this machine")
         return port
 
     async def stop(self) -> None:
         """Close the port and all connections. Idempotent."""
         while self._accepting:
             task, bound = self._accepting.popitem()
-            await _cancel(task)
+            await _cancel_and_wait(task)
             bound.close()
         if self._runner.server is not None:
             await self._runner.cleanup()
         for task in list(self._open):
-            await _cancel(task)
+            await _cancel_and_wait(task)
 
-    async def _accept(self, bound: socket.socket) -> None:
+    async def _accept_connections(self, bound: socket.socket) -> None:
         assert self._runner.server is not None
         while True:
-            await _readable(bound)
-            await self._make_room()
+            await _wait_until_readable(bound)
+            await self._wait_for_free_slot()
             try:
                 accepted, _ = bound.accept()
             except (BlockingIOError, ConnectionError):
@@ -170,31 +186,37 @@ class Listener:
                 await asyncio.sleep(ROOM_WAIT_S)
                 continue
             connection = _Connection(self._runner.server())
-            task = asyncio.create_task(self._serve(accepted, connection))
+            task = asyncio.create_task(self._serve_connection(accepted, connection))
             self._open[task] = connection
             task.add_done_callback(self._open.pop)
 
-    async def _make_room(self) -> None:
+    async def _wait_for_free_slot(self) -> None:
+        """Wait until fewer than `CONNECTIONS_MAX` connections are open, and close old connections if necessary."""
         while len(self._open) >= CONNECTIONS_MAX:
-            silent = [task for task, each in self._open.items() if not each.has_asked]
-            if len(silent) >= CONNECTIONS_MAX // 2:  # a few may only have arrived a moment ago
-                await _cancel(silent[0])
+            idle = [task for task, connection in self._open.items() if not connection.has_sent_request]
+            # A small number of connections without a request is normal, because they may have only just been opened.
+            if len(idle) >= CONNECTIONS_MAX // 2:
+                await _cancel_and_wait(idle[0])
                 continue
             oldest = next(iter(self._open))
             ended, _ = await asyncio.wait(self._open, timeout=ROOM_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
             if not ended:
-                await _cancel(oldest)
+                await _cancel_and_wait(oldest)
 
-    async def _serve(self, accepted: socket.socket, connection: _Connection) -> None:
-        with accepted, suppress(OSError):  # a timeout, a reset, or a failed handshake
+    async def _serve_connection(self, accepted: socket.socket, connection: _Connection) -> None:
+        """Detect from the first byte whether the client uses TLS, and then serve the connection until it closes or
+        times out.
+        """
+        # A timeout, a connection reset or a failed TLS handshake only ends this connection, so the error is ignored.
+        with accepted, suppress(OSError):
             async with asyncio.timeout(CONNECTION_S_MAX):
                 accepted.settimeout(0)
-                await _readable(accepted)
+                await _wait_until_readable(accepted)
                 wants_tls = accepted.recv(1, socket.MSG_PEEK) == TLS_HANDSHAKE
                 if wants_tls and self._certificate is None:
                     return
                 context = self._certificate.context() if wants_tls and self._certificate else None
-                # From here on the loop owns the descriptor, and nobody else may close it.
+                # Detach the socket, because the event loop takes over its descriptor and must be the one to close it.
                 transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
                     lambda: connection, socket.socket(fileno=accepted.detach()), ssl=context
                 )
@@ -205,7 +227,7 @@ class Listener:
                         transport.abort()
 
 
-async def _readable(watched: socket.socket) -> None:
+async def _wait_until_readable(watched: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     loop.add_reader(watched.fileno(), ready.set)
@@ -215,6 +237,6 @@ async def _readable(watched: socket.socket) -> None:
         loop.remove_reader(watched.fileno())
 
 
-async def _cancel(task: asyncio.Task[None]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.wait([task])

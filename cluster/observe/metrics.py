@@ -1,11 +1,14 @@
-"""A node's Prometheus metrics. Events are counted as they happen; state is looked up at each scrape.
+"""A node's Prometheus metrics. Events are counted when they happen, and the current state is read at each scrape.
 
-The tables of docs/reference/metrics.md are generated from the help texts. Names that end as etcd's mean the same.
+The tables in docs/reference/metrics.md are generated from the help texts. If a metric's name ends like the name of an
+etcd metric, the two have the same meaning.
 
-Invariants: names follow Prometheus's conventions (base units, `_total`). Every label has a bounded set of values, so no
-id, holder or resource is one. Nothing here blocks or raises.
+Invariants:
+- Metric names follow the Prometheus conventions (base units, `_total`).
+- Every label has a bounded set of values, so ids, holder names and resource names are never used as labels.
+- No code in this module blocks or raises.
 
-The callers declare the interfaces that are implemented here: `CallObserver` and `CleanupMeter`.
+This module implements the interfaces `CallObserver` and `CleanupMeter`, which their callers declare.
 """
 
 import collections
@@ -31,18 +34,24 @@ from garbagetruck.cluster.raft.log import LogStatus
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.status import ArchiveFacts, HistoryFacts, NodeRole, NodeStatus
 
-# -- Looked up at each scrape ------------------------------------------------------------------------------------------
+# -- Metrics that are read at each scrape ------------------------------------------------------------------------------
 
 
-def _of_node(status: NodeStatus) -> Iterable[Metric]:
+def _collect_node_metrics(status: NodeStatus) -> Iterable[Metric]:
     yield InfoMetricFamily(
         "garbagetruck_build", "Always 1, with this node's version as a label.", {"version": status.version}
     )
-    yield _gauge("server_has_leader", "Whether a leader is known.", bool(status.leader_id))
-    yield _gauge("server_is_leader", "Whether this node leads.", status.role is NodeRole.LEADER)
-    yield _gauge("ready", "Whether this node can answer clients; /readyz says why not.", not status.not_ready)
-    yield _gauge("checks_failing", "How many checks of its disk, links and processor fail now.", len(status.failures))
-    yield _gauge("peers_connected", "Peers with a live Raft connection.", status.peers_connected)
+    yield _build_gauge("server_has_leader", "Whether a leader is known.", bool(status.leader_id))
+    yield _build_gauge("server_is_leader", "Whether this node is the leader.", status.role is NodeRole.LEADER)
+    yield _build_gauge(
+        "ready", "Whether this node can serve clients. If it cannot, /readyz lists the reasons.", not status.not_ready
+    )
+    yield _build_gauge(
+        "checks_failing",
+        "The number of this node's health checks (disk, peer connections, CPU) that are failing.",
+        len(status.failures),
+    )
+    yield _build_gauge("peers_connected", "Peers with a live Raft connection.", status.peers_connected)
     refused = CounterMetricFamily(
         "garbagetruck_peers_refused",
         "Refusals on connections between nodes, by connection (raft, peer) and cause. A few are normal during "
@@ -52,74 +61,102 @@ def _of_node(status: NodeStatus) -> Iterable[Metric]:
     for labels, number in sorted(status.refusals.items()):
         refused.add_metric(labels, number)
     yield refused
-    yield _gauge(
+
+
+def _collect_health_metrics(status: NodeStatus) -> Iterable[Metric]:
+    """Yield the metrics for this node's disk space, memory, feature level and state hash checks."""
+    yield _build_gauge(
         "storage_low",
-        "Whether this node's disk has less free than raft.free_bytes_alarm. Then the cluster begins no lease or "
-        "session.",
+        "Whether the free space on this node's disk is below raft.free_bytes_alarm. If so, the cluster refuses new "
+        "leases and sessions.",
         status.storage_low,
     )
-    yield _gauge(
+    yield _build_gauge(
         "memory_low", "Whether this node's memory is almost used up, so that new leases are refused.", status.memory_low
     )
-    yield _gauge("memory_used_bytes", "The memory that counts against the limit.", status.memory_bytes)
-    yield _gauge(
+    yield _build_gauge(
+        "memory_used_bytes", "The memory that this node uses, as counted against its memory limit.", status.memory_bytes
+    )
+    yield _build_gauge(
         "memory_limit_bytes",
-        "The lowest of memory.limit, the cgroup's memory.max and memory.high, and the machine's memory.",
+        "This node's memory limit: the lowest of the setting memory.limit, the cgroup's memory.max and memory.high, "
+        "and the machine's memory.",
         status.memory_limit_bytes,
     )
-    yield _gauge("feature_level", "The feature level that this node reads.", status.feature_level)
-    yield _gauge(
+    yield _build_gauge(
+        "feature_level",
+        "The highest feature level (version of the log format) that this node can read.",
+        status.feature_level,
+    )
+    yield _build_gauge(
         "digest_agreed_index",
-        "The last index at which this node's digest matched the leader's. It does not advance on the leader.",
+        "The last log index at which this node's state hash matched the leader's. It does not advance on the leader.",
         status.digest_agreed_index,
     )
-    yield _counter(
-        "digest_differences", "Digests, of any node, that differed from the leader's.", status.digest_differences
+    yield _build_counter(
+        "digest_differences",
+        "How often a node's state hash was found to differ from the leader's.",
+        status.digest_differences,
     )
-    yield _gauge("cleanups_held", "Whether this node starts no cleanup because digests differed.", status.cleanups_held)
+    yield _build_gauge(
+        "cleanups_held",
+        "Whether this node has stopped starting cleanups because the nodes' state hashes differed.",
+        status.cleanups_held,
+    )
 
 
-def _of_log(status: NodeStatus) -> Iterable[Metric]:
-    yield _gauge("raft_term", "The Raft term that this node is in.", status.term)
-    yield _gauge("raft_last_index", "The end of this node's log.", status.last_index)
-    yield _counter(
+def _collect_log_metrics(status: NodeStatus) -> Iterable[Metric]:
+    yield _build_gauge("raft_term", "The Raft term that this node is in.", status.term)
+    yield _build_gauge("raft_last_index", "The index of the last entry in this node's log.", status.last_index)
+    yield _build_counter(
         "server_proposals_committed",
         "The highest index of the log that this node knows to be committed.",
         status.commit_index,
     )
-    yield _counter(
+    yield _build_counter(
         "server_proposals_applied",
-        "The highest index applied here. If it falls ever further behind the committed one, the node cannot keep up.",
+        "The highest log index that this node has applied. If the gap to the committed index keeps growing, the node "
+        "cannot keep up.",
         status.applied_index,
     )
-    yield _gauge("server_proposals_pending", "Operations that wait here to enter a batch.", status.operations_waiting)
-    yield _gauge("batches_in_flight", "Batches proposed here and not yet applied.", status.batches_in_flight)
-    yield _counter(
+    yield _build_gauge(
+        "server_proposals_pending",
+        "Operations that are queued on this node, and not yet in a batch.",
+        status.operations_waiting,
+    )
+    yield _build_gauge(
+        "batches_in_flight",
+        "Batches that this node has proposed and that are not yet applied.",
+        status.batches_in_flight,
+    )
+    yield _build_counter(
         "cluster_clock_seconds",
-        "Cluster time. Its rate is 1, and falls while no renewal could be accepted.",
+        "The cluster time. It normally advances as fast as real time, but falls behind while the cluster cannot "
+        "accept renewals.",
         status.clock_ms / MS_PER_S,
     )
-    yield _gauge(
+    yield _build_gauge(
         "cluster_clock_speed_ratio",
-        "On the leader: cluster time as a share of real time in the last 35 seconds, outages apart. Elsewhere 1.",
+        "The speed of cluster time relative to real time over the last 35 seconds, excluding outages. Always 1 on "
+        "nodes other than the leader.",
         status.clock_speed,
     )
 
 
-def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
+def _collect_state_metrics(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     summary = machine.summary()
-    yield _gauge("leases", "Active leases.", summary.leases)
-    yield _gauge("sessions", "Active sessions.", summary.sessions)
-    yield _gauge("resources", "Resources that are not cleaned.", summary.resources)
-    yield _gauge("resources_held", "Resources with a hold and no lease.", summary.held)
-    yield _gauge(
+    yield _build_gauge("leases", "Active leases.", summary.leases)
+    yield _build_gauge("sessions", "Active sessions.", summary.sessions)
+    yield _build_gauge("resources", "Resources that are not cleaned.", summary.resources)
+    yield _build_gauge("resources_held", "Resources with a hold and no lease.", summary.held)
+    yield _build_gauge(
         "resources_held_by_refusal",
         "Resources that are held because their holder was refused, or could not connect.",
         summary.held_refused,
     )
-    yield _gauge("namespaces", "Namespaces.", len(machine.namespaces()))
+    yield _build_gauge("namespaces", "Namespaces.", len(machine.namespaces()))
     staying = sum(each.role is not MemberRole.LEAVING for each in machine.members())
-    yield _gauge("members", "Voters and learners on record.", staying)
+    yield _build_gauge("members", "Cluster members (voters and learners), excluding those that are leaving.", staying)
     cleanups = GaugeMetricFamily(
         "garbagetruck_cleanups",
         "Orphans, by state: orphaned (in their grace), due, claimed, dead_letter.",
@@ -128,105 +165,110 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     for state in ("orphaned", "due", "claimed", "dead_letter"):
         cleanups.add_metric((state,), getattr(summary, state))
     yield cleanups
-    yield from _of_overdue(status, machine)
-    yield _gauge("cleanups_paused", "Whether the whole cluster's cleanups are paused.", summary.paused)
-    yield _gauge(
+    yield from _collect_overdue_metrics(status, machine)
+    yield _build_gauge("cleanups_paused", "Whether the whole cluster's cleanups are paused.", summary.paused)
+    yield _build_gauge(
         "namespaces_paused",
         "Namespaces that are paused individually.",
         sum(namespace.paused for namespace in machine.namespaces()),
     )
-    yield _gauge(
+    yield _build_gauge(
         "cluster_feature_level",
-        "The feature level that the cluster uses: the lowest of its members'.",
+        "The feature level that the cluster uses, which is the lowest level among its members.",
         machine.feature_level,
     )
-    yield _gauge(
+    yield _build_gauge(
         "digests_differ",
         "Whether nodes reported different states and no operator has resumed cleanups since.",
         machine.latest_digest_mismatch() is not None,
     )
-    yield _gauge("brakes_engaged", "Namespaces whose brake is engaged.", len(summary.braked))
+    yield _build_gauge("brakes_engaged", "Namespaces whose brake is engaged.", len(summary.braked))
     fleet = machine.fleet_brake
-    yield _gauge(
+    yield _build_gauge(
         "fleet_brake_engaged", "Whether the brake of the whole fleet is engaged.", fleet is not None and fleet.engaged
     )
-    yield _gauge(
+    yield _build_gauge(
         "brakes_needing_operator",
-        "Engaged brakes, including the fleet's, that no deployment or scale-in explains.",
+        "Engaged brakes, including the fleet brake, that need an operator because they are not explained by a "
+        "deployment or scale-in.",
         sum(machine.brake_needs_operator(scope) for scope in (FLEET, *summary.braked)),
     )
     cut_off = machine.count_cut_off_holders()
-    yield _gauge(
+    cut_off_in_fleet = cut_off.pop("", 0)
+    yield _build_gauge(
         "holders_cut_off",
-        "Holders that went silent in great numbers, which no deployment or scale-in explains.",
-        max(cut_off.pop("", 0), sum(cut_off.values())),
+        "Holders that seem to be cut off from the cluster: many went silent together, and no deployment or scale-in "
+        "explains it.",
+        max(cut_off_in_fleet, sum(cut_off.values())),
     )
-    yield _gauge("breakers_open", "Handlers whose breaker is open.", len(machine.breakers()))
+    yield _build_gauge("breakers_open", "Handlers whose breaker is open.", len(machine.breakers()))
 
 
-def _of_overdue(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
+def _collect_overdue_metrics(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     overdue = GaugeMetricFamily(
         "garbagetruck_overdue_seconds",
-        "How long the oldest thing has been due and not deleted, by namespace and reason. Only the leader knows the "
-        "reasons unknown_handler, handler_disabled and no_worker. Beyond 250 series, the namespace is empty.",
+        "How long the oldest cleanup has been overdue, by namespace and reason. Only the leader reports the reasons "
+        "unknown_handler, handler_disabled and no_worker. Beyond 250 series, the namespace label is empty.",
         labels=("namespace", "reason"),
     )
     stuck = GaugeMetricFamily(
         "garbagetruck_stuck_seconds",
-        "As garbagetruck_overdue_seconds, without the waits that are intended or end by themselves.",
+        "Like garbagetruck_overdue_seconds, but excluding delays that are intended or that end without an operator.",
         labels=("namespace", "reason"),
     )
-    for each in notices.list_overdue_cleanups(
-        machine, status.clock_ms, status if status.role is NodeRole.LEADER else None
-    ):
+    leader_status = status if status.role is NodeRole.LEADER else None
+    for each in notices.list_overdue_cleanups(machine, status.clock_ms, leader_status):
         overdue.add_metric((each.namespace, each.reason.value), each.age_ms / MS_PER_S)
         stuck.add_metric((each.namespace, each.reason.value), each.stuck_ms / MS_PER_S)
     yield overdue
     yield stuck
-    yield _gauge(
+    yield _build_gauge(
         "oldest_overdue_cleanup_seconds",
-        "How long the oldest cleanup has waited for its turn. It leaves out those that wait for a pause, a brake or a "
-        "restore, and those of per_host handlers.",
+        "How long the oldest due cleanup has waited to start. This excludes cleanups that are delayed by a pause, a "
+        "brake or a restore, and cleanups of per_host handlers.",
         machine.oldest_claimable_age_ms(status.clock_ms) / MS_PER_S,
     )
 
 
-def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
+def _collect_handler_metrics(status: NodeStatus) -> Iterable[Metric]:
     yield InfoMetricFamily(
         "garbagetruck_handlers",
         "Always 1, with a digest of this node's handlers as a label.",
         {"digest": status.handlers_digest},
     )
-    yield _gauge(
+    yield _build_gauge(
         "handlers_file_invalid",
-        "Whether this node refused the latest change of its handlers, and keeps the former ones.",
+        "Whether this node rejected the latest change to its handlers' configuration, and still uses the previous one.",
         bool(status.handlers_problem),
     )
-    yield _gauge(
+    yield _build_gauge(
         "cleanups_of_unknown_handlers",
-        "On the leader: due cleanups whose handler it does not have. They use up no attempt.",
+        "On the leader: due cleanups whose handler is not configured there. Waiting does not use up their attempts.",
         sum(waiting for _, waiting in status.unknown_handlers),
     )
-    yield _gauge(
+    yield _build_gauge(
         "cleanup_handlers_disabled",
-        "Handlers that clean nothing on this node, since they did not start or cannot serve safely.",
+        "Handlers that are disabled on this node, because they failed to start or cannot run safely.",
         len(status.disabled_handlers),
     )
-    wrong = GaugeMetricFamily(
+    unusable = GaugeMetricFamily(
         "garbagetruck_store_unusable",
-        "1 for each handler that this node cleans nothing with: its store is `unreachable`, or `differs` from the record.",
+        "1 for each handler that is disabled on this node, by cause: its store is `unreachable`, or `differs` from the "
+        "store that the cluster has recorded.",
         labels=["handler", "cause"],
     )
     for handler, _ in status.disabled_handlers:
-        wrong.add_metric((handler, "differs" if dict(status.stores).get(handler) else "unreachable"), 1)
-    yield wrong
-    configured = [each for each in status.handlers if each.kind]  # clients chose the other names
-    of_workers = [each for each in configured if each.kind == "worker"]
+        cause = "differs" if dict(status.stores).get(handler) else "unreachable"
+        unusable.add_metric((handler, cause), 1)
+    yield unusable
+    # A handler without a kind is not configured. A client chose its name, so the name must not become a label.
+    configured = [each for each in status.handlers if each.kind]
+    worker_handlers = [each for each in configured if each.kind == "worker"]
     for name, documentation, field, handlers in (
-        ("cleanups_waiting", "cleanups that are due and not held, paused or not", "waiting", configured),
-        ("cleanups_without_worker", "waiting cleanups that have no worker", "waiting_for_worker", of_workers),
-        ("workers", "connected workers", "worker_count", of_workers),
-        ("absent_hosts", "hosts with waiting cleanups and no worker", "absent_host_count", of_workers),
+        ("cleanups_waiting", "due cleanups without a hold, including paused ones", "waiting", configured),
+        ("cleanups_without_worker", "waiting cleanups that have no worker", "waiting_for_worker", worker_handlers),
+        ("workers", "connected workers", "worker_count", worker_handlers),
+        ("absent_hosts", "hosts with waiting cleanups and no worker", "absent_host_count", worker_handlers),
     ):
         family = GaugeMetricFamily(
             f"garbagetruck_handler_{name}", f"On the leader, by handler: {documentation}.", labels=["handler"]
@@ -236,19 +278,19 @@ def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
         yield family
     discarding = GaugeMetricFamily(
         "garbagetruck_handler_discards_when_absent",
-        "On the leader, by handler: whether its waits for a worker end by themselves, through `when_absent`.",
+        "On the leader, by handler: whether `when_absent` discards the cleanups of hosts whose worker stays absent.",
         labels=["handler"],
     )
-    for each in of_workers:
+    for each in worker_handlers:
         discarding.add_metric((each.name,), each.name in status.discarding_handlers)
     yield discarding
 
 
-def _of_outcomes(machine: Machine) -> Iterable[Metric]:
+def _collect_outcome_metrics(machine: Machine) -> Iterable[Metric]:
     summary = machine.summary()
     done = CounterMetricFamily(
         "garbagetruck_cleanups_done",
-        "Cleanups that a handler ended, by outcome: deleted, already_gone.",
+        "Cleanups that a handler completed, by outcome: deleted, already_gone.",
         labels=("outcome",),
     )
     done.add_metric(("deleted",), summary.deleted)
@@ -256,26 +298,28 @@ def _of_outcomes(machine: Machine) -> Iterable[Metric]:
     yield done
     unfinished = GaugeMetricFamily(
         "garbagetruck_cleanups_unfinished",
-        "Cleanups that neither ended nor failed, by outcome: goes_on, accepted, not_yet.",
+        "Cleanups that are in progress or postponed, by outcome: goes_on, accepted, not_yet.",
         labels=("outcome",),
     )
     unfinished.add_metric(("goes_on",), summary.goes_on)
     unfinished.add_metric(("accepted",), summary.accepted)
     unfinished.add_metric(("not_yet",), summary.postponed)
     yield unfinished
-    yield _gauge(
-        "cleanups_not_yet_long", "Cleanups that their handler has put off for more than a week.", summary.postponed_long
+    yield _build_gauge(
+        "cleanups_not_yet_long",
+        "Cleanups that their handler has postponed for more than a week.",
+        summary.postponed_long,
     )
-    yield _gauge(
+    yield _build_gauge(
         "namespaces_finding_nothing",
         "Namespaces in which most of the last 50 cleanups, and at least 3, found nothing to delete.",
         sum(machine.cleanup_counts(each.name).mostly_finds_nothing for each in machine.namespaces()),
     )
 
 
-def _of_removed(machine: Machine) -> Iterable[Metric]:
+def _collect_removed_bytes_metrics(machine: Machine) -> Iterable[Metric]:
     for name, field, documentation in (
-        ("cleanup_deleted_bytes", "deleted_bytes", "Bytes that cleanups deleted for good"),
+        ("cleanup_deleted_bytes", "deleted_bytes", "Bytes that cleanups deleted permanently"),
         ("cleanup_trashed_bytes", "trashed_bytes", "Bytes that cleanups moved into a trash, and so did not free"),
         ("cleanups_of_unknown_size", "unknown_sizes", "Cleanups that removed something of unknown size"),
     ):
@@ -287,99 +331,114 @@ def _of_removed(machine: Machine) -> Iterable[Metric]:
         yield family
 
 
-def _of_spaces(status: NodeStatus) -> Iterable[Metric]:
+def _collect_disk_space_metrics(status: NodeStatus) -> Iterable[Metric]:
     gauge = GaugeMetricFamily
     counter = CounterMetricFamily
     for kind, name, field, documentation in (
         (gauge, "store_free_bytes", "free_bytes", "The free space of a store's disk"),
         (gauge, "store_size_bytes", "total_bytes", "The size of a store's disk"),
-        (gauge, "store_free_inodes", "free_inodes", "How many more files a store's disk can take"),
-        (gauge, "store_size_inodes", "total_inodes", "How many it can take in all (0: no limit is known)"),
+        (gauge, "store_free_inodes", "free_inodes", "The free inodes of a store's disk"),
+        (gauge, "store_size_inodes", "total_inodes", "The total inodes of a store's disk (0 if no limit is known)"),
         (gauge, "store_floor_bytes", "floor_bytes", "The free space below which the trash is purged early (0: never)"),
-        (gauge, "trash_entries", "trash_entries", "Things in the trash"),
+        (gauge, "trash_entries", "trash_entries", "Entries in the trash"),
         (gauge, "trash_bytes", "trash_bytes", "The size of the trash, once it is measured"),
         (gauge, "trash_purge_failing", "purge_problem", "Whether this node's latest purge had a failure"),
         (counter, "trash_purged_bytes", "purged_bytes", "Bytes that this node has freed by purging"),
-        (counter, "trash_purged_early", "purged_early", "Things that this node has purged early, for the floor"),
+        (counter, "trash_purged_early", "purged_early", "Trash entries that this node purged early for lack of space"),
         (counter, "trash_purges_failed", "purges_failed", "Purges that failed on this node"),
     ):
         family = kind(f"garbagetruck_{name}", f"{documentation}, by handler and store.", labels=("handler", "store"))
         for each in status.spaces:
-            if (value := getattr(each, field)) is not None:
-                family.add_metric((each.handler, each.store), bool(value) if isinstance(value, str) else value)
+            value = getattr(each, field)
+            if isinstance(value, str):  # An error message is exported as 1, and an empty string as 0.
+                value = bool(value)
+            if value is not None:
+                family.add_metric((each.handler, each.store), value)
         yield family
 
 
-def _of_keeps(machine: Machine) -> Iterable[Metric]:
+def _collect_keep_metrics(machine: Machine) -> Iterable[Metric]:
     keeps = machine.keep_statistics()
     summary = machine.summary()
-    yield _gauge(
+    yield _build_gauge(
         "keeps", "Keeps that the cluster remembers. A resource counts once for each of its targets.", keeps.count
     )
-    yield _gauge("keeps_used_bytes", "The memory that keeps take on each node.", keeps.bytes)
-    yield _gauge(
+    yield _build_gauge("keeps_used_bytes", "The memory that keeps take on each node.", keeps.bytes)
+    yield _build_gauge(
         "keeps_limit_bytes",
-        "The budget of keeps (namespace limits --keeps-mib-max). 0: keeps are not remembered.",
+        "The memory limit for remembered keeps (namespace limits --keeps-mib-max). 0 means that none are remembered.",
         keeps.bytes_max,
     )
-    yield _counter("keeps_forgotten", "Keeps that were forgotten because their memory was full.", keeps.forgotten)
-    yield _gauge(
+    yield _build_counter(
+        "keeps_forgotten", "Keeps that were forgotten because the memory limit for keeps was reached.", keeps.forgotten
+    )
+    yield _build_gauge(
         "keeps_reach_seconds",
-        "Every keep of this much cluster time is remembered, unless a restore has lost it.",
+        "How far back, in cluster time, the cluster remembers every keep. Keeps lost in a restore are an exception.",
         (machine.clock_ms - keeps.since_ms) / MS_PER_S if keeps.remembered else 0,
     )
-    yield _counter(
+    yield _build_counter(
         "cleanups_kept", "Cleanups that deleted nothing because of a keep. They do not count as done.", summary.kept
     )
-    yield _gauge(
+    yield _build_gauge(
         "resources_in_doubt",
-        "Things that wait for an operator, because a restore may have lost their keeps.",
+        "Resources that wait for an operator, because a restore may have lost their keeps.",
         sum(machine.count_in_doubt().values()),
     )
-    yield _gauge("cleanups_containing_keeps", "Orphans whose target contains something kept.", summary.contains_kept)
+    yield _build_gauge(
+        "cleanups_containing_keeps", "Orphans whose target contains something kept.", summary.contains_kept
+    )
 
 
-def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
-    mode, digest = (access.mode, access.grants_digest) if access else ("off", "")
+def _collect_access_metrics(access: AccessFacts | None) -> Iterable[Metric]:
+    mode = access.mode if access else "off"
+    digest = access.grants_digest if access else ""
     yield InfoMetricFamily(
         "garbagetruck_access",
         "Always 1, with the mode and a digest of the grants as labels.",
         {"mode": mode, "digest": digest},
     )
-    yield _gauge(
+    yield _build_gauge(
         "grants_file_invalid",
-        "Whether the grants file is unreadable, empty or wrong.",
+        "Whether the grants file is unreadable, empty or invalid.",
         bool(access and access.grants_problem),
     )
-    yield _gauge("api_tls_invalid", "Whether the API's TLS files cannot be used.", bool(access and access.tls_problem))
-    yield _gauge(
+    yield _build_gauge(
+        "api_tls_invalid", "Whether the API's TLS files cannot be used.", bool(access and access.tls_problem)
+    )
+    yield _build_gauge(
         "api_certificate_invalid",
-        "Whether the API's certificate, an authority above it, or every authority of clients is not valid now.",
+        "Whether the API's certificate, a CA in its chain, or every client CA is expired or not yet valid.",
         bool(access and access.certificate_invalid),
     )
     refusals = access.refusals if access else ()
     refused = CounterMetricFamily(
         "garbagetruck_access_refused",
-        "Calls that were refused, or would be with enforce, by grant (empty: none was proved) and method.",
+        "Calls that access control refused, or would refuse in enforce mode, by grant and method. The grant is empty "
+        "for unauthenticated calls.",
         labels=("grant", "method"),
     )
     for grant, method, count, _ in refusals:
         refused.add_metric((grant, method), count)
     yield refused
     last_ms = max((each[-1] for each in refusals), default=0)
-    yield _gauge("access_last_refusal_timestamp_seconds", "When a call was last refused; 0: never.", last_ms / MS_PER_S)
+    yield _build_gauge(
+        "access_last_refusal_timestamp_seconds", "When a call was last refused, or 0 if none was.", last_ms / MS_PER_S
+    )
     expiries = GaugeMetricFamily(
         "garbagetruck_credential_expiry_timestamp_seconds",
         "When this node's certificates and the credentials of recent callers expire, by name.",
         labels=("name",),
     )
+    # A name can occur twice. The descending sort makes the dict keep the earliest expiry for each name.
     earliest = dict(sorted(access.expiries, reverse=True)) if access else {}
     for name, expires_ms in earliest.items():
         expiries.add_metric((name,), expires_ms / MS_PER_S)
     yield expiries
     lifetimes = GaugeMetricFamily(
         "garbagetruck_credential_lifetime_seconds",
-        "How long each of those certificates is valid in all, by name. Tokens have none.",
+        "The total validity period of this node's certificates and those of recent callers, by name. Tokens are not "
+        "included.",
         labels=("name",),
     )
     for name, lifetime_ms in access.lifetimes if access else ():
@@ -387,39 +446,47 @@ def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
     yield lifetimes
 
 
-def _of_archive(archive: ArchiveFacts) -> Iterable[Metric]:
-    yield _gauge(
+def _collect_archive_metrics(archive: ArchiveFacts) -> Iterable[Metric]:
+    yield _build_gauge(
         "snapshot_archive_lag_seconds",
         "The age of the oldest applied entry that is not archived. Losing every disk would lose about this much.",
         archive.lag_s,
     )
-    yield _gauge("snapshot_archived_index", "The end of the archive, as last heard.", archive.archived_index)
-    yield _gauge("snapshot_archive_failing", "Whether the storage failed at the last attempt.", archive.failing)
+    yield _build_gauge(
+        "snapshot_archived_index", "The last archived log index that this node knows of.", archive.archived_index
+    )
+    yield _build_gauge("snapshot_archive_failing", "Whether the storage failed at the last attempt.", archive.failing)
 
 
-def _of_history(history: HistoryFacts) -> Iterable[Metric]:
-    yield _gauge(
+def _collect_history_metrics(history: HistoryFacts) -> Iterable[Metric]:
+    yield _build_gauge(
         "history_lag_seconds", "The age of the oldest applied entry that the history does not cover.", history.lag_s
     )
-    yield _gauge("history_backlog_bytes", "The memory of outcomes that wait for the history.", history.backlog_bytes)
-    yield _gauge("history_gaps", "The periods of which the history may lack rows.", history.gaps)
-    yield _gauge(
+    yield _build_gauge(
+        "history_backlog_bytes",
+        "The memory used by cleanup outcomes that are not yet written to the history.",
+        history.backlog_bytes,
+    )
+    yield _build_gauge("history_gaps", "The number of periods for which the history may be incomplete.", history.gaps)
+    yield _build_gauge(
         "history_last_gap_timestamp_seconds",
-        "When the latest gap of the history ended; 0 without one.",
+        "When the latest gap of the history ended, or 0 if it has no gap.",
         history.last_gap_end_ms / MS_PER_S,
     )
 
 
-def _counter(name: str, documentation: str, value: float) -> CounterMetricFamily:
-    """For what only rises, in this process or an earlier one."""
+def _build_counter(name: str, documentation: str, value: float) -> CounterMetricFamily:
+    """Build a counter metric with a single sample. `value` must never decrease, but need not start at 0 in this
+    process.
+    """
     return CounterMetricFamily(f"garbagetruck_{name}", documentation, float(value))
 
 
-def _gauge(name: str, documentation: str, value: float) -> GaugeMetricFamily:
+def _build_gauge(name: str, documentation: str, value: float) -> GaugeMetricFamily:
     return GaugeMetricFamily(f"garbagetruck_{name}", documentation, float(value))
 
 
-# -- Counted as it happens ---------------------------------------------------------------------------------------------
+# -- Metrics that are recorded when an event happens -------------------------------------------------------------------
 
 CALL_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 COMMIT_BUCKETS = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 5.0)
@@ -427,14 +494,17 @@ APPLY_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.0
 BATCH_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024)
 LATENESS_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1_800.0)
 ATTEMPT_BUCKETS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0)
-EVENTS_PER_LOOK_MAX = 1_000
+EVENTS_PER_READ_MAX = 1_000
 LONG_POLL = ("unary", "garbagetruck.v1.WorkerService", "Poll")
-"""It waits on purpose, so its duration is not recorded: any rule about the latency of unary calls would fire."""
+"""The labels of the workers' long-polling RPC.
+
+The duration of this RPC is not recorded, because its deliberate wait would trigger any alert on unary call latency.
+"""
 REASONS = frozenset(reason.value for reason in Reason)
 
 
 class MethodMetrics:
-    """The counters of one method of the API."""
+    """The call counters and the latency histogram for one gRPC method."""
 
     __slots__ = ("_handled", "_labels", "_parent", "_seconds", "_started")
 
@@ -444,7 +514,9 @@ class MethodMetrics:
         self._started = parent.calls_started.labels(*labels)
         self._seconds = None if labels == LONG_POLL else parent.call_seconds.labels(*labels)
         self._handled: dict[str, Counter] = {}
-        """By code; there are seventeen."""
+        """A cache of the counters of finished calls, by gRPC status code. gRPC has only 17 codes, so the cache stays
+        small.
+        """
 
     def started(self) -> None:
         self._started.inc()
@@ -461,7 +533,10 @@ class MethodMetrics:
 
 
 class CallMetrics:
-    """Calls of the API, under the names that gRPC's own libraries use. Implements `CallObserver`."""
+    """The metrics of API calls, with the metric names that the standard gRPC libraries use.
+
+    Implements `CallObserver`.
+    """
 
     def __init__(self, registry: CollectorRegistry) -> None:
         method = ("grpc_type", "grpc_service", "grpc_method")
@@ -488,11 +563,15 @@ class CallMetrics:
         )
 
     def method(self, service: str, method: str, kind: str) -> MethodMetrics:
+        """Create the metrics for one gRPC method. `kind` is the call type, such as "unary"."""
         return MethodMetrics(self, (kind, service, method))
 
 
 class CleanupMetrics:
-    """What the executor does while this node leads. Implements `CleanupMeter`; handlers' names are the operator's."""
+    """The metrics of the cleanups that this node runs while it is the leader. Implements `CleanupMeter`.
+
+    Handler names are safe to use as labels, because they come from the operator's configuration.
+    """
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._slots = Gauge(
@@ -529,17 +608,17 @@ class CleanupMetrics:
         )
         self._reports_lost = Counter(
             "garbagetruck_cleanup_reports_lost",
-            "Attempts that were not reported before their claim ended, by handler. They are repeated.",
+            "Attempts whose outcome was not recorded before their claim expired, by handler. They are repeated.",
             ("handler",),
             registry=registry,
         )
         self._handlers_unknown = Counter(
             "garbagetruck_cleanup_handlers_unknown",
-            "Handlers that cleanups wait for and this node lacks, counted once each time that it leads.",
+            "Handlers that cleanups need but this node lacks. Each is counted once per term as leader.",
             registry=registry,
         )
 
-        # Each of them is looked up for every attempt; there are as many as handlers, and results.
+        # Cache the labelled metrics, which every attempt needs. The number of handlers and results bounds the size.
         self._slots_of = functools.cache(self._slots.labels)
         self._attempts_of = functools.cache(self._attempts.labels)
         self._attempt_seconds_of = functools.cache(self._attempt_seconds.labels)
@@ -562,12 +641,15 @@ class CleanupMetrics:
         self._reports_lost.labels(handler).inc()
 
     def handler_unknown(self, handler: str) -> None:
-        del handler  # clients choose this name, so it cannot be a label
+        del handler  # Clients choose this name, so using it as a label could create any number of series.
         self._handlers_unknown.inc()
 
 
 class LogMetrics(ApplyListener):
-    """Commits, applies and events. Other nodes have counted those that a snapshot covers."""
+    """The metrics of the replicated log: commits, applied operations, events and leader changes.
+
+    Entries that this node receives as part of a snapshot are not counted here. The nodes that applied them count them.
+    """
 
     def __init__(self, registry: CollectorRegistry, status: Callable[[], NodeStatus], machine: Machine) -> None:
         self._status = status
@@ -585,7 +667,7 @@ class LogMetrics(ApplyListener):
         )
         self._operations = Counter(
             "garbagetruck_operations_applied",
-            "Operations that this node has applied, those of a replay included.",
+            "Operations that this node has applied, including those replayed from the log.",
             registry=registry,
         )
         self._batch = Histogram(
@@ -599,7 +681,7 @@ class LogMetrics(ApplyListener):
         )
         self.apply_seconds = Histogram(
             "garbagetruck_apply_duration_seconds",
-            "How long the machine took for one entry of the log.",
+            "How long the state machine took to apply one log entry.",
             buckets=APPLY_BUCKETS,
             registry=registry,
         )
@@ -612,7 +694,11 @@ class LogMetrics(ApplyListener):
         self._events = {each: events.labels(each.value) for each in EventType}
 
     def proposal_failed(self, reason: type[Exception], operations: int = 1) -> None:
-        """Operations were given up; `reason` is the class of the operating error: there are a handful."""
+        """Count operations that were not applied, or whose outcome is unknown.
+
+        `reason` is the class of the error. There are only a few such classes, so the class name is safe to use as a
+        label.
+        """
         self._proposals_failed.labels(reason.__name__).inc(operations)
 
     @override
@@ -624,7 +710,9 @@ class LogMetrics(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        """Count new events. Those that are replayed before the node is first ready do not count."""
+        """Count the new events by type. Skip the events that are replayed from the log before the node first becomes
+        ready.
+        """
         machine = self._machine
         last = machine.event_index
         if self._events_seen is None:
@@ -632,7 +720,7 @@ class LogMetrics(ApplyListener):
             return
         while self._events_seen < last:
             try:
-                events = machine.events_after(self._events_seen, EVENTS_PER_LOOK_MAX)
+                events = machine.events_after(self._events_seen, EVENTS_PER_READ_MAX)
             except EventsGone as gone:
                 self._events_seen = gone.oldest_index - 1
                 continue
@@ -650,51 +738,63 @@ class LogMetrics(ApplyListener):
 
 
 class NodeMetrics(Collector):
-    """All metrics of one node. Runs on its main loop; scrapes do, too.
+    """The Prometheus collector for all metrics of one node. Updates and scrapes both run on the node's main event loop.
 
-    Counts of the replicated state are the same on every node, apart from a follower's lag.
+    Metrics that describe the replicated state have the same value on every node, except while a follower lags behind.
     """
 
     def __init__(self, status: Callable[[], NodeStatus], machine: Machine) -> None:
         self._status = status
         self._machine = machine
-        self._counted = {each: CollectorRegistry(auto_describe=True) for each in ("api", "cleanups", "log", "process")}
-        self.calls = CallMetrics(self._counted["api"])
-        self.cleanups = CleanupMetrics(self._counted["cleanups"])
-        self.log = LogMetrics(self._counted["log"], status, machine)
-        ProcessCollector(registry=self._counted["process"])
-        GCCollector(registry=self._counted["process"])
+        self._registries = {
+            each: CollectorRegistry(auto_describe=True) for each in ("api", "cleanups", "log", "process")
+        }
+        self.calls = CallMetrics(self._registries["api"])
+        self.cleanups = CleanupMetrics(self._registries["cleanups"])
+        self.log = LogMetrics(self._registries["log"], status, machine)
+        ProcessCollector(registry=self._registries["process"])
+        GCCollector(registry=self._registries["process"])
 
     def topics(self) -> dict[str, Iterable[Metric]]:
-        """All metrics, by their section of the manual."""
+        """Return all metrics, grouped by their section in docs/reference/metrics.md."""
         status = self._status()
         machine = self._machine
-        counted = self._counted
+        registries = self._registries
         return {
-            "state": chain(_of_state(status, machine), _of_outcomes(machine), _of_removed(machine)),
-            "keeps": _of_keeps(machine),
-            "cleanups": counted["cleanups"].collect(),
-            "handlers": _of_handlers(status),
-            "space": _of_spaces(status),
-            "node": chain(_of_node(status), _of_log(status), counted["log"].collect()),
-            "archive": () if status.archive is None else _of_archive(status.archive),
-            "history": () if status.history is None else _of_history(status.history),
-            "access": _of_access(status.access),
-            "api": counted["api"].collect(),
-            "process": counted["process"].collect(),
+            "state": chain(
+                _collect_state_metrics(status, machine),
+                _collect_outcome_metrics(machine),
+                _collect_removed_bytes_metrics(machine),
+            ),
+            "keeps": _collect_keep_metrics(machine),
+            "cleanups": registries["cleanups"].collect(),
+            "handlers": _collect_handler_metrics(status),
+            "space": _collect_disk_space_metrics(status),
+            "node": chain(
+                _collect_node_metrics(status),
+                _collect_health_metrics(status),
+                _collect_log_metrics(status),
+                registries["log"].collect(),
+            ),
+            "archive": () if status.archive is None else _collect_archive_metrics(status.archive),
+            "history": () if status.history is None else _collect_history_metrics(status.history),
+            "access": _collect_access_metrics(status.access),
+            "api": registries["api"].collect(),
+            "process": registries["process"].collect(),
         }
 
     @override
     def collect(self) -> Iterable[Metric]:
-        for metric in chain(*self.topics().values()):  # nobody reads the `_created` series, and they double the output
+        for metric in chain(*self.topics().values()):
+            # Drop the `_created` series, which are rarely used and would double the size of the output.
             metric.samples = [sample for sample in metric.samples if sample.name != f"{metric.name}_created"]
             yield metric
 
 
-class GoCodes(Collector):
-    """The same metrics with `grpc_code` spelt as Go servers such as etcd do: `NotFound` for `NOT_FOUND`.
+class GoStatusCodeCollector(Collector):
+    """Wraps a collector, and spells its `grpc_code` labels like Go servers such as etcd: `NotFound` for `NOT_FOUND`.
 
-    A scraper chooses one spelling, because both at once would count every call twice.
+    The scraper has to choose one spelling, because exporting both would count every call twice.
     """
 
     def __init__(self, metrics: Collector) -> None:
@@ -704,6 +804,7 @@ class GoCodes(Collector):
     def collect(self) -> Iterable[Metric]:
         for metric in self._metrics.collect():
             for sample in metric.samples:
-                if (code := sample.labels.get("grpc_code", "OK")) != "OK":
+                code = sample.labels.get("grpc_code", "OK")
+                if code != "OK":
                     sample.labels["grpc_code"] = code.title().replace("_", "").replace("Cancelled", "Canceled")
             yield metric
