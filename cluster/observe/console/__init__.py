@@ -1,1 +1,1 @@
-"""The console: pages and actions for operators, rendered on the server from the answers of the API."""
+"""The web console: pages and actions for operators, rendered on the server from the API's responses."""

@@ -1,7 +1,9 @@
-"""The pages that browse and search resources and namespaces. They change nothing, as those of `pages`.
+"""The console's read-only pages for browsing and searching resources and namespaces.
 
-Invariant: a search is a series of bounded API calls, between which the node serves others. It stops after a fixed time,
-and then knows where to go on.
+As in `pages`, each page function returns the variables for the template of the same name.
+
+Invariant: a search is a series of bounded API calls, so the node can serve other requests in between. A search stops
+after a fixed time, and returns a cursor from which it can be continued.
 """
 
 from typing import Any
@@ -9,87 +11,120 @@ from typing import Any
 from aiohttp import web
 
 from garbagetruck.cluster.api.errors import invalid
-from garbagetruck.cluster.observe.console.history import ended
-from garbagetruck.cluster.observe.console.pages import STATES, cleanup_problems, overdue
-from garbagetruck.cluster.observe.console.rendering import link, resource_link
-from garbagetruck.cluster.observe.console.visit import GLANCE_ROWS_MAX, ROWS_MAX, Context, ListPart, Visit, sizes
+from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
+from garbagetruck.cluster.observe.console.pages import STATES, list_cleanup_problems, list_overdue_cleanups
+from garbagetruck.cluster.observe.console.rendering import build_resource_url, build_url
+from garbagetruck.cluster.observe.console.visit import (
+    GLANCE_ROWS_MAX,
+    ROWS_MAX,
+    Context,
+    ListPart,
+    Visit,
+    sum_usage_by_namespace,
+)
 
 SEARCH_S_MAX = 5.0
 GLANCE_S_MAX = 0.25
-"""For a list without a search, and for further matches beside an exact one."""
-NAMESPACES_ASKED_MAX = 50
-"""In so many namespaces a search asks for the exact name, which also finds kept and cleaned resources."""
+"""The time budget for listing resources without a search, or for finding more matches after an exact match."""
+EXACT_LOOKUP_NAMESPACES_MAX = 50
+"""The maximum number of namespaces in which a search looks up the exact name.
+
+Unlike the text search, this lookup also finds kept and cleaned resources.
+"""
 
 
 async def resources(visit: Visit) -> Context:
-    """Tracked resources by namespace and state. A search that finds only its exact name leads to that page."""
+    """Fetch the page that lists or searches the tracked resources, filtered by namespace and state.
+
+    If the only match of a search is a resource with exactly that name, redirect to the resource's page.
+    """
     text = visit.get("q")
     state = visit.get("state")
-    namespaces = await visit.namespaces()
+    namespaces = await visit.fetch_namespaces()
     if state and state not in STATES:
         raise invalid("state", f"must be one of {', '.join(STATES)}")
-    if visit.get("later"):  # earlier versions linked to further deletions in this way
-        raise web.HTTPSeeOther(link("/history", ns=visit.get("ns"), target=text))
-    is_first = bool(text) and not (state or visit.get("after"))
-    exact, kept = await _named(visit, namespaces, text) if is_first else ([], [])
-    counts = {each: _counts(namespaces, each) for each in ("", *STATES)}
-    found = await visit.gather(
+    if visit.get("later"):  # Links from older versions use this parameter for the next page of deletions.
+        raise web.HTTPSeeOther(build_url("/history", ns=visit.get("ns"), target=text))
+    is_new_search = bool(text) and not (state or visit.get("after"))
+    exact, kept = await _look_up_exact_name(visit, namespaces, text) if is_new_search else ([], [])
+    exact_matches = exact + kept
+    query = text.strip() or text
+    counts = {each: _count_resources_by_namespace(namespaces, each) for each in ("", *STATES)}
+    found = await visit.fetch_rows(
         "ResourceService.ListResources",
         counts[state],
         ROWS_MAX,
         visit.get("after"),
-        for_s=SEARCH_S_MAX if text and not (exact or kept) else GLANCE_S_MAX,
+        for_s=SEARCH_S_MAX if text and not exact_matches else GLANCE_S_MAX,
         states=[STATES[state][0]] if state else [],
-        search=text.strip() or text,
+        search=query,
         with_leases=True,
     )
     rows = {(name, each.name): (name, each) for name, each in (*exact, *found.rows)}
     found.rows[:] = rows.values()
-    deleted = await ended(visit, visit.get("ns"), GLANCE_ROWS_MAX, target=text.strip() or text) if is_first else None
-    if deleted and len(exact + kept) == 1 and not found.more and len(namespaces.rows) <= NAMESPACES_ASKED_MAX:
-        only = (exact + kept)[0][0], text
-        if {(each.namespace, each.resource) for each in deleted.rows} | rows.keys() <= {only}:
-            raise web.HTTPSeeOther(resource_link(*only))
+    deleted = None
+    if is_new_search:
+        deleted = await fetch_finished_cleanups(visit, visit.get("ns"), GLANCE_ROWS_MAX, target=query)
+    is_search_complete = not found.more and len(namespaces.rows) <= EXACT_LOOKUP_NAMESPACES_MAX
+    if deleted and len(exact_matches) == 1 and is_search_complete:
+        exact_namespace, _ = exact_matches[0]
+        all_matches = {(each.namespace, each.resource) for each in deleted.rows} | rows.keys()
+        if all_matches <= {(exact_namespace, text)}:
+            raise web.HTTPSeeOther(build_resource_url(exact_namespace, text))
+    # If the name is tracked, the list of keeps can be omitted, because the resource's page shows the keep.
+    shows_keeps = is_new_search and (kept or not exact)
     return {
         "deleted": deleted,
         "namespaces": namespaces,
         "totals": {each: sum(numbers.values()) for each, numbers in counts.items()},
         "found": found,
-        "kept": kept if is_first and (kept or not exact) else None,  # a tracked name's own page tells of its keep
-        "asked_max": NAMESPACES_ASKED_MAX,
+        "kept": kept if shows_keeps else None,
+        "asked_max": EXACT_LOOKUP_NAMESPACES_MAX,
     }
 
 
-def _counts(namespaces: ListPart, state: str) -> dict[str, int]:
-    """For each namespace, how many resources are in this state; the empty state means any."""
-    tracked = sizes(namespaces, "resources")
+def _count_resources_by_namespace(namespaces: ListPart, state: str) -> dict[str, int]:
+    """Return the number of resources in this state for each namespace. If `state` is empty, count all resources."""
+    tracked = sum_usage_by_namespace(namespaces, "resources")
     if state == "live":
-        orphans = sizes(namespaces, *(field for _, field in STATES.values() if field))
+        orphans = sum_usage_by_namespace(namespaces, *(field for _, field in STATES.values() if field))
         return {name: number - orphans[name] for name, number in tracked.items()}
-    return sizes(namespaces, STATES[state][1]) if state else tracked
+    return sum_usage_by_namespace(namespaces, STATES[state][1]) if state else tracked
 
 
-async def _named(visit: Visit, namespaces: ListPart, text: str) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
-    """The resources with exactly this name, cleaned ones included, and the stories of such keeps."""
+async def _look_up_exact_name(
+    visit: Visit, namespaces: ListPart, text: str
+) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
+    """Look up a resource name in each namespace, and return (resources, keeps) as lists of (namespace, message).
+
+    The resources include cleaned ones. A keep is represented by the `Explain` response for the name.
+    """
     exact = []
     kept = []
-    for name, each in namespaces.rows[:NAMESPACES_ASKED_MAX]:
-        if not visit.may("read", name, text):
+    for name, each in namespaces.rows[:EXACT_LOOKUP_NAMESPACES_MAX]:
+        if not visit.is_allowed("read", name, text):
             continue
-        if known := await visit.find("ResourceService.GetResource", namespace=name, resource=text):
+        if known := await visit.call_or_none("ResourceService.GetResource", namespace=name, resource=text):
             exact.append((name, known.resource))
         elif each.usage.keeps:
-            story = await visit.find("ResourceService.Explain", namespace=name, resource=text)
-            kept += [(name, story)] if story and story.kept else []
+            story = await visit.call_or_none("ResourceService.Explain", namespace=name, resource=text)
+            if story and story.kept:
+                kept.append((name, story))
     return exact, kept
 
 
 async def namespaces(visit: Visit) -> Context:
+    """Fetch the page that lists the namespaces."""
     found = await visit.call("NamespaceService.List", page_size=ROWS_MAX, page_token=visit.get("after"))
     return {"found": ListPart([(each.name, each) for each in found.namespaces], found.next_page_token)}
 
 
 async def namespace(visit: Visit) -> Context:
-    ((name, found),) = (await visit.namespaces()).rows
+    """Fetch the page that shows one namespace's usage, policy and problems."""
+    ((name, found),) = (await visit.fetch_namespaces()).rows
     status = (await visit.call("ClusterService.GetStatus")).status.cleanup
-    return {"it": found, "problems": cleanup_problems(status, name), "overdue": overdue(status, name)}
+    return {
+        "it": found,
+        "problems": list_cleanup_problems(status, name),
+        "overdue": list_overdue_cleanups(status, name),
+    }

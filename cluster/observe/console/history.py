@@ -1,7 +1,10 @@
-"""The page of the history, and the lists of ended cleanups on other pages. They change nothing.
+"""The console's read-only history page, and the lists of finished cleanups that other pages show.
 
-Invariant: a list says what it covers, so that "nothing found" is never taken for "not deleted". If the history cannot
-be read, the list says why, and shows the cluster's own record of recent deletions instead.
+The rows come from one of two sources. The history is the long-term log in the backup storage. The record of recent
+deletions is part of the cluster's state, and is the fallback if the history cannot be read.
+
+Invariant: each list states which period it covers, so that an empty result is never mistaken for "not deleted". A list
+that falls back to the record of recent deletions also states why.
 """
 
 import asyncio
@@ -14,13 +17,13 @@ from garbagetruck.base import history as words
 from garbagetruck.base.moments import MomentError, parse_moment
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import next_page_token
-from garbagetruck.cluster.observe.console.rendering import link, moment, named
+from garbagetruck.cluster.observe.console.rendering import build_url, format_enum_field, moment
 from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, ROWS_MAX, Context, ListPart, Visit
 from garbagetruck.v1 import cleanup_pb2, event_pb2, history_pb2, resource_pb2
 
 SEARCH_S_MAX = 5.0
 GLANCE_S_MAX = 0.5
-"""How long other pages search the history."""
+"""The time budget for a history search on pages other than the history page."""
 LABELS = {
     "target": "Path contains",
     "name_prefix": "Name begins with",
@@ -30,9 +33,12 @@ LABELS = {
     "until": "Until",
     "page_token": "The link to this page",
 }
-"""What the form calls the fields that an error can name."""
+"""The search form's label for each request field that a validation error can refer to."""
 STORAGE_FAILURES = ("STORAGE_ABSENT", "STORAGE_AWAY", "STORAGE_REFUSED")
-NOT_RECORDING = "The history has recorded nothing yet; if that lasts, check storage.history_retention and the notices"
+NOT_RECORDING = (
+    "The history has recorded nothing yet; if this persists, check the setting storage.history_retention and the "
+    "cluster's warnings"
+)
 CLEANED = (resource_pb2.RESOURCE_STATE_CLEANED,)
 OUTCOMES = {
     event_pb2.CLEANUP_OUTCOME_DELETED: history_pb2.HISTORY_OUTCOME_DELETED,
@@ -43,80 +49,102 @@ OUTCOMES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
-    """Cleanups that have ended."""
+class FinishedCleanups:
+    """A page of finished cleanups, from the history or from the cluster's record of recent deletions."""
 
     part: ListPart
     rows: list[history_pb2.HistoryRow]
-    is_lasting: bool = True
-    """Whether they come from the history. The recent record knows no causes, sizes or keeps."""
+    is_from_history: bool = True
+    """True if the rows come from the history, and False if they come from the record of recent deletions.
+
+    That record has no causes, sizes or keeps.
+    """
     failure: str = ""
-    """Why a history that exists was not read."""
+    """The reason why the history could not be read. Empty if it was read, or if the node has no backup storage."""
     is_latest_first: bool = True
 
     @property
-    def next_page(self) -> dict[str, str]:
-        """The field of an address that goes on after these rows."""
-        return {"after" if self.is_lasting else "later": self.part.more.partition(":")[2]}
+    def next_page_query(self) -> dict[str, str]:
+        """The query parameter for the URL of the next page. Its name identifies the source of the rows."""
+        parameter = "after" if self.is_from_history else "later"
+        _, _, page_token = self.part.more.partition(":")
+        return {parameter: page_token}
 
-    def gaps(self) -> list[str]:
-        gaps = self.part.answer.gaps if self.is_lasting else ()
+    def describe_gaps(self) -> list[str]:
+        """Describe each period in which the history may be incomplete."""
+        gaps = self.part.answer.gaps if self.is_from_history else ()
         return [words.describe_gap(each.since_wall_ms, each.until_wall_ms, each.reason, moment) for each in gaps]
 
-    def coverage(self) -> Iterator[str]:
+    def describe_coverage(self) -> Iterator[str]:
+        """Yield sentences that state which period the list covers, and whether the visitor's grant hides any rows."""
         answer = self.part.answer
-        if self.is_lasting:
+        if self.is_from_history:
             yield words.describe_coverage(answer.history_since_wall_ms, answer.history_until_wall_ms, moment)
             if answer.limited_by_grant:
                 yield words.LIMITED_BY_GRANT
         elif self.is_latest_first:
-            yield "These are only the latest deletions. A search, or a period, finds earlier ones."
+            yield "These are only the latest deletions. To find earlier ones, enter a search text or a period."
         elif answer.record_since_wall_ms:
             yield f"The record reaches back to {moment(answer.record_since_wall_ms + 999)}, and no further."
+        elif answer.record_since_ms:
+            yield "The record reaches back to an unknown time."
         else:
-            yield "The record reaches back to an unknown time." if answer.record_since_ms else "The record is empty."
+            yield "The record is empty."
 
-    def sums(self) -> Iterator[str]:
+    def describe_totals(self) -> Iterator[str]:
+        """Return sentences that sum up the rows' outcomes and sizes. Only rows from the history are counted."""
         sums = words.Sums()
-        for each in self.rows if self.is_lasting else ():
+        for each in self.rows if self.is_from_history else ():
             size = each.removed_bytes if each.HasField("removed_bytes") else None
-            sums.add(named(each, "outcome"), size, is_trashed=bool(each.trash_until_wall_ms))
+            sums.add(format_enum_field(each, "outcome"), size, is_trashed=bool(each.trash_until_wall_ms))
         return sums.format_summary()
 
 
 async def history(visit: Visit) -> Context:
+    """Fetch the history page: the finished cleanups that match the search form, or the form's validation error."""
     texts = {each: visit.get(each).strip() for each in ("ns", "target", "prefix")} | {"resource": visit.get("resource")}
     try:
-        since_ms, until_ms = _period(visit)
+        since_ms, until_ms = _parse_period(visit)
         filters: Context = {"target": texts["target"], "name_prefix": texts["prefix"], "resource": texts["resource"]}
         filters |= {"since_wall_ms": since_ms, "until_wall_ms": until_ms}
-        found = await _search(visit, texts["ns"], filters)
+        found = await _search_finished_cleanups(visit, texts["ns"], filters)
     except CallError as error:
         if error.field not in LABELS:
             raise
-        return {"problem": f"{LABELS[error.field]}: {error.message.removeprefix(f'{error.field}: ')}"}
+        problem = error.message.removeprefix(f"{error.field}: ")
+        return {"problem": f"{LABELS[error.field]}: {problem}"}
     period = {name: moment(at_ms) for name, at_ms in (("since", since_ms), ("until", until_ms)) if at_ms}
     return {
         "found": found,
         "period": period,
         "hints": words.suggest_search_tips(texts["target"]),
-        "this_search": link("/history", **texts, **period),
-        "next_page": link("/history", **texts, **period, **found.next_page),
+        "this_search": build_url("/history", **texts, **period),
+        "next_page": build_url("/history", **texts, **period, **found.next_page_query),
     }
 
 
-def _period(visit: Visit) -> tuple[int, int]:
-    """Its ends include whole seconds, as pages show them. A day without a time ends it with that day. 0: no bound."""
+def _parse_period(visit: Visit) -> tuple[int, int]:
+    """Parse the `since` and `until` parameters into Unix times in milliseconds. 0 means that there is no bound.
+
+    The period is widened to whole seconds, because pages show times in seconds. If `until` is a date without a time,
+    the period includes that whole day.
+    """
     now = dt.datetime.now(dt.UTC)
-    read = {}
+    parsed = {}
     for name in "since", "until":
         typed = visit.get(name).strip()
         try:
-            read[name] = parse_moment(typed, now) if typed else None
+            parsed[name] = parse_moment(typed, now) if typed else None
         except MomentError as error:
             raise invalid(name, str(error)) from None
-    since_ms = max(1_000, read["since"].first_ms // 1_000 * 1_000) if read["since"] else 0
-    until_ms = read["until"].last_ms // 1_000 * 1_000 + 999 if read["until"] else 0
+    since_ms = 0
+    if parsed["since"]:
+        since_s = max(1, parsed["since"].first_ms // 1_000)  # The minimum is 1, because 0 would mean "no bound".
+        since_ms = since_s * 1_000
+    until_ms = 0
+    if parsed["until"]:
+        until_s = parsed["until"].last_ms // 1_000
+        until_ms = until_s * 1_000 + 999
     if 0 < until_ms < since_ms:
         since = moment(since_ms)
         until = moment(until_ms)
@@ -124,65 +152,86 @@ def _period(visit: Visit) -> tuple[int, int]:
     return since_ms, until_ms
 
 
-async def _search(visit: Visit, namespace: str, filters: Context) -> Ended:
-    """A further page comes from the same source as the first."""
+async def _search_finished_cleanups(visit: Visit, namespace: str, filters: Context) -> FinishedCleanups:
+    """Return one page of search results. Later pages are read from the same source as the first page."""
     if token := visit.get("later"):
-        return await _recent(visit, namespace, ROWS_MAX, token, SEARCH_S_MAX, filters)
+        return await _fetch_recent_deletions(visit, namespace, ROWS_MAX, token, SEARCH_S_MAX, filters)
     if token := visit.get("after"):
-        return await _lasting(visit, namespace, ROWS_MAX, token, SEARCH_S_MAX, filters)
-    return await ended(visit, namespace, ROWS_MAX, SEARCH_S_MAX, **filters)
+        return await _fetch_from_history(visit, namespace, ROWS_MAX, token, SEARCH_S_MAX, filters)
+    return await fetch_finished_cleanups(visit, namespace, ROWS_MAX, SEARCH_S_MAX, **filters)
 
 
-async def ended(
+async def fetch_finished_cleanups(
     visit: Visit, namespace: str, limit: int, for_s: float = 0, *, floor_ms: int = 0, **filters: Any
-) -> Ended:
-    """The first rows of a namespace, or of all. Without `for_s`, it does not wait long for the storage.
+) -> FinishedCleanups:
+    """Return the first page of finished cleanups in a namespace, or in all namespaces if `namespace` is empty.
 
-    `floor_ms` spares the storage a search before that time.
+    Fall back to the cluster's record of recent deletions if the history is unavailable. `for_s` is the time budget for
+    the search. If it is 0, a short budget and a timeout apply. `floor_ms` is the default start of the period that is
+    searched in the history, which saves the storage from scanning older rows.
     """
+    timeout_s = None if for_s else ANSWER_WAIT_S
+    history_filters = {"since_wall_ms": floor_ms} | filters
     try:
-        async with asyncio.timeout(None if for_s else ANSWER_WAIT_S):
-            found = await _lasting(
-                visit, namespace, limit, "", for_s or GLANCE_S_MAX, {"since_wall_ms": floor_ms} | filters
-            )
+        async with asyncio.timeout(timeout_s):
+            found = await _fetch_from_history(visit, namespace, limit, "", for_s or GLANCE_S_MAX, history_filters)
         if found.rows or found.part.answer.history_since_wall_ms:
             return found
         failure = NOT_RECORDING
     except TimeoutError:
-        failure = "The history took too long to load here; try the page History, which waits longer"
+        failure = "The history took too long to load here; try the History page, which waits longer"
     except CallError as error:
         if error.answer.reason not in STORAGE_FAILURES:
             raise
         is_absent = error.answer.reason == "STORAGE_ABSENT"
         failure = "" if is_absent else error.message
-    latest = None if any(filters.values()) else await _latest(visit, namespace, limit)
-    return replace(latest or await _recent(visit, namespace, limit, "", for_s, filters), failure=failure)
+    latest = None if any(filters.values()) else await _fetch_newest_deletions(visit, namespace, limit)
+    fallback = latest or await _fetch_recent_deletions(visit, namespace, limit, "", for_s, filters)
+    return replace(fallback, failure=failure)
 
 
-async def _lasting(visit: Visit, namespace: str, limit: int, token: str, for_s: float, filters: Context) -> Ended:
+async def _fetch_from_history(
+    visit: Visit, namespace: str, limit: int, token: str, for_s: float, filters: Context
+) -> FinishedCleanups:
+    """Fetch one page of finished cleanups from the history in the backup storage."""
     filters = filters | {"is_slow": True}
-    part = await visit.across("CleanupService.ListHistory", namespace, limit, f"{namespace}:{token}", for_s, **filters)
-    return Ended(part, [row for _, row in part.rows])
+    part = await visit.fetch_rows_across_namespaces(
+        "CleanupService.ListHistory", namespace, limit, f"{namespace}:{token}", for_s, **filters
+    )
+    return FinishedCleanups(part, [row for _, row in part.rows])
 
 
-async def _recent(visit: Visit, namespace: str, limit: int, token: str, for_s: float, filters: Context) -> Ended:
+async def _fetch_recent_deletions(
+    visit: Visit, namespace: str, limit: int, token: str, for_s: float, filters: Context
+) -> FinishedCleanups:
+    """Fetch one page of the cluster's record of recent deletions, the oldest first."""
     filters = filters | {"states": CLEANED}
-    part = await visit.across("CleanupService.ListCleanups", namespace, limit, f"{namespace}:{token}", for_s, **filters)
-    return Ended(part, [_as_row(each) for _, each in part.rows], is_lasting=False, is_latest_first=False)
+    part = await visit.fetch_rows_across_namespaces(
+        "CleanupService.ListCleanups", namespace, limit, f"{namespace}:{token}", for_s, **filters
+    )
+    return FinishedCleanups(
+        part, [_to_history_row(each) for _, each in part.rows], is_from_history=False, is_latest_first=False
+    )
 
 
-async def _latest(visit: Visit, namespace: str, limit: int) -> Ended | None:
-    """The end of the record, which the API lists from its start. Its rows are numbered as their events are."""
+async def _fetch_newest_deletions(visit: Visit, namespace: str, limit: int) -> FinishedCleanups | None:
+    """Fetch the cluster's most recent deletions, the newest first. Return None if no recent event reports a deletion.
+
+    The API lists deletions oldest first. But each deletion has the same index as its event, so a page token that is
+    built from the latest events skips to the end of the list.
+    """
     types = [event_pb2.EVENT_TYPE_CLEANUP_DONE, event_pb2.EVENT_TYPE_CLEANUP_STEP_DONE]
-    events = await visit.across("EventService.ListEvents", namespace, limit, types=types)
+    events = await visit.fetch_rows_across_namespaces("EventService.ListEvents", namespace, limit, types=types)
     if not events.rows:
         return None
     request = cleanup_pb2.ListCleanupsRequest(namespace=namespace, all_namespaces=not namespace, states=CLEANED)
-    found = await _recent(visit, namespace, limit, next_page_token(request, events.rows[-1][1].index - 1), 0, {})
-    return Ended(replace(found.part, more="", is_stopped=False), found.rows[::-1], is_lasting=False)
+    _, oldest_event = events.rows[-1]
+    token = next_page_token(request, oldest_event.index - 1)
+    found = await _fetch_recent_deletions(visit, namespace, limit, token, 0, {})
+    return FinishedCleanups(replace(found.part, more="", is_stopped=False), found.rows[::-1], is_from_history=False)
 
 
-def _as_row(cleaned: Any) -> history_pb2.HistoryRow:
+def _to_history_row(cleaned: Any) -> history_pb2.HistoryRow:
     return history_pb2.HistoryRow(
         at_wall_ms=cleaned.cleaned_wall_ms,
         namespace=cleaned.namespace,

@@ -1,4 +1,4 @@
-"""The pages. Each function fetches what the template of its name shows, and changes nothing."""
+"""The console's read-only pages. Each page function returns the variables for the template of the same name."""
 
 import asyncio
 import time
@@ -15,35 +15,51 @@ from garbagetruck.base.waits import EndedBy, Wait, ended_by
 from garbagetruck.cluster.access.expiry import Urgency, Validity
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
-from garbagetruck.cluster.observe.console.history import ended
-from garbagetruck.cluster.observe.console.rendering import link, moment, word
-from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, GLANCE_ROWS_MAX, ROWS_MAX, Context, Visit, sizes
+from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
+from garbagetruck.cluster.observe.console.rendering import build_url, format_enum_constant, moment
+from garbagetruck.cluster.observe.console.visit import (
+    ANSWER_WAIT_S,
+    GLANCE_ROWS_MAX,
+    ROWS_MAX,
+    Context,
+    Visit,
+    sum_usage_by_namespace,
+)
 from garbagetruck.v1 import event_pb2, resource_pb2
 
 HOLDERS_COMPARED_MAX = 1_000
 OVERDUE_MS_MIN = 60_000
-"""What has been due for less is normal work."""
-LATELY_MS = HOUR_MS
-"""How far back the first page looks for a grant that sees a part. The storage reads all rows to find that part."""
+"""How long a cleanup must have been due before the console shows it as overdue. Shorter delays are normal."""
+RECENT_HISTORY_MS = HOUR_MS
+"""How far back the overview page searches the history if the visitor may read only part of the cluster.
+
+The period is limited because the storage has to scan every row to find those that the visitor may read.
+"""
 WITHIN_DEFAULT = "7d"
 EXPIRY_LEVELS = {Urgency.NONE: "", Urgency.SOON: "warn", Urgency.NOW: "warn", Urgency.CRITICAL: "bad"}
 
-BRAKED = "The silent holders' things are safe for now. Repair their network, or release the brake if they are gone."
+BRAKE_ADVICE = (
+    "The silent holders' resources are safe for now. Repair their network connection, or release the brake if the "
+    "holders are gone."
+)
 NOTICES = {
-    Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
-    Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
+    Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKE_ADVICE),
+    Wait.BRAKE: ("A brake holds cleanups back", BRAKE_ADVICE),
     Wait.SILENT: (
         "Holders have gone silent",
-        "What they use is safe for now. They may be stopped or cut off. End the wait only if they are dead.",
+        "Their resources are safe for now. The holders may be stopped or cut off. End the wait only if they are dead.",
     ),
-    Wait.RESTORED: ("The cluster was restored", "Cleanups wait, so that your programs can lease their things again."),
+    Wait.RESTORED: (
+        "The cluster was restored",
+        "Cleanups wait, so that your programs can lease their resources again.",
+    ),
     Wait.PAUSED: (
         "Cleanups are paused",
         "No cleanup begins there until somebody resumes. A trash can still be purged.",
     ),
     Wait.BREAKER: (
         "A handler keeps failing",
-        "Its targets stay. Fix the cause, and the cleanups go on by themselves.",
+        "The handler's targets are not deleted for now. Fix the cause, and its cleanups resume automatically.",
     ),
     Wait.NO_WORKER: ("Cleanups wait for a worker", "Their targets stay in place. Start a worker for this handler."),
     Wait.HOLDER_REFUSED: (
@@ -51,31 +67,36 @@ NOTICES = {
         "Their resources are held, so nothing is lost. Correct their grants or certificates.",
     ),
     Wait.DEAD_LETTER: (
-        "Some cleanups have failed for good",
-        "A dead letter is not tried again by itself, so its target may still exist.",
+        "Some cleanups have failed permanently",
+        "A dead letter is not retried automatically, so its target may still exist.",
     ),
     Wait.CONTAINS_KEPT: (
         "Some orphans stay, because they contain a keep",
-        "Nothing in them is deleted. Erase each as a whole, or forget it.",
+        "Nothing inside these orphans is deleted. Either erase each orphan completely, or forget it.",
     ),
-    Wait.NOT_YET: ("Some cleanups are put off", ""),
+    Wait.NOT_YET: ("Some cleanups are postponed", ""),
     "finds_nothing": (
         "Cleanups find nothing to delete",
-        "The real data may be piling up elsewhere. Check their targets.",
+        "Check the cleanups' targets: if they are wrong, the real data is piling up elsewhere.",
     ),
 }
-"""By `CleanupNotice.kind`: its title; and what it means for the data, and what to do."""
-OF_BRAKES = ended_by(EndedBy.BRAKE)
-OF_HANDLERS = ended_by(EndedBy.HANDLER)
+"""The (title, advice) to show for each `CleanupNotice.kind`. The advice explains the effect on data, and what to do."""
+BRAKE_WAITS = ended_by(EndedBy.BRAKE)
+HANDLER_WAITS = ended_by(EndedBy.HANDLER)
 ALSO_WARNINGS = (Wait.UNKNOWN_HANDLER, Wait.HANDLER_DISABLED)
+"""The kinds of cleanup notice that the cluster's status also reports as warnings."""
 ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
-ACTIONS |= dict.fromkeys(OF_BRAKES, ("release-brake", "Release the brake"))
+ACTIONS |= dict.fromkeys(BRAKE_WAITS, ("release-brake", "Release the brake"))
 LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
-"""The class in the style sheet for each severity, the worst first."""
+"""The CSS class for each severity, from the most severe to the least."""
 VIEWS: dict[str, str] = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed", Wait.BACKOFF: "failed"}
+"""The tab of the cleanups page that lists the cleanups waiting for each reason. Other reasons use the "due" tab.
+
+Holds map to "", the overview tab, because a held resource can be in any state.
+"""
 VIEWS |= {Wait.CONTAINS_KEPT: "orphaned", Wait.SWEEP: "orphaned", Wait.HOLD: "", Wait.HOLDER_REFUSED: ""}
 """Which list has the cleanups that wait for a reason, if they are not simply due. What is held may be in any state."""
-EVENT_TYPES = {word(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
+EVENT_TYPES = {format_enum_constant(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 STATES = {
     "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),
     "orphaned": (resource_pb2.RESOURCE_STATE_ORPHANED, "orphaned"),
@@ -83,23 +104,28 @@ STATES = {
     "claimed": (resource_pb2.RESOURCE_STATE_CLAIMED, "claimed"),
     "dead letter": (resource_pb2.RESOURCE_STATE_DEAD_LETTER, "dead_letters"),
 }
-"""Each with the field of `NamespaceUsage` that counts it. The live ones are the rest."""
+"""For each resource state's display name: its protobuf value, and the `NamespaceUsage` field that counts it.
+
+Live resources have no such field. Their number is the total minus the other states.
+"""
 
 
 class Problem(NamedTuple):
-    """Something that is not as it should be."""
+    """A warning or notice that a page shows, with a link to more details or to the action that resolves it."""
 
     level: str
+    """The CSS class for the problem's severity: one of the values of `LEVELS`."""
     title: str
     description: str
     link: str
     label: str
     meaning: str = ""
+    """Advice that explains what the problem means for the user's data, and what to do."""
     kind: str = ""
 
 
 class Overdue(NamedTuple):
-    """A row of `CleanupStatus.overdue`."""
+    """The age of the oldest overdue cleanup for one namespace and reason, as the console shows it."""
 
     level: str
     namespace: str
@@ -110,13 +136,13 @@ class Overdue(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """One list of the page of cleanups."""
+    """The definition of one list on the cleanups page: its title, and the API call that fetches its rows."""
 
     title: str
     state: str
-    """That of all its rows; empty if they differ."""
+    """The resource state that all rows of the list share, or "" if their states can differ."""
     counts: tuple[str, ...]
-    """The fields of `NamespaceUsage` that include its rows."""
+    """The `NamespaceUsage` fields whose sum is an upper bound for the number of rows in a namespace."""
     filters: dict[str, Any]
     method: str = "CleanupService.ListCleanups"
 
@@ -124,10 +150,11 @@ class Section:
 def allowed_actions(
     state: str, *, has_failed: bool = False, has_work: bool = True, is_held: bool = False, goes_on: bool = False
 ) -> tuple[str, ...]:
-    """The keys of `actions.ACTIONS` that a page offers for a resource, whose state is given in words.
+    """Return the actions to offer for a resource, as keys of `actions.ACTIONS`. `state` is a name such as "dead
+    letter".
 
-    `has_work`: it has a cleanup, and no keep spares it. `goes_on`: it is deleted in parts, so a hold may stop it.
-    The machine judges each action again.
+    `has_work` is True if the resource has a cleanup that no keep prevents. `goes_on` is True if the cleanup deletes in
+    several parts, so that a hold can still stop it. The state machine validates each action again when it is run.
     """
     if state in ("", "cleaned"):
         return ()
@@ -138,41 +165,46 @@ def allowed_actions(
     if state == "orphaned":
         return (*protections, "now", *forget)
     retry = ("retry",) if has_failed and state != "claimed" else ()
-    return (*retry, *protections, "now", "finish", "give-up")  # giving up also forgets
+    return (*retry, *protections, "now", "finish", "give-up")  # "forget" is omitted, because "give-up" includes it.
 
 
-def _section(state: str, title: str = "", **filters: Any) -> Section:
+def _build_state_section(state: str, title: str = "", **filters: Any) -> Section:
     number, count = STATES[state]
     return Section(title or state.capitalize(), state, (count,), {"states": [number], **filters})
 
 
 OVERVIEW = ("dead letter", "due", "claimed", "orphaned")
 SECTIONS = {
-    **{state: _section(state) for state in OVERVIEW},
-    "failed": _section("due", "Due after a failure", outcomes=[event_pb2.CLEANUP_OUTCOME_FAILED]),
+    **{state: _build_state_section(state) for state in OVERVIEW},
+    "failed": _build_state_section("due", "Due after a failure", outcomes=[event_pb2.CLEANUP_OUTCOME_FAILED]),
     "coming": Section("Ending soon", "", ("resources",), {"with_timers": True}, "CleanupService.Preview"),
 }
 FORMER_VIEWS = {"running": "claimed", "stuck": "dead letter", "failing": "failed", "grace": "orphaned"}
-"""Bookmarks may still have these."""
+"""Maps old names of the cleanups page's tabs to the current names, so that old bookmarks still work."""
 WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE)
 
 
-def problems(status: Any) -> list[Problem]:
-    """What is wrong according to a `ClusterStatus`, the worst first."""
-    told = [each for each in cleanup_problems(status.cleanup) if each.kind not in ALSO_WARNINGS]
-    return sorted(cluster_problems(status) + told, key=_rank)
+def list_all_problems(status: Any) -> list[Problem]:
+    """Return the cluster's warnings and cleanup notices from a `ClusterStatus`, the most severe first."""
+    notices = [each for each in list_cleanup_problems(status.cleanup) if each.kind not in ALSO_WARNINGS]
+    return sorted(list_cluster_problems(status) + notices, key=_severity_sort_key)
 
 
-def cluster_problems(status: Any) -> list[Problem]:
+def list_cluster_problems(status: Any) -> list[Problem]:
+    """Return the warnings in a `ClusterStatus` as problems, the most severe first."""
     title = "The cluster needs attention" if status.leader_id else "The cluster has no leader"
     levels = {each: "bad" if each in status.critical_warnings else "warn" for each in status.warnings}
     return sorted(
-        (Problem(level, title, text, "/cluster", "Show the cluster") for text, level in levels.items()), key=_rank
+        (Problem(level, title, text, "/cluster", "Show the cluster") for text, level in levels.items()),
+        key=_severity_sort_key,
     )
 
 
-def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
-    """With a namespace, leave out the problems of other namespaces."""
+def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
+    """Return the notices in a `CleanupStatus` as problems, the most severe first.
+
+    If `namespace` is given, skip the notices that concern other namespaces.
+    """
     found = []
     for each in (*status.held_back, *status.finds_nothing):
         if namespace and each.namespace not in ("", namespace):
@@ -180,71 +212,89 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         title, meaning = NOTICES.get(each.kind, ("Cleanups are held back", ""))
         action, label = ACTIONS.get(each.kind, ("", ""))
         if action and each.go_on:
-            way = link(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
+            button = build_url(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
         elif each.kind == Wait.SILENT and each.go_on:
             session_ids = each.go_on.partition(f" -n {each.namespace} ")[2]
-            way = link("/do/close-silent", ns=each.namespace, sessions=session_ids), "End the wait…"
+            button = build_url("/do/close-silent", ns=each.namespace, sessions=session_ids), "End the wait…"
             meaning += f" The command for that is `{each.go_on}`."
-        elif each.kind in OF_HANDLERS:
-            way = link("/handlers", name=each.handler), "Show the handler"
+        elif each.kind in HANDLER_WAITS:
+            button = build_url("/handlers", name=each.handler), "Show the handler"
         elif each.kind == "finds_nothing":
-            way = link("/history", ns=each.namespace), "Show the targets"
+            button = build_url("/history", ns=each.namespace), "Show the targets"
         else:
-            way = _waiting(each.namespace, each.kind), "Show the cleanups"
-        meaning = meaning if each.go_on or not action else ""
+            button = _build_waiting_cleanups_url(each.namespace, each.kind), "Show the cleanups"
+        if action and not each.go_on:  # Omit the standard advice if no command can currently end this wait.
+            meaning = ""
         if each.kind == Wait.RESTORED and each.go_on:
             meaning = f"Once nobody needs what waits, `{each.go_on}` ends the wait."
         if each.keep_all:
             meaning = f"To keep them all, run `{each.keep_all}`. {meaning}"
-        found.append(Problem(_level(each), title, each.description, *way, meaning, each.kind))
-    return sorted(found, key=_rank)
+        found.append(Problem(_severity_css_class(each), title, each.description, *button, meaning, each.kind))
+    return sorted(found, key=_severity_sort_key)
 
 
-def overdue(status: Any, namespace: str = "") -> list[Overdue]:
-    """How long the oldest things of a `CleanupStatus` have been due and not deleted, the worst first."""
+def list_overdue_cleanups(status: Any, namespace: str = "") -> list[Overdue]:
+    """Return the overdue cleanups in a `CleanupStatus`, the worst first, optionally for only one namespace.
+
+    Each row gives the age of the oldest cleanup for one namespace and reason.
+    """
     return [
-        Overdue(_level(each), each.namespace, each.reason, each.age_ms, _waiting(each.namespace, each.reason))
+        Overdue(
+            _severity_css_class(each),
+            each.namespace,
+            each.reason,
+            each.age_ms,
+            _build_waiting_cleanups_url(each.namespace, each.reason),
+        )
         for each in status.overdue
         if each.age_ms >= OVERDUE_MS_MIN and namespace in ("", each.namespace)
     ]
 
 
-def _waiting(namespace: str, reason: str) -> str:
-    """The address of the list that has the cleanups that wait for this reason."""
-    return link("/cleanups", ns=namespace, view=VIEWS.get(reason, "due"))
+def _build_waiting_cleanups_url(namespace: str, reason: str) -> str:
+    """Return the URL of the page that lists the cleanups waiting for this reason."""
+    return build_url("/cleanups", ns=namespace, view=VIEWS.get(reason, "due"))
 
 
-def _level(ranked: Any) -> str:
-    """The API ranks what the console shows, so that it agrees with `status` and the alerts."""
-    return LEVELS.get(ranked.severity, "warn")
+def _severity_css_class(notice: Any) -> str:
+    """Return the CSS class for the severity that the API gave to a notice or an overdue cleanup.
+
+    Using the API's severity keeps the console consistent with `garbagetruck status` and the alerts.
+    """
+    return LEVELS.get(notice.severity, "warn")
 
 
-def _rank(each: Problem | Overdue) -> int:
+def _severity_sort_key(each: Problem | Overdue) -> int:
+    """Return a sort key that puts the most severe problems first."""
     return list(LEVELS.values()).index(each.level)
 
 
 async def now(visit: Visit) -> Context:
+    """Fetch the overview page: current problems, charts, free space, refused calls and the latest finished cleanups."""
     status = (await visit.call("ClusterService.GetStatus")).status
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
-    since_ms = 0 if visit.may("read") else time.time_ns() // 1_000_000 - LATELY_MS
-    roots = sorted(merge_space_reports(_spaces(status)), key=lambda each: each[1].free_bytes)
-    found = [*problems(status), *_early_purges(roots)]
-    late = overdue(status.cleanup)
+    since_ms = 0 if visit.is_allowed("read") else time.time_ns() // 1_000_000 - RECENT_HISTORY_MS
+    roots = sorted(merge_space_reports(_iter_disk_usage(status)), key=lambda each: each[1].free_bytes)
+    found = [*list_all_problems(status), *_describe_early_purges(roots)]
+    late = list_overdue_cleanups(status.cleanup)
     ranked: list[Problem | Overdue] = [*found, *late]
     return {
         "status": status,
         "roots": roots,
         "problems": found,
         "overdue": late,
-        "worst": min(ranked, key=_rank, default=None),
+        "worst": min(ranked, key=_severity_sort_key, default=None),
         "curves": visit.curves.values(),
         "refusals": sorted(refusals, key=lambda each: -each[1].last_wall_ms),
-        "cleaned": await ended(visit, "", GLANCE_ROWS_MAX, floor_ms=since_ms) if _may_read(visit) else None,
+        "cleaned": await fetch_finished_cleanups(visit, "", GLANCE_ROWS_MAX, floor_ms=since_ms)
+        if _may_read_anything(visit)
+        else None,
         "is_last_hour": bool(since_ms),
     }
 
 
-def _spaces(status: Any) -> Iterator[tuple[str, Space]]:
+def _iter_disk_usage(status: Any) -> Iterator[tuple[str, Space]]:
+    """Yield (node id, disk usage) for each store that a node reports in a `ClusterStatus`."""
     for node in status.nodes:
         for each in node.spaces:
             figures = each.free_bytes, each.total_bytes, each.floor_bytes, each.trash_entries
@@ -253,9 +303,12 @@ def _spaces(status: Any) -> Iterator[tuple[str, Space]]:
             yield node.id, replace(space, purged_early_wall_ms=each.purged_early_wall_ms)
 
 
-def _early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
-    """A floor is meant to do this, so it is no warning."""
-    meaning = "They cannot be restored, whatever time their rows give."
+def _describe_early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
+    """Yield a notice for each store whose trash was purged early because free space was low.
+
+    The severity is only "info", because an early purge is the intended effect of the configured minimum of free space.
+    """
+    meaning = "The purged entries cannot be restored, even if the history still shows them as being in the trash."
     for title, each in roots:
         if each.purged_early:
             when = f" (last at {moment(each.purged_early_wall_ms)})" if each.purged_early_wall_ms else ""
@@ -264,19 +317,27 @@ def _early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
 
 
 async def cleanups(visit: Visit) -> Context:
+    """Fetch the cleanups page: one list if the `view` parameter selects a tab, or else the first rows of each main
+    list.
+    """
     view = FORMER_VIEWS.get(visit.get("view"), visit.get("view"))
-    namespaces = await visit.namespaces()
+    namespaces = await visit.fetch_namespaces()
     if view and view not in SECTIONS:
         raise invalid("view", f"must be one of {', '.join(SECTIONS)}")
-    limit, after = (ROWS_MAX, visit.get("after")) if view else (GLANCE_ROWS_MAX, "")
+    limit = ROWS_MAX if view else GLANCE_ROWS_MAX
+    after = visit.get("after") if view else ""
     period: Context = {"within_ms": visit.duration_ms("within", WITHIN_DEFAULT)} if view == "coming" else {}
     listings = {}
-    for key in [view] if view else OVERVIEW:
-        each = SECTIONS[key]
-        found = await visit.gather(each.method, sizes(namespaces, *each.counts), limit, after, **each.filters, **period)
+    section_keys = (view,) if view else OVERVIEW
+    for key in section_keys:
+        section = SECTIONS[key]
+        counts = sum_usage_by_namespace(namespaces, *section.counts)
+        found = await visit.fetch_rows(section.method, counts, limit, after, **section.filters, **period)
         rows = [row for _, row in found.rows if not period or _ends_within(row, period["within_ms"])]
+        # Sort by the expected end, and put the cleanups without one last.
         rows.sort(key=lambda row: (not row.expected_end.at_ms, row.expected_end.at_ms))
-        listings[key] = found, rows, allowed_actions(each.state, has_failed=any(row.last_error for row in rows))
+        has_failed = any(row.last_error for row in rows)
+        listings[key] = found, rows, allowed_actions(section.state, has_failed=has_failed)
     status = (await visit.call("ClusterService.GetStatus")).status
     return {
         "view": view,
@@ -284,37 +345,46 @@ async def cleanups(visit: Visit) -> Context:
         "namespaces": namespaces,
         "sections": SECTIONS,
         "listings": listings,
-        "totals": {key: sum(sizes(namespaces, *SECTIONS[key].counts).values()) for key in OVERVIEW},
+        "totals": {key: sum(sum_usage_by_namespace(namespaces, *SECTIONS[key].counts).values()) for key in OVERVIEW},
         "problems": [
-            each for each in cleanup_problems(status.cleanup, visit.get("ns")) if each.kind != Wait.DEAD_LETTER
+            each for each in list_cleanup_problems(status.cleanup, visit.get("ns")) if each.kind != Wait.DEAD_LETTER
         ],
     }
 
 
 def _ends_within(cleanup: Any, within_ms: int) -> bool:
-    """A preview also lists what is held back for longer."""
+    """Return True if the cleanup is expected to happen within `within_ms`.
+
+    This filter is needed because the API's preview also lists cleanups that are held back for longer.
+    """
     return bool(cleanup.expected_end.at_ms and cleanup.expected_end.in_ms <= within_ms)
 
 
 async def handlers(visit: Visit) -> Context:
-    """All handlers with a few of their workers, or the one that `name` chooses with more."""
+    """Fetch the handlers page: all handlers with a few workers each, or the handler selected by `name` with more
+    workers.
+    """
     status = (await visit.call("ClusterService.GetStatus")).status
     name = visit.get("name")
     listed = None
-    why_not = "there is none now"
+    why_not = "the cluster has no leader right now"
     if status.leader_id:
-        listed, why_not = await _ask(visit, "CleanupService.ListHandlers")
+        listed, why_not = await _try_call(visit, "CleanupService.ListHandlers")
+    all_handlers = listed.handlers if listed else ()
     return {
-        "rows": [(each, *_state_of(each)) for each in (listed.handlers if listed else ()) if name in ("", each.name)],
+        "rows": [(each, *_describe_handler_status(each)) for each in all_handlers if name in ("", each.name)],
         "rows_max": ROWS_MAX if name else GLANCE_ROWS_MAX,
-        "sees_all": visit.may("read"),
+        "sees_all": visit.is_allowed("read"),
         "why_not": why_not,
-        "problems": [each for each in problems(status) if not each.link.startswith("/handlers")],
+        "problems": [each for each in list_all_problems(status) if not each.link.startswith("/handlers")],
     }
 
 
-def _state_of(handler: Any) -> tuple[str, str]:
-    """The worst that is true of a handler, with its level."""
+def _describe_handler_status(handler: Any) -> tuple[str, str]:
+    """Return (text, CSS class) for a handler's status badge.
+
+    If several problems apply, the most serious one is shown.
+    """
     states = (
         (not handler.kind, "not configured", "warn"),
         (handler.disabled_because, "disabled", "warn"),
@@ -323,106 +393,131 @@ def _state_of(handler: Any) -> tuple[str, str]:
         (handler.kind == "worker" and not handler.worker_count, "no worker", "warn" if handler.waiting else "note"),
         (handler.waiting_for_worker, "lacks workers", "warn"),
     )
-    return next(((state, level) for is_true, state, level in states if is_true), ("ready", "good"))
+    for applies, state, level in states:
+        if applies:
+            return state, level
+    return "ready", "good"
 
 
 async def resource(visit: Visit) -> Context:
-    story = await _story(visit)
-    it = story.resource
+    """Fetch the page of one resource: its state, its events, the available actions, and the outcome of its cleanup."""
+    story = await _fetch_explanation(visit)
+    record = story.resource
     contains_kept = any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
-    state = word(resource_pb2.ResourceState.Name(it.state)) if it.state else ""
-    has_work = bool(it.target) and not (it.kept_by or contains_kept)
+    state = format_enum_constant(resource_pb2.ResourceState.Name(record.state)) if record.state else ""
+    has_work = bool(record.target) and not (record.kept_by or contains_kept)
     actions = allowed_actions(
         state,
-        has_failed=bool(it.last_error),
+        has_failed=bool(record.last_error),
         has_work=has_work,
-        is_held=bool(it.holds),
-        goes_on=it.cleanup_outcome == event_pb2.CLEANUP_OUTCOME_GOES_ON,
+        is_held=bool(record.holds),
+        goes_on=record.cleanup_outcome == event_pb2.CLEANUP_OUTCOME_GOES_ON,
     )
-    endings = await _endings(visit, story) if state in ("", "cleaned") else []
+    endings = await _fetch_history_rows(visit, story) if state in ("", "cleaned") else []
     return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions, "endings": endings}
 
 
-async def _story(visit: Visit) -> Any:
-    """What the cluster knows of a name. A name that it has forgotten leads to the history, if that may have it."""
+async def _fetch_explanation(visit: Visit) -> Any:
+    """Return the `Explain` response for the requested resource.
+
+    If the cluster has no record of the resource, but the history may have one, redirect to the history page.
+    """
     namespace = visit.get("ns")
     name = visit.get("name")
     try:
         return await visit.call("ResourceService.Explain", namespace=namespace, resource=name)
     except CallError as error:
         if error.answer.reason in ("RESOURCE_NOT_FOUND", "NAMESPACE_NOT_FOUND"):
-            chosen = namespace if error.answer.reason == "RESOURCE_NOT_FOUND" else ""  # the history outlives namespaces
-            found = await ended(visit, chosen, GLANCE_ROWS_MAX, resource=name)
+            # The history keeps the rows of a deleted namespace, so search all namespaces if this one does not exist.
+            chosen = namespace if error.answer.reason == "RESOURCE_NOT_FOUND" else ""
+            found = await fetch_finished_cleanups(visit, chosen, GLANCE_ROWS_MAX, resource=name)
             if found.part.more or found.failure or any(each.namespace == namespace for each in found.rows):
-                raise web.HTTPSeeOther(link("/history", ns=chosen, resource=name)) from None
+                raise web.HTTPSeeOther(build_url("/history", ns=chosen, resource=name)) from None
         raise
 
 
-async def _endings(visit: Visit, story: Any) -> list[Any]:
-    """The history's rows of a resource that has ended, by step. Without a storage there are none."""
-    leased_ms = [each.created_wall_ms for each in story.ended_leases]  # an earlier use of the name ended before that
+async def _fetch_history_rows(visit: Visit, story: Any) -> list[Any]:
+    """Return the history rows for the latest generation of a finished resource, sorted by cleanup step.
+
+    The result is empty if the node has no backup storage, or if the history cannot be read.
+    """
+    # Start the search at the newest lease, because earlier generations of this name had finished by then.
+    leased_ms = [each.created_wall_ms for each in story.ended_leases]
     since_ms = max(leased_ms, default=0) or min((each.at_wall_ms for each in story.history), default=0)
     fields = {"namespace": visit.get("ns"), "resource": visit.get("name"), "page_size": GLANCE_ROWS_MAX}
-    found, _ = await _ask(visit, "CleanupService.ListHistory", since_wall_ms=since_ms, **fields)
+    found, _ = await _try_call(visit, "CleanupService.ListHistory", since_wall_ms=since_ms, **fields)
     rows = found.rows if found else ()
     latest = story.resource.generation or max((each.generation for each in rows), default=0)
     return sorted((each for each in rows if each.generation == latest), key=lambda each: each.step)
 
 
 async def holders(visit: Visit) -> Context:
-    namespaces = await visit.namespaces()
-    counts = sizes(namespaces, "holders")
+    """Fetch the holders page, with silent holders first.
+
+    If the `holder` parameter selects one, also fetch its leases.
+    """
+    namespaces = await visit.fetch_namespaces()
+    counts = sum_usage_by_namespace(namespaces, "holders")
     after = visit.get("after")
     name = visit.get("holder")
-    found = await visit.gather("LeaseService.ListHolders", counts, HOLDERS_COMPARED_MAX, after, holder=name)
+    found = await visit.fetch_rows("LeaseService.ListHolders", counts, HOLDERS_COMPARED_MAX, after, holder=name)
     found.rows.sort(key=lambda row: (not row[1].is_silent, -row[1].leases, row[1].name))
     leases = None
     if name:
-        where = {namespace: each.leases for namespace, each in found.rows}
-        leases = await visit.gather("LeaseService.ListLeases", where, ROWS_MAX, visit.get("later"), holder=name)
+        lease_counts = {namespace: each.leases for namespace, each in found.rows}
+        leases = await visit.fetch_rows(
+            "LeaseService.ListLeases", lease_counts, ROWS_MAX, visit.get("later"), holder=name
+        )
     expired = None
-    if _may_read(visit):
+    if _may_read_anything(visit):
         types = [event_pb2.EVENT_TYPE_LEASE_EXPIRED, event_pb2.EVENT_TYPE_HOLDER_REFUSED]
-        expired = await visit.across(
+        expired = await visit.fetch_rows_across_namespaces(
             "EventService.ListEvents", visit.get("ns"), GLANCE_ROWS_MAX, types=types, actor=name
         )
     return {
         "namespaces": namespaces,
         "found": found,
-        "shown": [(namespace, each, each.is_silent, is_sample(each)) for namespace, each in found.rows[:ROWS_MAX]],
+        "shown": [
+            (namespace, each, each.is_silent, has_sampled_lease_times(each))
+            for namespace, each in found.rows[:ROWS_MAX]
+        ],
         "sample_max": HOLDER_SAMPLE_MAX,
         "leases": leases,
         "expired": expired,
     }
 
 
-def is_sample(holder: Any) -> bool:
-    """Whether its times come from only some of its leases. The others can be newer, and can expire sooner."""
+def has_sampled_lease_times(holder: Any) -> bool:
+    """Return True if the holder has so many leases that the API computed its renewal and expiry times from a sample.
+
+    The leases outside the sample may have been renewed more recently, and may expire sooner.
+    """
     return bool(holder.leases > HOLDER_SAMPLE_MAX)
 
 
-def _expiry_level(expiry: Any) -> str:
-    """The colour of a credential's badge."""
+def _expiry_css_class(expiry: Any) -> str:
+    """Return the CSS class for a credential's expiry badge, which depends on how soon the credential expires."""
     now_ms = int(time.time() * 1_000)
     return EXPIRY_LEVELS[Validity(expiry.expires_wall_ms, expiry.lifetime_ms).urgency(now_ms)]
 
 
 async def cluster(visit: Visit) -> Context:
+    """Fetch the cluster page: members, warnings, stored snapshots, and the expiry times of credentials."""
     status = (await visit.call("ClusterService.GetStatus")).status
     members = (await visit.call("ClusterService.ListMembers")).members
     copies = None
-    why_not = "only operators of the whole cluster may list them"
-    if visit.may("operate"):
-        copies, why_not = await _ask(visit, "ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX)
+    why_not = "only operators of the whole cluster may list snapshots"
+    if visit.is_allowed("operate"):
+        copies, why_not = await _try_call(visit, "ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX)
     expiries = sorted(
-        (each.expires_wall_ms, node.id, each.name, _expiry_level(each))
+        (each.expires_wall_ms, node.id, each.name, _expiry_css_class(each))
         for node in status.nodes
         for each in node.access.expiries
     )
     by_id = {each.id: each for each in members}
-    held_back = [_level(each) for each in status.cleanup.held_back if each.severity != "info"]
+    held_back = [_severity_css_class(each) for each in status.cleanup.held_back if each.severity != "info"]
     return {
-        "problems": cluster_problems(status),
+        "problems": list_cluster_problems(status),
         "held_back": held_back,
         "status": status,
         "members": by_id,
@@ -433,17 +528,23 @@ async def cluster(visit: Visit) -> Context:
 
 
 async def events(visit: Visit) -> Context:
+    """Fetch the page of recent events, filtered by type, namespace, resource and actor."""
     kind = visit.get("type")
     if kind and kind not in EVENT_TYPES:
-        raise invalid("type", "is no kind of event; choose one from the list")
+        raise invalid("type", "is not a known kind of event; choose one from the list")
     filters: Context = {"resource": visit.get("resource"), "actor": visit.get("actor")}
     filters["types"] = [EVENT_TYPES[kind]] if kind else []
-    found = await visit.across("EventService.ListEvents", visit.get("ns"), ROWS_MAX, visit.get("after"), **filters)
+    found = await visit.fetch_rows_across_namespaces(
+        "EventService.ListEvents", visit.get("ns"), ROWS_MAX, visit.get("after"), **filters
+    )
     return {"found": found, "types": EVENT_TYPES}
 
 
-async def _ask(visit: Visit, method: str, **fields: Any) -> tuple[Any, str]:
-    """An answer that a page can do without, or else None and the reason."""
+async def _try_call(visit: Visit, method: str, **fields: Any) -> tuple[Any, str]:
+    """Make an API call with a short timeout.
+
+    Return (response, ""), or (None, reason) if the call fails or times out.
+    """
     try:
         async with asyncio.timeout(ANSWER_WAIT_S):
             return await visit.call(method, **fields), ""
@@ -451,6 +552,6 @@ async def _ask(visit: Visit, method: str, **fields: Any) -> tuple[Any, str]:
         return None, str(error) or "it did not answer in time"
 
 
-def _may_read(visit: Visit) -> bool:
-    """Whether the visitor may read anything at all."""
+def _may_read_anything(visit: Visit) -> bool:
+    """Return True if the visitor may read at least some part of the cluster."""
     return not visit.who.grant.name or "read" in visit.who.grant.verbs

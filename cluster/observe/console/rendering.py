@@ -1,7 +1,8 @@
-"""Templates, and how they write names, numbers, times and links.
+"""The console's Jinja environment, and the filters that format names, numbers, times and links.
 
-Invariant: users' text stays text. Every value is escaped, and characters that reorder or hide text are shown as codes.
-Only the filter `sentence` rewords anything, and names, labels, holders and targets in their own places never pass it.
+Invariant: text from users is never interpreted as markup. Every value is HTML-escaped, and characters that could
+reorder or hide text are shown as escape sequences. Only the `sentence` filter rewrites the wording of a text, and it is
+never applied to a field that holds only a name, label, holder or target.
 """
 
 import datetime as dt
@@ -31,147 +32,188 @@ INVISIBLE = re.compile(
     r"[\x00-\x1f\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
     r"\U000e0000-\U000e007f]"
 )
+"""Matches the control and formatting characters that could hide or reorder text on a page."""
 CURVE_WIDTH = 60
 CURVE_HEIGHT = 20
 
 
 @cache
 def templates() -> "Environment":
-    import jinja2  # most nodes never show a page, and start faster without it
+    """Return the console's Jinja environment, which is created on the first call."""
+    import jinja2  # A lazy import speeds up the start, and most nodes never render a page.
 
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(FOLDER / "templates"),
         autoescape=True,
-        finalize=_visible,
+        finalize=_escape_invisible_characters,
         undefined=jinja2.StrictUndefined,
         auto_reload=False,
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.globals.update(link=link, resource_link=resource_link)
+    environment.globals.update(link=build_url, resource_link=build_resource_url)
     environment.globals.update(Wait=Wait, REPEATED=REPEATED, wait_words={each: each.words for each in Wait})
     environment.filters.update(
-        number="{:,}".format, counted=counted, span=_span, moment=moment, named=named, curve=_curve, item=_item
+        number="{:,}".format,
+        counted=counted,
+        span=_format_time_span,
+        moment=moment,
+        named=format_enum_field,
+        curve=_format_svg_points,
+        item=_encode_cleanup_selection,
     )
-    environment.filters.update(labels=_labels, duration=_duration, outcome=_outcome, read_ms=wording.read_ms)
-    environment.filters.update(size=format_bytes, beside=_beside, cause=_cause, removed=_removed)
+    environment.filters.update(
+        labels=_format_labels, duration=_format_short_duration, outcome=_format_cleanup_outcome, read_ms=wording.read_ms
+    )
+    environment.filters.update(
+        size=format_bytes, beside=_shorten_target, cause=_format_cleanup_cause, removed=_format_removed_size
+    )
     as_markup = environment.filters["safe"]
-    environment.filters["sentence"] = lambda text: as_markup(_sentence_html(text))
-    environment.filters["marked"] = lambda text, searched: as_markup(_marked_html(text, searched))
+    environment.filters["sentence"] = lambda text: as_markup(_format_message_as_html(text))
+    environment.filters["marked"] = lambda text, searched: as_markup(_highlight_match_as_html(text, searched))
     return environment
 
 
-def link(path: str, **query: str) -> str:
-    """The path with those parameters that have a value."""
+def build_url(path: str, **query: str) -> str:
+    """Return a URL with this path and these query parameters. Parameters with an empty value are omitted."""
     return f"{path}?{urlencode({key: value for key, value in query.items() if value})}".removesuffix("?")
 
 
-def resource_link(namespace: str, name: str) -> str:
-    if {"", ".", ".."} & set(name.split("/")):  # browsers and proxies would rewrite such a path
-        return link(f"/r/{quote(namespace)}", name=name)
+def build_resource_url(namespace: str, name: str) -> str:
+    """Return the URL of a resource's page."""
+    # Browsers and proxies normalise empty, "." and ".." path segments, so such a name goes into the query string.
+    if {"", ".", ".."} & set(name.split("/")):
+        return build_url(f"/r/{quote(namespace)}", name=name)
     return f"/r/{quote(namespace)}/{quote(name)}"
 
 
-def word(constant: str) -> str:
-    """`RESOURCE_STATE_DEAD_LETTER` as "dead letter"."""
+def format_enum_constant(constant: str) -> str:
+    """Convert a protobuf enum constant such as `RESOURCE_STATE_DEAD_LETTER` to words, such as "dead letter"."""
     return " ".join(constant.lower().split("_")[2:])
 
 
-def _visible(value: object) -> object:
-    """Values that a form sends back pass `|e` first, which makes them markup and keeps them exact."""
-    return INVISIBLE.sub(lambda found: ascii(found[0])[1:-1], value) if type(value) is str else value
+def _escape_invisible_characters(value: object) -> object:
+    """Replace the invisible characters in a plain string with escape sequences. Return other values unchanged.
+
+    Form values must be sent back unaltered, so templates apply `|e` to them. That makes them `Markup`, which is skipped
+    here.
+    """
+    if type(value) is not str:
+        return value
+    return INVISIBLE.sub(lambda found: ascii(found[0])[1:-1], value)
 
 
-def _html(text: str) -> str:
-    return html.escape(str(_visible(text)))
+def _escape_html(text: str) -> str:
+    return html.escape(str(_escape_invisible_characters(text)))
 
 
-def _sentence_html(text: str) -> str:
-    """A sentence of the API for a page: commands are set as code, and `60000 ms` becomes `1m`."""
+def _format_message_as_html(text: str) -> str:
+    """Convert a message from the API to HTML. Commands are wrapped in `<code>`, and `60000 ms` is shortened to `1m`."""
     shown = ""
     end = 0
     for found in re.finditer(wording.CODE_OR_DURATION, text):
         if found["code"]:
-            part = f"<code>{_html(found['code'])}</code>"
+            part = f"<code>{_escape_html(found['code'])}</code>"
         elif found["ms"]:
-            part = _duration(int(found["ms"]))
+            part = _format_short_duration(int(found["ms"]))
         elif found["setting"]:
-            part = f"{found['setting']}{found['bound']}={_duration(int(found['setting_ms']))}"
+            part = f"{found['setting']}{found['bound']}={_format_short_duration(int(found['setting_ms']))}"
         else:
             continue
-        shown += _html(text[end : found.start()]) + part
+        shown += _escape_html(text[end : found.start()]) + part
         end = found.end()
-    return shown + _html(text[end:])
+    return shown + _escape_html(text[end:])
 
 
-def _marked_html(text: str, searched: str) -> str:
-    """The text, with the first place marked at which it contains what was searched."""
+def _highlight_match_as_html(text: str, searched: str) -> str:
+    """Convert `text` to HTML, and highlight the first match of the search text, ignoring case."""
     found = re.search(re.escape(searched.strip()), text, re.IGNORECASE)
     if not found or not found[0]:
-        return _html(text)
-    return f"{_html(text[: found.start()])}<mark>{_html(found[0])}</mark>{_html(text[found.end() :])}"
+        return _escape_html(text)
+    before = _escape_html(text[: found.start()])
+    after = _escape_html(text[found.end() :])
+    return f"{before}<mark>{_escape_html(found[0])}</mark>{after}"
 
 
-def _labels(labels: Mapping[str, str], searched: str) -> list[str]:
-    """Each as key=value, those that contain what was searched first. The label `program` has a line of its own."""
+def _format_labels(labels: Mapping[str, str], searched: str) -> list[str]:
+    """Return the labels as sorted "key=value" strings, with those that contain the search text first.
+
+    The `program` label is omitted, because pages show it on a separate line.
+    """
     texts = [f"{key}={value}" for key, value in labels.items() if key != "program"]
-    return sorted(
-        texts, key=lambda each: (normalise_for_search(searched.strip()) not in normalise_for_search(each), each)
-    )
+    query = normalise_for_search(searched.strip())
+    return sorted(texts, key=lambda text: (query not in normalise_for_search(text), text))
 
 
-def named(message: Any, field: str) -> str:
-    """An enum field in words; empty if it is not set."""
+def format_enum_field(message: Any, field: str) -> str:
+    """Return the value of a protobuf message's enum field as lowercase words, or "" if the field is not set."""
     number = getattr(message, field)
-    return word(message.DESCRIPTOR.fields_by_name[field].enum_type.values_by_number[number].name) if number else ""
+    if not number:
+        return ""
+    enum_type = message.DESCRIPTOR.fields_by_name[field].enum_type
+    return format_enum_constant(enum_type.values_by_number[number].name)
 
 
-def _outcome(number: event_pb2.CleanupOutcome.ValueType) -> str:
-    return word(event_pb2.CleanupOutcome.Name(number))
+def _format_cleanup_outcome(number: event_pb2.CleanupOutcome.ValueType) -> str:
+    return format_enum_constant(event_pb2.CleanupOutcome.Name(number))
 
 
-def _beside(target: str, name: str) -> str:
-    """What a target adds to its resource's name. A temporary thing is named by its path, or by the last part of it."""
+def _shorten_target(target: str, name: str) -> str:
+    """Shorten a cleanup's target for display next to the resource's name, so that the name is not repeated.
+
+    A temporary file's resource is named after the file's path, or after its random last component. Return "" in the
+    first case, and only the folder in the second. Otherwise return the whole target.
+    """
     plain = normalize_for_search(target).removesuffix("/")
     name = name.removesuffix("/")
     if name in (plain, plain.partition(":")[2]):
         return ""
     folder, _, last = plain.rpartition("/")
-    return f"in {folder}/" if DRAWN_NAME.search(last) and name.rpartition("/")[2] == last else target
+    if DRAWN_NAME.search(last) and name.rpartition("/")[2] == last:
+        return f"in {folder}/"
+    return target
 
 
-def _cause(row: Any) -> str:
-    return history.format_cause(named(row, "cause") or "unknown", row.actor)
+def _format_cleanup_cause(row: Any) -> str:
+    """Describe why the cleanup in a history row happened."""
+    return history.format_cause(format_enum_field(row, "cause") or "unknown", row.actor)
 
 
-def _removed(row: Any) -> str:
+def _format_removed_size(row: Any) -> str:
     size = row.removed_bytes if row.HasField("removed_bytes") else None
-    return history.format_removed_size(named(row, "outcome"), size)
+    return history.format_removed_size(format_enum_field(row, "outcome"), size)
 
 
-def _item(seen: Any, name: str) -> str:
+def _encode_cleanup_selection(seen: Any, name: str) -> str:
+    """Return the form value that identifies a cleanup at the revision that the page shows. `actions.ITEM` parses it."""
     return f"{seen.namespace} {seen.generation} {seen.revision} {name}"
 
 
-def _span(span_ms: int) -> str:
+def _format_time_span(span_ms: int) -> str:
+    """Format a time span approximately. A negative span is shown as zero."""
     return format_remaining(max(0, span_ms))
 
 
-def _duration(duration_ms: int) -> str:
-    """Exact where that is short, as settings are: `1500ms`, `90s`, `36h`. Otherwise as `_span`."""
+def _format_short_duration(duration_ms: int) -> str:
+    """Format a duration exactly if the result is short (`1500ms`, `90s`, `36h`), and approximately otherwise."""
     exact = format_duration(duration_ms)
-    return exact if len(exact.rstrip("dhms")) <= (4 if exact.endswith("ms") else 2) else _span(duration_ms)
+    digits_max = 4 if exact.endswith("ms") else 2
+    is_short = len(exact.rstrip("dhms")) <= digits_max
+    return exact if is_short else _format_time_span(duration_ms)
 
 
 def moment(wall_ms: int) -> str:
+    """Format a Unix time in milliseconds as a UTC date and time. Return "unknown" for 0."""
+    if not wall_ms:
+        return "unknown"
     try:
-        return f"{dt.datetime.fromtimestamp(wall_ms // 1_000, dt.UTC):%Y-%m-%d %H:%M:%S}" if wall_ms else "unknown"
+        return f"{dt.datetime.fromtimestamp(wall_ms // 1_000, dt.UTC):%Y-%m-%d %H:%M:%S}"
     except ValueError:
         return "after the year 9999"
 
 
-def _curve(values: Sequence[int]) -> str:
-    """The points of an SVG line: the newest at the right edge, zero at the bottom."""
+def _format_svg_points(values: Sequence[int]) -> str:
+    """Return the `points` attribute of an SVG line chart, with the newest value on the right and zero at the bottom."""
     values = values if len(values) > 1 else [*values, *values]
     top = max(*values, 1)
     step = CURVE_WIDTH / (len(values) - 1)

@@ -1,12 +1,14 @@
-"""What a page or an action works with: the visitor's request, the API under the visitor's token, and the curves.
+"""The context of one console request (a visit), and helpers that call the API with the visitor's token.
+
+This module also samples the counts for the small charts ("curves") on the overview page.
 
 Invariants:
-- Every name on a page comes from an API call with the visitor's token, so the console shows and does no more than the
-  command line would. Only the curves read the machine; they show counts that every grant may see.
-- A list looks at a bounded number of rows, or for a bounded time, whatever the size of the state. It knows whether it
-  is complete.
+- Every name on a page comes from an API call with the visitor's token, so the console shows and allows no more than
+  the command line would. Only the charts read the state machine directly, and they show counts that any grant may see.
+- Fetching a list scans a bounded number of rows, or runs for a bounded time, however large the state is. The result
+  records whether the list is complete.
 
-Must not know: HTTP and HTML.
+This module must not depend on HTTP or HTML.
 """
 
 import asyncio
@@ -31,31 +33,31 @@ from garbagetruck.cluster.machine.queries import SCANNED_ROWS_MAX, Summary
 from garbagetruck.v1 import header_pb2
 
 Context: TypeAlias = dict[str, Any]
-"""What a page hands to its template."""
+"""The variables that a page function passes to its template."""
 
 LIST_ROWS_MAX = 4 * SCANNED_ROWS_MAX
-"""A list makes no further call after its calls may have looked at this many rows."""
+"""The scan budget for one list: the estimated number of rows that its API calls may scan in total."""
 CALL_ROWS = 500
-"""Each call counts as at least this many rows."""
+"""The fixed cost of one API call, in rows, which is charged against `LIST_ROWS_MAX`."""
 SAMPLE_INTERVAL_S = 60.0
 FIRST_SAMPLE_S = 0.25
-"""How often a starting node looks whether it can take its first sample."""
+"""The interval at which a starting node checks whether it is ready, so that it can take the first chart sample."""
 SAMPLES_MAX = 60
 ROWS_MAX = 100
 GLANCE_ROWS_MAX = 8
-"""Rows of a list that shares its page with others."""
+"""The maximum number of rows in a list that shares its page with other content."""
 ANSWER_WAIT_S = 2.0
-"""How long a page waits for the leader or the storage."""
+"""The timeout for a page's optional calls to the leader or the backup storage."""
 
 
 class Invoke(Protocol):
-    """`ApiServer.invoke`."""
+    """The signature of `ApiServer.invoke`, which calls an API method in this process with the given token."""
 
     async def __call__(self, name: str, request: Any, /, *, token: str) -> Any: ...
 
 
 class Curves:
-    """The last hour's counts, one sample a minute, in this node's memory."""
+    """The data for the overview page's charts: the last hour's counts, sampled once a minute and kept in memory."""
 
     def __init__(self, machine: Machine, is_ready: Callable[[], bool]) -> None:
         self._machine = machine
@@ -64,6 +66,7 @@ class Curves:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
+        """Take a sample, and schedule the next call of this method."""
         self.sample()
         delay_s = SAMPLE_INTERVAL_S if self._samples else FIRST_SAMPLE_S
         self._timer = asyncio.get_running_loop().call_later(delay_s, self.start)
@@ -73,78 +76,94 @@ class Curves:
             self._timer.cancel()
 
     def sample(self) -> None:
-        if self._samples or self._is_ready():  # a replay of the log would look like a burst of deletions
+        """Record the cluster's current counts, unless the node has not been ready yet."""
+        # Sampling starts only when the node is ready, because replaying the log would look like a burst of deletions.
+        if self._samples or self._is_ready():
             self._samples.append(self._machine.summary())
 
     def values(self) -> dict[str, list[int]]:
-        """Each curve up to this moment, the oldest value first. `deleted` counts for each minute."""
+        """Return each chart's values, from the oldest sample to the current state.
+
+        The values of `deleted` are the number of deletions between consecutive samples.
+        """
         samples = [*self._samples, self._machine.summary()]
         curves = {
             name: [getattr(each, name) for each in samples] for name in ("leases", "due", "claimed", "dead_letter")
         }
-        return curves | {"deleted": [after.deleted - before.deleted for before, after in pairwise(samples)] or [0]}
+        deletions = [after.deleted - before.deleted for before, after in pairwise(samples)]
+        return curves | {"deleted": deletions or [0]}
 
 
 @dataclass(frozen=True, slots=True)
 class ListPart:
-    """A part of a list."""
+    """One page of rows from a list API, with the cursor for the next page."""
 
     rows: list[tuple[str, Any]]
-    """(namespace, message)."""
+    """The rows, as (namespace, protobuf message)."""
     more: str = ""
-    """Where the list goes on, as `Visit.gather` takes it. Empty: this is its end."""
+    """The cursor for the next page, to pass as `after` to `Visit.fetch_rows`. Empty if the list is complete."""
     is_stopped: bool = False
-    """Whether it ends before it is full, because it may look no further."""
+    """True if fetching stopped before the page was full, because a budget ran out or the API throttled a call."""
     searched: int = 0
-    """How many resources a search has compared."""
+    """The number of resources that were compared with the search text."""
     answer: Any = None
-    """That of the last call."""
+    """The response to the last successful API call, or None if it was not recorded."""
 
 
 @dataclass(slots=True)
 class Visit:
-    """One request of one visitor. Methods that call the API raise `CallError`."""
+    """One HTTP request to the console, with the visitor's token. Methods that call the API may raise `CallError`."""
 
     invoke: Invoke
     curves: Curves
     token: str = field(repr=False)
     fields: Sequence[tuple[str, str]]
-    """Those of the path, the form and the query."""
+    """The request's parameters as (name, value), from the URL path and then from the form or the query string."""
     consistency: int = header_pb2.READ_CONSISTENCY_STALE
-    """Pages read this node's own state, so that they work without a leader."""
+    """The read consistency for API calls. By default they read local state, so that pages work without a leader."""
     who: Any = None
-    """The answer of `WhoAmI`."""
+    """The visitor's identity, as the response to `AccessService.WhoAmI`. None until that call has succeeded."""
 
     def get(self, name: str) -> str:
-        return next(iter(self.every(name)), "")
+        """Return the first value of this request parameter, or "" if it is missing."""
+        return next(iter(self.get_all(name)), "")
 
-    def every(self, name: str) -> list[str]:
+    def get_all(self, name: str) -> list[str]:
+        """Return all values of this request parameter."""
         return [value for key, value in self.fields if key == name]
 
     def duration_ms(self, name: str, default: str = "") -> int:
-        """A field such as `36h`, `60 days` or `2 weeks`."""
+        """Parse a request parameter such as `36h` or `2 weeks` into milliseconds.
+
+        Raise `CallError` if it is invalid.
+        """
         typed = self.get(name) or default
         try:
             return parse_spelled_duration_ms(typed)
         except DurationError:
             raise invalid("duration", f"{typed[:40]!r} is not understood; write 36h, 60 days or 2 weeks") from None
 
-    def may(self, verb: str, namespace: str = "", resource: str = "") -> bool:
-        """What the API will say, so that a page neither offers nor asks for what counts as a refusal."""
-        shown = self.who.grant
-        if not shown.name:
+    def is_allowed(self, verb: str, namespace: str = "", resource: str = "") -> bool:
+        """Return True if the visitor's grant allows `verb` on this namespace and resource.
+
+        Pages check this first, so that they do not offer or make calls that the API would count as refused. For a
+        visitor without a grant, the result is always True.
+        """
+        reported = self.who.grant
+        if not reported.name:
             return True
-        grant = Grant(shown.name, shown.role, tuple(shown.namespaces), resources=tuple(shown.resources))
+        grant = Grant(reported.name, reported.role, tuple(reported.namespaces), resources=tuple(reported.resources))
         return grant.can(verb) and grant.covers(namespace, resource)
 
     async def call(self, method: str, **fields: Any) -> Any:
-        kind = descriptor_pool.Default().FindMethodByName(f"garbagetruck.v1.{method}").input_type
-        if "consistency" in kind.fields_by_name:
+        """Call an API method such as "NamespaceService.Get" with the visitor's token, and return the response."""
+        request_type = descriptor_pool.Default().FindMethodByName(f"garbagetruck.v1.{method}").input_type
+        if "consistency" in request_type.fields_by_name:
             fields["consistency"] = self.consistency
-        return await self.invoke(method, GetMessageClass(kind)(**fields), token=self.token)
+        return await self.invoke(method, GetMessageClass(request_type)(**fields), token=self.token)
 
-    async def find(self, method: str, **fields: Any) -> Any:
-        """As `call`, but None for what does not exist."""
+    async def call_or_none(self, method: str, **fields: Any) -> Any:
+        """Call an API method and return the response, or None if the call fails with NOT_FOUND."""
         try:
             return await self.call(method, **fields)
         except CallError as error:
@@ -152,14 +171,14 @@ class Visit:
                 return None
             raise
 
-    async def namespaces(self) -> ListPart:
-        """The chosen namespace, or else a page of those that the visitor may see."""
+    async def fetch_namespaces(self) -> ListPart:
+        """Return the namespace that the `ns` parameter selects, or else the first page of all visible namespaces."""
         if name := self.get("ns"):
             return ListPart([(name, (await self.call("NamespaceService.Get", namespace=name)).namespace)])
         found = await self.call("NamespaceService.List", page_size=PAGE_SIZE_MAX)
         return ListPart([(each.name, each) for each in found.namespaces], found.next_page_token)
 
-    async def gather(
+    async def fetch_rows(
         self,
         method: str,
         sizes: Mapping[str, int],
@@ -170,47 +189,61 @@ class Visit:
         is_slow: bool = False,
         **filters: Any,
     ) -> ListPart:
-        """Up to `limit` rows of a list. `sizes` has the namespaces by rising name, each with its number of rows.
+        """Fetch up to `limit` rows by calling a paginated list method for one namespace after another.
 
-        It looks at `LIST_ROWS_MAX` rows, or for `for_s` seconds if that is more. If its calls are slow, only the first
-        is made regardless of the time.
+        `sizes` maps each namespace to its number of rows, and must be sorted by name. Empty namespaces are skipped.
+        `after` is the cursor from a previous result's `more`.
+
+        Fetching stops early once both the scan budget (`LIST_ROWS_MAX`) and the time budget (`for_s` seconds) are used
+        up. If `is_slow` is set, the first call uses up the whole scan budget.
         """
-        first, _, token = after.partition(":")
+        first_namespace, _, token = after.partition(":")
         rows: list[tuple[str, Any]] = []
         page: Any = None
-        looked_at = 0
+        scanned = 0
+        scan_budget = 1 if is_slow else LIST_ROWS_MAX
         searched = 0
-        until_s = time.monotonic() + for_s
-        for name in (name for name, size in sizes.items() if size and name >= first):
-            token = token if name == first else ""
+        deadline_s = time.monotonic() + for_s
+        for name, size in sizes.items():
+            if not size or name < first_namespace:
+                continue
+            token = token if name == first_namespace else ""
             while True:
-                is_spent = looked_at >= (1 if is_slow else LIST_ROWS_MAX) and time.monotonic() >= until_s
-                if len(rows) >= limit or is_spent:
-                    return ListPart(rows, f"{name}:{token}", len(rows) < limit, searched, page)
+                is_over_budget = scanned >= scan_budget and time.monotonic() >= deadline_s
+                is_full = len(rows) >= limit
+                if is_full or is_over_budget:
+                    return ListPart(rows, f"{name}:{token}", is_stopped=not is_full, searched=searched, answer=page)
                 try:
                     page = await self.call(
                         method, namespace=name, page_size=limit - len(rows), page_token=token, **filters
                     )
                 except CallError as error:
-                    if not looked_at or error.answer.reason not in ("RATE_LIMITED", "OVERLOADED"):
+                    is_throttled = error.answer.reason in ("RATE_LIMITED", "OVERLOADED")
+                    if not scanned or not is_throttled:
                         raise
                     return ListPart(rows, f"{name}:{token}", is_stopped=True, searched=searched, answer=page)
-                items = getattr(page, page.DESCRIPTOR.fields_by_number[2].name)  # every list has them after the header
+                # Every list response has its items in field number 2, after the header.
+                items = getattr(page, page.DESCRIPTOR.fields_by_number[2].name)
                 rows += ((name, each) for each in items)
                 token = page.next_page_token
                 searched += getattr(page, "searched", 0)
-                looked_at += SCANNED_ROWS_MAX if token else min(CALL_ROWS + sizes[name], SCANNED_ROWS_MAX)
+                scanned += SCANNED_ROWS_MAX if token else min(CALL_ROWS + size, SCANNED_ROWS_MAX)
                 if not token:
                     break
         return ListPart(rows, searched=searched, answer=page)
 
-    async def across(
+    async def fetch_rows_across_namespaces(
         self, method: str, namespace: str, limit: int, after: str = "", for_s: float = 0, **filters: Any
     ) -> ListPart:
-        """As `gather`, for a list that spans all namespaces by itself if none is named."""
-        return await self.gather(method, {namespace: 1}, limit, after, for_s, all_namespaces=not namespace, **filters)
+        """Fetch up to `limit` rows from one namespace, or from all namespaces if `namespace` is empty.
+
+        The list method must support the `all_namespaces` field. `fetch_rows` explains `after` and `for_s`.
+        """
+        return await self.fetch_rows(
+            method, {namespace: 1}, limit, after, for_s, all_namespaces=not namespace, **filters
+        )
 
 
-def sizes(namespaces: ListPart, *counts: str) -> dict[str, int]:
-    """For each namespace, the sum of these fields of its `NamespaceUsage`."""
+def sum_usage_by_namespace(namespaces: ListPart, *counts: str) -> dict[str, int]:
+    """Return for each namespace the sum of the `NamespaceUsage` fields that `counts` names."""
     return {name: sum(getattr(each.usage, count) for count in counts) for name, each in namespaces.rows}
