@@ -195,8 +195,8 @@ def check_authority_stays(authorities: bytes, copy: Path) -> None:
         has_common_authority = True
     if not has_common_authority:
         raise OSError(
-            "api_tls.client_authority: it has none of the authorities that clients have used, so they could not renew;"
-            f" keep the old one beside the new one, or delete {copy} to lock them out"
+            "api_tls.client_authority: the file has none of the authorities that clients have used, so they could not"
+            f" renew their leases; keep the old CA in the file beside the new one, or delete {copy} to lock them out"
         )
 
 
@@ -219,7 +219,7 @@ def parse_authorities(pem: bytes | None) -> Mapping[str, Chain]:
 
 
 def valid_authority_ids(pem: bytes | None, wall_ms: int) -> frozenset[str]:
-    """Return the keys in `parse_authorities` of the CAs whose whole chain is valid at `wall_ms`."""
+    """Return the ids, as `parse_authorities` forms them, of the CAs whose whole chain is valid at `wall_ms`."""
     return frozenset(name for name, chain in parse_authorities(pem).items() if not chain.first_invalid_at(wall_ms))
 
 

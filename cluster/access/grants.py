@@ -270,10 +270,10 @@ def _parse_grant(name: str, table: object) -> Grant:
     if not isinstance(table, dict):
         raise GrantsError(f"{name!r} is not a grant; begin each grant with its name, as in [resizer]")
     if not _NAME.fullmatch(name):
-        raise GrantsError(f"{name!r} cannot name a grant; use up to 64 ASCII letters, digits and `._@-`")
+        raise GrantsError(f"{name!r} is not a valid grant name; use up to 64 ASCII letters, digits and `._@-`")
     for key in table:
         if key not in _KEYS:
-            raise GrantsError(f"{name}: {key!r} is not a key of a grant; there are: {', '.join(_KEYS)}")
+            raise GrantsError(f"{name}: {key!r} is not a key of a grant; the valid keys are: {', '.join(_KEYS)}")
     for key in _REQUIRED:
         if key not in table:
             raise GrantsError(f"{name}.{key}: is missing; every grant needs {', '.join(_REQUIRED)}")

@@ -109,8 +109,8 @@ class AccessFacts:
 class Access:
     """Holds a node's grants and certificates, reloads them when their files change, and authenticates callers.
 
-    `load`, `refresh`, `follow_links` and `find_useless_entries` do blocking I/O, and may run on any thread. All other
-    methods run on the node's main loop.
+    `load`, `refresh`, `follow_links` and `find_useless_entries` do blocking I/O, and may run on any thread.
+    All other methods run on the node's main loop.
     """
 
     def __init__(

@@ -113,7 +113,7 @@ class Spellings:
         }
         targets = sorted(set(found.values()))
         if not targets and any(_overlaps_prefix(_FILE + path, each.spelling) for each in handler_stores if each.prefix):
-            return (), f'names the place from which a store has moved; write the new path, or "{_FILE}{path}"'
+            return (), f'names a location from which a store has moved; write the new path, or "{_FILE}{path}"'
         if not targets or any(_overlaps_prefix(entry, each.spelling) for each in self._stores_with_prefix):
             is_possible = "://" not in entry and any(_overlaps_prefix(entry, each.spelling) for each in handler_stores)
             return (), "" if is_possible else UNMATCHED

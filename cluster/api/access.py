@@ -49,7 +49,7 @@ Each new holder is compared with every proof, so with a large grants file fewer 
 """
 CHANGES_MAX = 1_000
 NOT_RENEWED = Refused(
-    Reason.PERMISSION_DENIED, "no grant may renew a ticket; to keep its thing longer, use `resource hold --for`"
+    Reason.PERMISSION_DENIED, "no grant may renew a ticket; to keep its resource longer, use `resource hold --for`"
 )
 PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "root", "bucket", "key", "prefix"))
 
@@ -246,7 +246,7 @@ async def wait_until_recorded(call: Call, sign: asyncio.Event) -> None:
         async with asyncio.timeout_at(call.deadline):
             await sign.wait()
     except TimeoutError:
-        raise NoLeader("no leader recorded the call in time; ask another node") from None
+        raise NoLeader("no leader recorded the refused call in time; try another node") from None
 
 
 def resolve_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
@@ -421,7 +421,8 @@ def _describe_changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
         before = old.by_name.get(name)
         after = new.by_name.get(name)
         if before is None or after is None:
-            yield name, f"{name} {'is new' if before is None else 'goes'}"
+            change = "is new" if before is None else "goes"
+            yield name, f"{name} {change}"
             continue
         keys = [each.name for each in fields(Grant) if each.compare]
         keys = [each for each in keys if _comparable_field(before, each) != _comparable_field(after, each)]

@@ -211,7 +211,7 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
         call.rights.require_reason(request.reason, "release the brake")
     if request.end_wait:
         if request.release_brake:
-            raise errors.invalid("end_wait", "does not go with release_brake; send it alone")
+            raise errors.invalid("end_wait", "cannot be combined with release_brake; send it alone")
         call.rights.require_reason(request.reason, "end the wait")
     operation = ResumeCleanups(
         call.entered_ms,
@@ -243,7 +243,7 @@ async def _end_all_restore_waits(call: Call, operation: ResumeCleanups) -> None:
     failures = [each for each in refusals if each.reason not in (Reason.NOT_PAUSED, Reason.NAMESPACE_NOT_FOUND)]
     has_ended_one = len(refusals) < len(outcomes)
     if failures and has_ended_one:
-        raise OutcomeUnknown(f"only some waits have ended, so repeat the call: {failures[0].message}")
+        raise OutcomeUnknown(f"the wait ended in only some namespaces, so repeat the call: {failures[0].message}")
     if failures:
         raise errors.of_refusal(failures[0])
     if not has_ended_one:
@@ -352,7 +352,9 @@ def _refuse_possibly_kept(call: Call, erasures: Sequence[SettleCleanup]) -> Iter
     for position, each in enumerate(erasures):
         known = machine.resource(each.namespace, each.resource)
         if isinstance(known, Resource) and machine.is_in_doubt(known):
-            why = f"a restore may have lost the keep of {each.resource!r}; to erase it anyway, name it to cleanup now"
+            why = (
+                f"a restore may have lost the keep of {each.resource!r}; to delete it anyway, name it in `cleanup now`"
+            )
             yield position, Refused(Reason.NOT_IN_GRACE, why, "resource")
 
 
@@ -371,7 +373,7 @@ async def _refuse_wrong_targets(call: Call, operations: Sequence[SettleCleanup])
         known = machine.resource(each.namespace, each.resource)
         cleanup = known.cleanup if known is not None and known.generation == each.generation else None
         if cleanup is None or _current_target(call, cleanup) != each.target:
-            why = f"the cleanup of {each.resource!r} does not lead to {each.target!r} now; look again"
+            why = f"the cleanup of {each.resource!r} does not resolve to {each.target!r} now; check its current target"
             refusals[position] = Refused(Reason.RESOURCE_CHANGED, why, "resource")
     return refusals
 
@@ -426,7 +428,7 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
     """
     done = ResourceState.CLEANED in states
     if done and len(states) > 1:
-        raise errors.invalid("states", "has CLEANED beside others; ask for the record of deletions by itself")
+        raise errors.invalid("states", "combines CLEANED with other states; request CLEANED in a separate call")
     for field, most in (("orphaned_for_ms", YEAR_MS), ("since_wall_ms", WALL_MS_MAX), ("until_wall_ms", WALL_MS_MAX)):
         errors.require_range(field, getattr(request, field), most)
     which = "cleanups that are done" if done else "cleanups that are not done"
@@ -438,7 +440,9 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
         if number not in event_pb2.CleanupOutcome.values():
             raise errors.invalid(f"outcomes[{position}]", f"is {number}, which this version does not know")
         if number and (number in OUTCOMES.values()) != done:
-            raise errors.invalid(f"outcomes[{position}]", f"is no outcome of {which}; ask for another state")
+            raise errors.invalid(
+                f"outcomes[{position}]", f"is not a possible outcome of {which}; ask for another state"
+            )
 
 
 async def _finished_cleanups_page(
@@ -502,7 +506,7 @@ def _with_new_target(operation: SettleCleanup, target: str) -> SettleCleanup:
     if not target:
         return operation
     if operation.verdict is not OperatorVerdict.RETRY or not operation.generation:
-        raise errors.invalid("new_target", "needs VERDICT_RETRY and the generation that was seen; give both")
+        raise errors.invalid("new_target", "requires VERDICT_RETRY and the resource's generation; give both")
     return replace(operation, target=target)
 
 

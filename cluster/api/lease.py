@@ -178,7 +178,7 @@ def _is_denial(error: CallError) -> bool:
 
 async def renew(call: Call, request: lease_pb2.RenewRequest) -> lease_pb2.RenewResponse:
     require("lease_id", request.lease_id)
-    outcome = await _renew(call, (request.lease_id,), request.ttl_ms)
+    outcome = await _renew_leases(call, (request.lease_id,), request.ttl_ms)
     for _, refused in outcome.refusals:
         raise errors.of_refusal(refused)
     return lease_pb2.RenewResponse(remaining_ms=outcome.remaining_ms[0])
@@ -189,7 +189,7 @@ async def batch_renew(call: Call, request: lease_pb2.BatchRenewRequest) -> lease
         return await _renew_holder_leases(call, request)
     call.check_items("lease_ids", len(request.lease_ids))
     lease_ids = tuple(request.lease_ids)
-    outcome = await _renew(call, lease_ids, request.ttl_ms)
+    outcome = await _renew_leases(call, lease_ids, request.ttl_ms)
     return lease_pb2.BatchRenewResponse(
         remaining_ms=translate.clamp_remaining_times(outcome.remaining_ms),
         errors=await call.item_errors(outcome.refusals),
@@ -205,7 +205,7 @@ async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest)
         raise errors.invalid("lease_ids", "is given together with holder; give one of the two")
     require("holder", request.holder)
     if is_reserved(request.holder):
-        raise errors.invalid("holder", "has the tickets of all programs; renew single ones by their lease's id")
+        raise errors.invalid("holder", "is the reserved holder of all tickets; renew single tickets by lease id")
     listed = lease_pb2.ListLeasesRequest(namespace=request.namespace, holder=request.holder)
     after = pages.page_after(listed, request.page_token)
     wanted = LeaseFilter(call.namespace, holder=request.holder)
@@ -213,7 +213,7 @@ async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest)
     view = await call.read()
     page = view.machine.leases(wanted, after, call.node.limits.items_per_request_max, view.clock_ms)
     lease_ids = tuple(each.id for each in page.items)
-    outcome = await _renew(call, lease_ids, request.ttl_ms)
+    outcome = await _renew_leases(call, lease_ids, request.ttl_ms)
     return lease_pb2.BatchRenewResponse(
         remaining_ms=translate.clamp_remaining_times(outcome.remaining_ms),
         errors=await call.item_errors(outcome.refusals),
@@ -224,7 +224,7 @@ async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest)
 
 async def release(call: Call, request: lease_pb2.ReleaseRequest) -> lease_pb2.ReleaseResponse:
     require("lease_id", request.lease_id)
-    outcome = await _release(call, request, (request.lease_id,))
+    outcome = await _release_leases(call, request, (request.lease_id,))
     for _, refused in outcome.refusals:
         raise errors.of_refusal(refused)
     return lease_pb2.ReleaseResponse()
@@ -234,16 +234,16 @@ async def batch_release(call: Call, request: lease_pb2.BatchReleaseRequest) -> l
     if request.holder:
         outcome = await _release_holder_leases(call, request)
     elif request.acquire_request_ids or request.session_id:
-        outcome = await _release(call, request, _lease_ids_of_acquires(call, request), request.reason)
+        outcome = await _release_leases(call, request, _lease_ids_of_acquires(call, request), request.reason)
     else:
         call.check_items("lease_ids", len(request.lease_ids))
-        outcome = await _release(call, request, tuple(request.lease_ids), request.reason)
+        outcome = await _release_leases(call, request, tuple(request.lease_ids), request.reason)
     return lease_pb2.BatchReleaseResponse(
         released=outcome.released, errors=await call.item_errors(outcome.refusals), remaining=outcome.remaining
     )
 
 
-async def _release(
+async def _release_leases(
     call: Call,
     request: lease_pb2.ReleaseRequest | lease_pb2.BatchReleaseRequest,
     ids: tuple[str, ...],
@@ -297,7 +297,7 @@ def _lease_ids_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with acquire_request_ids; give one of the two")
     if request.keep_resource:
-        raise errors.invalid("keep_resource", "goes with lease_ids only, not with acquire_request_ids")
+        raise errors.invalid("keep_resource", "can be used only with lease_ids, not with acquire_request_ids")
     require("session_id", request.session_id)
     return tuple(_derive_lease_id(request.session_id, each) for each in request.acquire_request_ids)
 
@@ -317,9 +317,9 @@ async def _release_holder_leases(call: Call, request: lease_pb2.BatchReleaseRequ
         field = "lease_ids" if request.lease_ids else "acquire_request_ids"
         raise errors.invalid(field, "is given together with holder; give one of the two")
     if request.keep_resource:
-        raise errors.invalid("keep_resource", "goes with lease_ids only, not with holder")
+        raise errors.invalid("keep_resource", "can be used only with lease_ids, not with holder")
     if is_reserved(request.holder):
-        raise errors.invalid("holder", "has the tickets of all programs; release single ones by their lease's id")
+        raise errors.invalid("holder", "is the reserved holder of all tickets; release single tickets by lease id")
     foreign = not call.rights.owns(request.holder)
     if foreign:
         _require_operator(call, f'release the leases of "{request.holder}"')
@@ -437,7 +437,7 @@ def keep_alive(
     return _serve_keep_alive_stream(call, requests, "lease_ids", RenewLeases, lease_pb2.KeepAliveResponse)
 
 
-async def _renew(call: Call, lease_ids: tuple[str, ...], ttl_ms: int) -> LeasesRenewed | SessionsRenewed:
+async def _renew_leases(call: Call, lease_ids: tuple[str, ...], ttl_ms: int) -> LeasesRenewed | SessionsRenewed:
     if not lease_ids:
         return LeasesRenewed((), ())
     if call.rights.enforced and call.rights.caller.problem:
@@ -462,7 +462,7 @@ def authorize_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: 
     rights = call.rights
     grant = call.rights.grant
     if not grant.cleanups or (grant.handlers and spec.handler not in grant.handlers):
-        action = f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}"
+        action = f"use the handler {spec.handler[:HANDLER_BYTES_MAX]!r}"
         rights.deny(action, grant.cleanups and grant.handlers, for_undo=not grant.cleanups)
     same = (each for each in recorded if (each.handler, dict(each.parameters)) == (spec.handler, dict(spec.parameters)))
     try:

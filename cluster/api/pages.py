@@ -28,7 +28,7 @@ TOKEN_VERSION = 1
 RESPONSE_BYTES_MAX = 3 * 1024 * 1024
 """The largest total size of the items on one page."""
 NOT_FILTERS = ("page_size", "page_token", "consistency")
-NOT_OURS = "is not a token that this list answered"
+NOT_OURS = "is not a page token from this list"
 
 
 class PageToken(msgspec.Struct, frozen=True, array_like=True):
@@ -94,7 +94,7 @@ def _read_token_position(request: Message, token: str) -> int | str | None:
 
 def _decode_token(token: str) -> PageToken:
     if len(token) > PAGE_TOKEN_BYTES_MAX:
-        raise invalid("page_token", f"is longer than {PAGE_TOKEN_BYTES_MAX} bytes; no list answers such a token")
+        raise invalid("page_token", f"is longer than {PAGE_TOKEN_BYTES_MAX} bytes, so it is not a valid page token")
     try:
         return _decoder.decode(base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True))
     except (ValueError, msgspec.MsgspecError) as error:

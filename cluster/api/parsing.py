@@ -160,7 +160,7 @@ class _Fault(NamedTuple):
 
     path: str
     problem: str
-    remedy: str = "send what the generated code of this API writes"
+    remedy: str = "serialize the request with this API's generated code"
     is_count: bool = False
 
 

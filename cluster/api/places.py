@@ -176,7 +176,7 @@ def root_conflict_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refuse
 
 def missing_handler_error(handler: str) -> CallError:
     """Return the error for a place whose handler this node lacks. Clients respond to it by trying another node."""
-    return errors.handler_disabled(handler, "the cluster uses it for this place, but this node is not configured so")
+    return errors.handler_disabled(handler, "the cluster uses it for this path, but this node's configuration lacks it")
 
 
 def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
@@ -194,10 +194,10 @@ def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
             raise errors.handler_disabled(handler, call.node.cleanups.disabled().get(handler, "its root has no id yet"))
         if is_within:
             raise place_error(
-                call, f"{root.location} is not the folder that the nodes see there; mount theirs at that path"
+                call, f"{root.location} is not the folder that the nodes see there; mount their folder at that path"
             )
     if place.root_id:
-        raise place_error(call, f"{place.root} is a root of another cluster, or is no root any more")
+        raise place_error(call, f"{place.root} is a root of another cluster, or is no longer a root")
 
 
 def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
@@ -219,7 +219,7 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
             if found.owner is not None or found.is_going or found.contains_owned:
                 raise missing_handler_error(handler)
     if DRAWN_NAME.search(key) and not PLAIN_BUCKET.fullmatch(bucket):
-        problem = f"{location_of(place)} has the name of a temporary thing, but {bucket!r} is no bucket"
+        problem = f"{location_of(place)} has a generated temporary name, but {bucket!r} is no bucket"
         raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
 
 
@@ -240,7 +240,7 @@ async def require_bucket_known(call: Call, place: temporary_pb2.Place, *, to_kee
             is_at_risk = DRAWN_NAME.search(place.path) or (to_keep and place.root in buckets)
             if is_at_risk or any(each is None or handler in each for each in await _fetch_voter_stores(call)):
                 raise missing_handler_error(handler)
-            doubt = f"no node has the handler {handler!r} any more, which may have cleaned in {place.root}"
+            doubt = f"the handler {handler!r} may have cleaned in {place.root}, but no node has that handler any more"
     return doubt
 
 

@@ -30,8 +30,9 @@ class Poller:
 
     @contextmanager
     def starting(self) -> Iterator[None]:
-        """Record the threads that start inside this block. gRPC starts its polling thread with its first server or
-        channel.
+        """Record the threads that start inside this block.
+
+        gRPC starts its polling thread together with its first server or channel.
         """
         before = set(threading.enumerate())
         yield

@@ -29,7 +29,7 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
     errors.require_range("earlier_token", request.earlier_token, TOKEN_LIMIT)
     if not request.earlier_token:
         if request.cleanups:
-            raise errors.invalid("cleanups", "goes with earlier_token only; name the thing by its place or ticket")
+            raise errors.invalid("cleanups", "can be used only with earlier_token; give a place or a ticket instead")
         return await temporary.keep(call, request)
     await call.require_namespace()
     await call.read()
@@ -37,7 +37,7 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
         return KeepResponse()
     record = call.node.machine.resource(call.namespace, request.resource)
     if isinstance(record, Tombstone) and _was_deleted_since(call, record, request.earlier_token):
-        raise errors.of_reason("GONE", "it was cleaned after the restore, before this repetition came")
+        raise errors.of_reason("GONE", "it was cleaned after the restore, before the keep was repeated")
     try:
         return await _repeat_keep(call, copy(request))
     except errors.CallError:

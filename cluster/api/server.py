@@ -166,7 +166,7 @@ RENEWALS_MAX = 100_000
 READINESS_INTERVAL_S = 0.2
 STOP_GRACE_S = 0.1
 """How long health watchers get to see the shutdown before their streams are closed."""
-DRAINED = "the node is shutting down; go on with another one"
+DRAINED = "the node is shutting down; use another node"
 
 _log = structlog.get_logger(__name__)
 
@@ -224,11 +224,11 @@ class ApiServer:
         }
         with self._poller.starting():
             server = aio.server(handlers=[_Routes(methods, self._handler)], options=list(options.items()))
-        port = _listen(server, self._address)
+        port = _bind_port(server, self._address)
         if tokens:
-            self.tls_port = _listen(server, tokens, _server_credentials(guard, clients=False))
+            self.tls_port = _bind_port(server, tokens, _server_credentials(guard, clients=False))
         if certificates:
-            self.certificates_port = _listen(server, certificates, _server_credentials(guard, clients=True))
+            self.certificates_port = _bind_port(server, certificates, _server_credentials(guard, clients=True))
         await self._update_health()
         await server.start()
         self._server = server
@@ -300,7 +300,7 @@ class ApiServer:
         result = audit.CANCELLED
         try:
             call.rights = Rights(self._node.access, Credentials(token and token_proof(token)), name, right)
-            running = self._admit(call, right, streams=False)
+            running = self._admit_call(call, right, streams=False)
             call.begin(reader(type(request))(request.SerializeToString()))
             await access.authorize(call, request)
             result = response = await method(call, request)
@@ -364,7 +364,7 @@ class ApiServer:
                 else:
                     if guard.identifies_callers:
                         call.rights = Rights(guard, credentials_of(context), short_name, right)
-                    running = self._admit(call, right, streams=counts_as_stream, peek=lambda: parse(received))
+                    running = self._admit_call(call, right, streams=counts_as_stream, peek=lambda: parse(received))
                     request = received if streams_requests else parse(received)
                     call.begin(request)
                     if authorizes_here:
@@ -399,12 +399,12 @@ class ApiServer:
 
         return serve
 
-    def _admit(self, call: Call, right: Right, *, streams: bool, peek: Callable[[], object] = object) -> set[Call]:
-        """Add the call to the set of running calls of its kind, and return that set. Raise `Overloaded` if it is full.
+    def _admit_call(self, call: Call, right: Right, *, streams: bool, peek: Callable[[], object] = object) -> set[Call]:
+        """Add the call to the set of running calls of its kind, and return that set.
 
-        Renewals have their own sets, so that other calls cannot crowd them out. An acquire that is exempt from limits,
-        such as one that regains an expired lease, may also use the renewals' set. `peek` parses the request if that is
-        needed to decide.
+        Raise `Draining` if the server is draining, and `Overloaded` if the set is full. Renewals have their own sets,
+        so that other calls cannot crowd them out. An acquire that is exempt from limits, such as one that regains an
+        expired lease, may also use the renewals' set. `peek` parses the request if that is needed to decide.
         """
         if self._draining:
             raise Draining(DRAINED)
@@ -426,7 +426,7 @@ class ApiServer:
             if len(running) >= limit and right is LEASES and access.is_exempt_from_limits(call, peek()):
                 running, limit = self._renewals, RENEWALS_MAX
         if len(running) >= limit:
-            raise Overloaded(f"the node serves {limit} calls already; ask another one, or later")
+            raise Overloaded(f"the node is already serving {limit} calls; try another node, or retry later")
         running.add(call)
         if not streams and len(running) >= CROWD_MIN:
             self._poller.saw_crowd = True
@@ -550,7 +550,7 @@ def _server_credentials(guard: Access, *, clients: bool) -> grpc.ServerCredentia
     )
 
 
-def _listen(server: aio.Server, address: str, tls: grpc.ServerCredentials | None = None) -> int:
+def _bind_port(server: aio.Server, address: str, tls: grpc.ServerCredentials | None = None) -> int:
     try:
         return server.add_insecure_port(address) if tls is None else server.add_secure_port(address, tls)
     except RuntimeError as error:

@@ -72,7 +72,9 @@ class SignsOfLife:
             is_full = self._queued_weight >= WAITING_IDS_MAX
             is_busy = self._queued_weight >= WAITING_IDS_MAX // 10
             if is_full or (is_busy and not self._would_change_state(sign)):
-                raise Overloaded("too many refused renewals wait to be recorded; ask another node, or later")
+                raise Overloaded(
+                    "too many refused renewals are waiting to be recorded; try another node, or retry later"
+                )
             self._queued_weight += _queue_weight(sign)
             self._waiting[sign, owns] = asyncio.Event()
         if self._task is None or self._task.done():
@@ -100,7 +102,7 @@ class SignsOfLife:
         while self._waiting:
             signs = list(self._waiting)
             try:
-                if await self._commit(signs):
+                if await self._commit_signs(signs):
                     for sign, owns in signs:
                         self._queued_weight -= _queue_weight(sign)
                         self._waiting.pop((sign, owns)).set()
@@ -111,7 +113,7 @@ class SignsOfLife:
                 return
             await asyncio.sleep(ROUND_PAUSE_S)
 
-    async def _commit(self, waiting: list[tuple[NoteRefusal, Owns | None]]) -> bool:
+    async def _commit_signs(self, waiting: list[tuple[NoteRefusal, Owns | None]]) -> bool:
         """Commit the signs that would change the state. Return False if they must be retried.
 
         If some members are too old to decode a sign, pause the cleanups of its namespace, or of the whole cluster,

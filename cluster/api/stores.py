@@ -36,12 +36,16 @@ class StoreReport:
                 advice = self.advice(handler) if node is self._leader or self._has_store_moved(handler) else ""
                 if self._has_store_moved(handler):
                     reason = WarningReason.STORE_CHANGED
-                    then = f"put that back, or, if its things have moved there, run `garbagetruck {advice}`"
+                    then = f"put that back, or, if the data has moved there, run `garbagetruck {advice}`"
                 elif advice:
                     then = f"meanwhile let another node clean, with `garbagetruck {advice}`"
                 else:
-                    waits = "its cleanups wait" if node is self._leader else "its cleanups would wait if that node led"
-                    then = f"{waits}, and it is tried again by itself"
+                    waits = (
+                        "its cleanups wait"
+                        if node is self._leader
+                        else "its cleanups would wait if that node became the leader"
+                    )
+                    then = f"{waits}, and the node keeps retrying the handler"
                 warning = f"the handler {handler!r} is disabled on {node.node_id}: {why}; {then}"
                 yield WarningDetail(node.node_id, reason, warning), advice
 
@@ -68,8 +72,8 @@ class StoreReport:
         """Yield a warning for each pair of the leader's handlers that reach the same store under different targets."""
         for place, one, other in find_duplicate_handlers(dict(self._leader.stores) if self._leader else {}):
             yield (
-                f"the handlers {one!r} and {other!r} both lead to {place}, and give one thing two targets, so neither"
-                " sees the other's leases and keeps; use only one of them for each thing"
+                f"the handlers {one!r} and {other!r} both use {place} under different targets, so neither"
+                " sees the other's leases and keeps; use only one of them for the same data"
             )
 
     def build_accepted_record(self, handler: str, records: Records) -> tuple[HandlerStores, cleanup_pb2.AcceptedStores]:
@@ -114,6 +118,6 @@ def _store_locations(stores: Stores) -> list[str]:
 def _describe_stores(stores: Stores | None) -> str:
     """Describe which stores one voter sees for a handler, as part of an error message."""
     if not stores:
-        return "lacks the handler" if stores is None else "cannot reach them"
+        return "lacks the handler" if stores is None else "cannot reach its stores"
     ids = "".join(f" (id {each.id})" for each in stores if each.id)
     return f"sees {', '.join(_store_locations(stores))}{ids}"

@@ -73,7 +73,7 @@ def _require_handler_access(rights: Rights, handler: str) -> None:
     """Refuse the call unless the grant may use this handler, and may inspect at least some targets."""
     grant = rights.grant
     if grant.handlers and handler not in grant.handlers:
-        rights.deny(f"name a cleanup of the handler {handler[:HANDLER_BYTES_MAX]!r}", grant.handlers)
+        rights.deny(f"use the handler {handler[:HANDLER_BYTES_MAX]!r}", grant.handlers)
     if not (grant.cleanups or grant.covers("")):
         rights.refuse(f'grant "{grant.name}" may not inspect targets; list them in its `cleanups`')
 

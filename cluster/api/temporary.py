@@ -74,7 +74,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     else:
         folder = _default_folder(call, for_folders=for_folders)
     if machine.ownership(folder.child(ANY_NAME).resolve_cleanup(call).target).is_part:
-        problem = f"{folder.location} lies within a leased folder, and needs no block; use `work.path / name`"
+        problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
         message = places.place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
     return temporary_pb2.FindFolderResponse(
@@ -140,7 +140,7 @@ def _resource_prefix(call: Call, folder: Match) -> str:
         return own if len(own.encode()) <= LOCATION_BYTES_MAX else ""
     prefix = next((each for each in grant.resources if each.endswith("/")), "")
     if not prefix:
-        call.rights.deny('lease a new name, which takes a prefix that ends in "/" in `resources`', grant.resources)
+        call.rights.deny('lease a new name, which requires a prefix that ends in "/" in `resources`', grant.resources)
     return prefix
 
 
@@ -213,7 +213,7 @@ def _why_maybe_temporary(call: Call, thing: _Thing) -> str:
                 place, "the cluster was restored; try again when its wait for heartbeats is over"
             )
         if thing.cleanup is not None:
-            return "the cluster was restored, and may have lost the lease of its maker"
+            return "the cluster was restored, and may have lost the lease of the program that created it"
     if thing.cleanup is None and places.is_in_bucket(place) and DRAWN_NAME.search(place.path):
         return "it has a temporary name, but lies in no root of this cluster, so another cluster may clean it"
     return _hidden_root_warning(call, place)
@@ -307,7 +307,7 @@ async def _look_up_request(call: Call, request: PlaceOrTicketRequest) -> _Thing:
     if lease.state is LeaseState.ACTIVE:
         raise _gone_error(thing.place, "is no longer tracked")
     ended = "had expired" if lease.state is LeaseState.EXPIRED else "had ended"
-    raise _gone_error(thing.place, f"went: its ticket {ended}")
+    raise _gone_error(thing.place, f"is gone: its ticket {ended}")
 
 
 async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallError:
@@ -323,10 +323,10 @@ async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallE
         problem = f"is for {location}, which is in a root of another cluster, or in no root any more"
         return errors.invalid("ticket", f"{problem}; use the sender's cluster and namespace")
     if not was_restored or not await _may_have_lost_ticket(call, thing):
-        return errors.of_reason("GONE", "the cluster does not know this ticket: it has ended, or its thing is gone")
+        return errors.of_reason("GONE", "the cluster does not know this ticket: it has ended, or its resource is gone")
     message = (
-        f"the cluster was restored, and may have lost the ticket for {location}; keep the message, and have its sender"
-        " `use` that thing and hand it over again"
+        f"the cluster was restored, and may have lost the ticket for {location}; keep the message that carried the"
+        " ticket, and have its sender `use` that location and hand it over again"
     )
     return errors.of_reason("TICKET_LOST", message, field="ticket", location=location)
 
@@ -440,7 +440,7 @@ def _require_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _T
     if found.is_going:
         raise _gone_error(thing.place, "is gone, or is being cleaned")
     if found.contains_owned and not found.is_kept:
-        why = f"{location} is not temporary, but contains temporary things; call `use` on each of those"
+        why = f"{location} is not temporary, but contains temporary files; call `use` on each of those"
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, why, "place"))
     return thing
 
@@ -454,9 +454,7 @@ def _look_up_place(call: Call, place: temporary_pb2.Place) -> _Thing:
     owned = [each for each in things if each.ownership.owner is not None]
     if len({each.ownership.owner.key for each in owned if each.ownership.owner}) > 1:
         location = places.location_of(owned[0].place)
-        raise places.place_error(
-            call, f"{location} has an owner in the stores of several handlers; pass a ticket for it"
-        )
+        raise places.place_error(call, f"{location} is leased in the stores of several handlers; pass a ticket for it")
     return (owned or things or [_Thing(place)])[0]
 
 
@@ -464,7 +462,7 @@ def _refuse_generated_name(call: Call, place: temporary_pb2.Place, names: str) -
     """Raise `CallError` if `names` contains a generated temporary name. Call this for a path without an owner."""
     if drawn := DRAWN_NAME.search(names):
         problem = f"{places.location_of(place)} is a temporary thing, or lies in one ({drawn[0]})"
-        remedy = "mount the whole root where the nodes have it, or give a permanent thing a name without that part"
+        remedy = "mount the whole root where the nodes have it, or if it is permanent, rename it without that part"
         raise places.place_error(call, f"{problem}, but this program sees no root above it; {remedy}")
 
 
@@ -492,7 +490,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             allowed = call.rights.grant.explained or call.rights.grant.cleanups
             may_be_at_risk = request.is_destination or request.earlier_token or _why_maybe_temporary(call, thing)
             details = {} if may_be_at_risk else NOT_LEASED
-            call.rights.deny(f"keep {location}, which takes the right to have it deleted", allowed, **details)
+            call.rights.deny(f"keep {location}, which requires the right to have it deleted", allowed, **details)
         if not machine.features.target_keeps:
             raise _feature_not_enabled_error(
                 call, f"a keep without a lease needs feature level {Features.target_keeps.level}"
@@ -521,7 +519,7 @@ async def _look_up_for_keep(call: Call, request: temporary_pb2.KeepRequest) -> _
     machine then refuses the keep because of that owner, and for a repeated keep it puts a hold on the owner.
     """
     if request.ticket and request.is_destination:
-        raise errors.invalid("is_destination", "goes with place only, not with ticket")
+        raise errors.invalid("is_destination", "can be used only with place, not with ticket")
     if request.ticket or not (request.is_destination or request.earlier_token):
         return await _look_up_request(call, request)
     await _validate_and_catch_up(call, request)
@@ -558,7 +556,7 @@ def reword_keep_refusal(call: Call, refusal: Outcome, location: str) -> Outcome:
     if refusal.reason is Reason.TARGET_IN_USE:
         why = "belongs to a resource whose cleanup would delete it; keep that resource, or choose another name"
     elif refusal.reason is Reason.TARGET_OVERLAPS and "within" in dict(refusal.metadata):
-        why = "contains things that are deleted when their leases end; choose another name"
+        why = "contains files that are deleted when their leases end; choose another name"
     elif refusal.reason is Reason.TARGET_OVERLAPS:
         why = "lies within a leased folder, and would be deleted with it; keep that folder, or choose a name outside"
     elif refusal.reason is Reason.RESOURCE_BEING_CLEANED:
@@ -583,7 +581,7 @@ def _lost_keep_hint(call: Call) -> str:
 async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> temporary_pb2.HandOverResponse:
     """Create a ticket: a lease that protects a file until another program has received it."""
     if len(request.secret) != tickets.SECRET_BYTES:
-        raise errors.invalid("secret", f"has {len(request.secret)} bytes; draw {tickets.SECRET_BYTES} random ones")
+        raise errors.invalid("secret", f"has {len(request.secret)} bytes; send {tickets.SECRET_BYTES} random bytes")
     ttl_ms = request.ttl_ms
     lease_id = call.node.draw_id()
     if ttl_ms > (most_ms := call.node.machine.bounds.ttl_ms_max):

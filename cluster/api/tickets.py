@@ -102,6 +102,6 @@ def allowed_generation(call: Call, request: lease_pb2.AcquireRequest | lease_pb2
     if not machine.is_comeback_attempt(
         namespace, request.resource, request.generation, request.holder, request.session_id
     ):
-        why = "the cluster does not know the ticket" if lease is None else "the ticket's thing is gone"
+        why = "the cluster does not know the ticket" if lease is None else "the ticket's resource is gone"
         call.rights.refuse(why, "GONE", field="ticket")
     return request.generation

@@ -221,9 +221,7 @@ def _format_trash_period(until_ms: int) -> str:
 
 
 def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
-    """Yield for each finished cleanup until when its target stays in the trash (0 if it is not there), then 0
-    forever.
-    """
+    """Yield, for each cleanup, until when its target stays in the trash, or 0. Then yield 0 forever."""
     return chain(record.trash, repeat(0))
 
 
