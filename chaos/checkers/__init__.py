@@ -1,1 +1,4 @@
-"""Checks of a history. They share no code with `cluster`, so that they cannot repeat its mistakes."""
+"""Checks of the history that a chaos run on real processes has recorded.
+
+The checkers share no code with `cluster`, so that they cannot repeat its mistakes.
+"""

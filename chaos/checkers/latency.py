@@ -1,4 +1,4 @@
-"""Latency quantiles of acquires, and whether two time spans differ by more than the machine's noise.
+"""Measures the latency of acquires, and compares two time spans while allowing for the machine's noise.
 
 A failed acquire counts with the time that it took. Refused and unfinished acquires are left out.
 """
@@ -9,12 +9,16 @@ from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
 from garbagetruck.chaos.model import NS_PER_MS
 
 SAMPLES_MIN = 20
-"""A span with fewer samples is inconclusive."""
+"""The fewest acquires that a time span needs for a meaningful comparison."""
 BUSY_MS_MAX = 300.0
-"""If the p99 without a fault is higher, the machine is too busy to show a fault's effect."""
+"""The highest p99 latency of a usable baseline. Above it, the machine is too busy to show a fault's effect."""
 NOISE_FACTOR = 2.0
+"""The factor by which latency may exceed the baseline before `NOISE_MS` is added."""
 NOISE_MS = {50: 10.0, 99: 400.0}
-"""By quantile. A call that waited for a slowed PostgreSQL would take at least half a second longer."""
+"""The extra latency that is tolerated as noise, by percentile.
+
+A call that waited for a slowed PostgreSQL would take at least half a second longer, and so would still be noticed.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,31 +32,35 @@ class Latency:
 
     @property
     def told(self) -> str:
+        """The quantiles and the number of samples, formatted for a report."""
         failed = f", of which {self.failed} failed" if self.failed else ""
         return f"p50 {self.p50_ms:.1f} ms, p99 {self.p99_ms:.1f} ms of {self.samples}{failed}"
 
     @property
     def calm(self) -> bool:
-        """Whether this span can serve as a baseline."""
+        """True if the span has enough samples, no failures and a low p99, so that it can serve as a baseline."""
         return self.samples >= SAMPLES_MIN and not self.failed and self.p99_ms <= BUSY_MS_MAX
 
-    def within_noise_of(self, *calm: "Latency") -> bool:
-        """Whether all spans have enough samples, and no quantile exceeds twice the worst baseline plus `NOISE_MS`."""
-        if any(each.samples < SAMPLES_MIN for each in (self, *calm)):
+    def within_noise_of(self, *baselines: "Latency") -> bool:
+        """Return True if p50 and p99 are at most twice those of the slowest baseline, plus `NOISE_MS`.
+
+        Return False if this span or a baseline has too few samples.
+        """
+        if any(each.samples < SAMPLES_MIN for each in (self, *baselines)):
             return False
-        p50_ms_max = NOISE_FACTOR * max(each.p50_ms for each in calm) + NOISE_MS[50]
-        p99_ms_max = NOISE_FACTOR * max(each.p99_ms for each in calm) + NOISE_MS[99]
+        p50_ms_max = NOISE_FACTOR * max(each.p50_ms for each in baselines) + NOISE_MS[50]
+        p99_ms_max = NOISE_FACTOR * max(each.p99_ms for each in baselines) + NOISE_MS[99]
         return self.p50_ms <= p50_ms_max and self.p99_ms <= p99_ms_max
 
 
 def latency_of(history: History, from_ns: int, to_ns: int) -> Latency:
-    """Measure the acquires that began and ended within a span."""
-    over = [
+    """Measure the latency of the acquires that began and ended between `from_ns` and `to_ns`."""
+    finished = [
         each
         for each in history.of(Attempt)
         if each.verb is Verb.ACQUIRE and from_ns <= each.sent_ns and each.ended_ns <= to_ns
     ]
-    counted = [each for each in over if each.outcome is not Outcome.REFUSED]
+    counted = [each for each in finished if each.outcome is not Outcome.REFUSED]
     took_ms = sorted((each.ended_ns - each.sent_ns) / NS_PER_MS for each in counted)
     return Latency(
         samples=len(took_ms),
@@ -63,5 +71,8 @@ def latency_of(history: History, from_ns: int, to_ns: int) -> Latency:
 
 
 def _quantile(ascending: list[float], percent: int) -> float:
-    """Return 0 if there are no samples."""
-    return ascending[min(len(ascending) - 1, len(ascending) * percent // 100)] if ascending else 0.0
+    """Return a percentile of the sorted samples, or 0 if there are no samples."""
+    if not ascending:
+        return 0.0
+    position = len(ascending) * percent // 100
+    return ascending[min(len(ascending) - 1, position)]

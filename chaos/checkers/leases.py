@@ -1,6 +1,7 @@
-"""Checks that compare each answer about a lease with earlier answers.
+"""Checks that compare each response about a lease with earlier responses.
 
-No acknowledged lease is lost (I2) or ends early (I7), tokens rise (I5), and a retry is one operation (I6).
+No acknowledged lease is lost (I2) or ends early (I7), fencing tokens increase (I5), and a retried request takes effect
+only once (I6).
 """
 
 from collections import Counter
@@ -10,41 +11,52 @@ from garbagetruck.chaos.checkers.promises import promises_of
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
 from garbagetruck.chaos.model import NS_PER_MS, Promise, misordered_tokens
 
-OVER_REASONS = frozenset({"LEASE_ENDED", "SESSION_ENDED", "ended"})
+ENDED_REASONS = frozenset({"LEASE_ENDED", "SESSION_ENDED", "ended"})
+"""The refusal reasons with which the cluster reports that a lease has ended."""
 TRY_AGAIN_REASONS = frozenset({"REQUEST_TOO_OLD"})
-"""Refusals that say nothing about the lease. Any other refusal means that the holder has lost it."""
-LOOKS = frozenset({Verb.READ, Verb.RENEW, Verb.RENEW_SESSION})
+"""The refusal reasons that imply nothing about the lease.
+
+After any other refusal, the holder has lost the lease.
+"""
+LIVENESS_VERBS = frozenset({Verb.READ, Verb.RENEW, Verb.RENEW_SESSION})
+"""The calls whose responses show whether a lease is still live."""
 
 
 def acknowledged_is_never_lost(history: History) -> Iterator[str]:
-    """I2: the cluster never refused a lease that its holder could rely on, for example as unknown."""
-    for attempt, promise in _refused_while_relied_on(history):
-        if attempt.reason not in OVER_REASONS | TRY_AGAIN_REASONS:
+    """Report each lease that the cluster refused, for example as unknown, while its holder could rely on it (I2)."""
+    for attempt, promise in _find_refusals_of_valid_leases(history):
+        if attempt.reason not in ENDED_REASONS | TRY_AGAIN_REASONS:
             what = f"lease {promise.lease_id} on {promise.key} was acknowledged"
             yield f"I2: {what}, and {attempt.node} refuses it: {attempt.reason}"
 
 
 def nothing_ends_early(history: History) -> Iterator[str]:
-    """I7: the cluster never reported a lease as ended while its holder could rely on it."""
-    for attempt, promise in _refused_while_relied_on(history):
-        if attempt.reason in OVER_REASONS:
+    """Report each lease that the cluster declared ended while its holder could still rely on it (I7)."""
+    for attempt, promise in _find_refusals_of_valid_leases(history):
+        if attempt.reason in ENDED_REASONS:
             left_ms = (promise.until_ns - attempt.ended_ns) / NS_PER_MS
-            what = f"lease {promise.lease_id} on {promise.key} was over for {attempt.node}"
+            what = f"lease {promise.lease_id} on {promise.key} was reported as ended by {attempt.node}"
             yield f"I7: {what} {left_ms:.0f} ms too early, or more"
 
 
 def tokens_are_monotonic(history: History) -> Iterator[str]:
-    """I5: a lease asked for after another was acknowledged has the higher token; no two have the same."""
+    """Report fencing tokens that are duplicated or out of order (I5).
+
+    A lease that was requested after another lease was acknowledged must have the higher token.
+    """
     return misordered_tokens(promises_of(history).by_lease.values())
 
 
 def a_retry_is_one_operation(history: History) -> Iterator[str]:
-    """I6: all answers to a request name the same lease and token, and no read shows two leases of one request."""
+    """Report each acquire request whose retries created more than one lease (I6).
+
+    All responses to a request must name the same lease and token, and no read may show two leases of one request.
+    """
     answers: dict[str, Attempt] = {}
     for attempt in history.of(Attempt):
         for request_id, leases in Counter(attempt.seen).items():
             if leases > 1:
-                yield f"I6: request {request_id} made {leases} leases on {attempt.key}, as {attempt.node} told"
+                yield f"I6: request {request_id} made {leases} leases on {attempt.key}, according to {attempt.node}"
         if attempt.verb is not Verb.ACQUIRE or not attempt.ok:
             continue
         first = answers.setdefault(attempt.request_id, attempt)
@@ -55,17 +67,18 @@ def a_retry_is_one_operation(history: History) -> Iterator[str]:
             )
 
 
-def _refused_while_relied_on(history: History) -> Iterator[tuple[Attempt, Promise]]:
+def _find_refusals_of_valid_leases(history: History) -> Iterator[tuple[Attempt, Promise]]:
+    """Yield (call, lease) for each read or renewal that was refused while the holder could rely on the lease."""
     promises = promises_of(history)
-    of_session: dict[str, list[Promise]] = {}
+    leases_by_session: dict[str, list[Promise]] = {}
     for promise in promises.by_lease.values():
-        of_session.setdefault(promise.session_id, []).append(promise)
+        leases_by_session.setdefault(promise.session_id, []).append(promise)
     for attempt in history.of(Attempt):
-        if attempt.verb not in LOOKS or attempt.outcome is not Outcome.REFUSED:
+        if attempt.verb not in LIVENESS_VERBS or attempt.outcome is not Outcome.REFUSED:
             continue
         concerned = [promises.by_lease[attempt.lease_id]] if attempt.lease_id in promises.by_lease else []
         if not attempt.lease_id and attempt.session_id:
-            concerned = of_session.get(attempt.session_id, [])
+            concerned = leases_by_session.get(attempt.session_id, [])
         for promise in concerned:
             if promise.relied_on(attempt.ended_ns):
                 yield attempt, promise

@@ -1,4 +1,8 @@
-"""Checks of nodes: one history (I3), fair time (I7), no leader without a majority (I8), bounded resource use."""
+"""Checks of the nodes' behaviour in a recorded history.
+
+All nodes have the same state (I3), cluster time never runs fast (I7), a node without a majority acknowledges nothing
+(I8), and the use of memory, descriptors, threads and disk stays bounded.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -7,19 +11,25 @@ from garbagetruck.chaos.history import Attempt, Disturbance, History, StatusSamp
 from garbagetruck.chaos.model import NS_PER_MS
 
 STEP_DOWN_MS_MAX = 3_000
-"""How long a leader may still acknowledge after it was cut off: one election timeout, plus slack for busy machines."""
+"""How long a leader may still acknowledge calls after it has lost its majority.
+
+This is one election timeout, plus slack for busy machines.
+"""
 LAG_MS_MAX = 2_000
-"""How far a leader's cluster time may lag. One that is about to step down may have only the last tick."""
+"""How far the cluster time in a leader's status may lag behind.
+
+A leader that is about to step down may report only the time of the last tick.
+"""
 GROWTH_MAX = {"resident_bytes": 1.5, "descriptors": 1.5, "threads": 1.5, "journal_bytes": 2.0}
 """The allowed ratio of a node's usage in the last quarter of its samples to that in the second quarter."""
 SLACK = {"resident_bytes": 32 << 20, "descriptors": 32, "threads": 8, "journal_bytes": 16 << 20}
-"""Smaller growth is ignored."""
+"""The absolute growth of each measure that is always tolerated, whatever the ratio."""
 SAMPLES_MIN = 40
-"""A process or node with fewer samples is not judged."""
+"""The fewest usage samples that a process or node needs for its growth to be checked."""
 
 
 def one_history(history: History) -> Iterator[str]:
-    """I3: at equal applied index all nodes have equal digests."""
+    """Report nodes whose state digests differ at the same applied index (I3)."""
     first: dict[int, StatusSample] = {}
     for sample in history.of(StatusSample):
         if not sample.digest:
@@ -30,7 +40,7 @@ def one_history(history: History) -> Iterator[str]:
 
 
 def one_leader_for_each_term(history: History) -> Iterator[str]:
-    """I3: no two nodes ever said that they lead in the same term."""
+    """Report each term in which two nodes claimed to be the leader (I3)."""
     leaders: dict[int, str] = {}
     for sample in history.of(StatusSample):
         if sample.role == "leader" and leaders.setdefault(sample.term, sample.node) != sample.node:
@@ -38,8 +48,8 @@ def one_leader_for_each_term(history: History) -> Iterator[str]:
 
 
 def time_is_fair(history: History) -> Iterator[str]:
-    """I7: cluster time never gains on the observer's, neither under one leader nor from one to the next."""
-    # The times of the question and of the answer bound how far the leader was ahead of the observer's clock.
+    """Report if cluster time ran faster than the observer's clock, within a term or between terms (I7)."""
+    # The times of a status request and its response bound how far cluster time was ahead of the observer's clock.
     lead_ms_max: dict[int, float] = {}
     lead_ms_min: dict[int, float] = {}
     for sample in history.of(StatusSample):
@@ -48,16 +58,16 @@ def time_is_fair(history: History) -> Iterator[str]:
         at_most = sample.clock_ms - sample.asked_ns / NS_PER_MS
         at_least = sample.clock_ms - sample.at_ns / NS_PER_MS
         earlier = [lead_ms for term, lead_ms in lead_ms_max.items() if term < sample.term]
-        bounds = [lead_ms_min[sample.term]] if sample.term in lead_ms_min else [max(earlier)] if earlier else []
-        for bound in bounds:
-            if at_least > bound + LAG_MS_MAX:
-                yield f"I7: cluster time gained {at_least - bound:.0f} ms, as {sample.node} told it in term {sample.term}"
+        bound = lead_ms_min.get(sample.term, max(earlier, default=None))
+        if bound is not None and at_least > bound + LAG_MS_MAX:
+            gained_ms = at_least - bound
+            yield f"I7: cluster time gained {gained_ms:.0f} ms, as reported by {sample.node} in term {sample.term}"
         lead_ms_max[sample.term] = max(at_most, lead_ms_max.get(sample.term, at_most))
         lead_ms_min[sample.term] = min(at_most, lead_ms_min.get(sample.term, at_most))
 
 
 def no_zombie_leader(history: History) -> Iterator[str]:
-    """I8: a node that can reach no majority acknowledges nothing, and answers no linearizable read."""
+    """Report each write or linearizable read that a node served although it could reach no majority (I8)."""
     for fault in history.of(Disturbance):
         if not fault.cut_off:
             continue
@@ -72,7 +82,7 @@ def no_zombie_leader(history: History) -> Iterator[str]:
 
 
 def usage_is_bounded(history: History) -> Iterator[str]:
-    """Memory, descriptors and threads of a process stay bounded, and so does the data folder of a node."""
+    """Report steady growth of a process's memory, descriptors or threads, or of a node's data folder."""
     samples: dict[tuple[str, str], list[int]] = defaultdict(list)
     for usage in history.of(UsageSample):
         for name in GROWTH_MAX:
@@ -89,7 +99,7 @@ def usage_is_bounded(history: History) -> Iterator[str]:
 
 
 def indexes_compared(history: History) -> int:
-    """Count the indexes at which `one_history` could compare several nodes."""
+    """Count the applied indexes at which several nodes were sampled, so that their digests could be compared."""
     nodes: dict[int, set[str]] = defaultdict(set)
     for sample in history.of(StatusSample):
         nodes[sample.applied_index].add(sample.node)

@@ -1,6 +1,10 @@
-"""Checks of the objects on disk: what was in use stayed (I1), and orphans went in time (I4) and as announced (I13).
+"""Checks of the objects on disk in a recorded history.
 
-An object disappears between two scans. That is a violation only if it would be one at both ends of that span.
+No object in use is deleted (I1), orphans are deleted in time (I4), and an object that was announced as cleaned is gone
+(I13).
+
+The observer only knows that an object disappeared between two scans. A deletion counts as a violation only if it would
+be a violation at the times of both scans.
 """
 
 from collections import defaultdict
@@ -23,14 +27,17 @@ from garbagetruck.chaos.history import (
 from garbagetruck.chaos.model import NS_PER_MS
 
 LATENESS_MS_MAX = 10_000
-"""How late an orphan may be deleted without a fault. I4 promises one second (p99); the rest is for busy machines."""
+"""How late an orphan may be deleted when no fault is active.
+
+I4 promises one second (p99). The rest is slack for busy machines.
+"""
 
 _Span = tuple[int, int]
-"""From and to, in ns."""
+"""A time span as (start, end), in nanoseconds."""
 
 
 def in_use_is_never_deleted(history: History) -> Iterator[str]:
-    """I1: no object disappeared while a holder could rely on a lease on it, or after it was kept."""
+    """Report each object that was deleted while a holder could rely on a lease on it, or after it was kept (I1)."""
     promises = promises_of(history)
     for gone in history.of(Gone):
         if gone.key in history.foreign:
@@ -48,29 +55,36 @@ def in_use_is_never_deleted(history: History) -> Iterator[str]:
 
 
 def every_orphan_is_reclaimed(history: History) -> Iterator[str]:
-    """I4: every object whose last lease ended was deleted, within `LATENESS_MS_MAX` and the time that faults took."""
+    """Report each orphaned object that was deleted too late, or not at all (I4).
+
+    After the last lease and the grace have ended, the cluster has `LATENESS_MS_MAX` plus the duration of any faults.
+    """
     promises = promises_of(history)
     gone = {each.object_id: each for each in history.of(Gone)}
     left = {each.object_id: each for each in history.of(Left)}
-    faults = _faults_of(history)
+    faults = _list_fault_spans(history)
     for written in history.of(Written):
         if written.key in history.foreign or _is_kept(promises, written.key):
             continue
         end = gone.get(written.object_id)
-        at_ns = (
-            end.absent_ns if end is not None else left[written.object_id].at_ns if written.object_id in left else None
-        )
-        if at_ns is None:
+        if end is not None:
+            at_ns = end.absent_ns
+        elif written.object_id in left:
+            at_ns = left[written.object_id].at_ns
+        else:
             continue
-        ends_ns = _ends_ns(promises, written.key, before_ns=NEVER_NS if end is None else end.absent_ns)
-        late_ms = _late_ns(ends_ns, at_ns, faults) / NS_PER_MS - history.grace_ms
+        ends_ns = _list_lease_ends(promises, written.key, before_ns=NEVER_NS if end is None else end.absent_ns)
+        late_ms = _min_lateness_ns(ends_ns, at_ns, faults) / NS_PER_MS - history.grace_ms
         if late_ms > LATENESS_MS_MAX:
             what = "is still there" if end is None else "was deleted"
             yield f"I4: {written.key} ({written.object_id}) {what} {late_ms:.0f} ms late, outages not counted"
 
 
 def what_is_called_cleaned_is_gone(history: History) -> Iterator[str]:
-    """I13: after a cleanup was announced as done, no object was seen that a lease before its claim had written."""
+    """Report each object that still existed after its cleanup was announced as done (I13).
+
+    An object is ignored if it was written under a lease that is newer than the cleanup's claim.
+    """
     tokens = {each.lease_id: each.token for each in history.of(Attempt) if each.ok and each.verb is Verb.ACQUIRE}
     seen_ns = {each.object_id: each.present_ns for each in history.of(Gone)}
     seen_ns |= {each.object_id: each.at_ns for each in history.of(Left)}
@@ -85,43 +99,53 @@ def what_is_called_cleaned_is_gone(history: History) -> Iterator[str]:
 
 
 def kept_keys(history: History) -> set[str]:
-    """Return the keys of resources that were kept, or may have been. Their objects stay."""
-    told = {Outcome.OK, Outcome.UNKNOWN}
+    """Return the keys of the resources that were kept, or may have been. The objects of these resources may remain."""
+    possibly_applied = {Outcome.OK, Outcome.UNKNOWN}
     attempts = [*history.of(Attempt)]
-    leases = {each.lease_id for each in attempts if each.verb is Verb.KEEP and each.outcome in told}
+    leases = {each.lease_id for each in attempts if each.verb is Verb.KEEP and each.outcome in possibly_applied}
     return {each.key for each in attempts if each.verb is Verb.ACQUIRE and each.lease_id in leases}
 
 
 def lateness_ms(history: History) -> list[float]:
-    """How late each object was deleted that no fault delayed, by the most that clients can know. Sorted."""
+    """Return, in ascending order, how late each object was deleted, leaving out those that a fault may have delayed.
+
+    Lateness is measured from the latest possible end of the object's leases, plus the grace.
+    """
     promises = promises_of(history)
     written = {each.object_id: each for each in history.of(Written)}
-    faults = _faults_of(history)
+    faults = _list_fault_spans(history)
     found = []
     for gone in history.of(Gone):
         made = written.get(gone.object_id)
-        if made is None or gone.key in history.foreign or _disturbed_ns(faults, made.at_ns, gone.absent_ns):
+        if made is None or gone.key in history.foreign or _time_under_faults_ns(faults, made.at_ns, gone.absent_ns):
             continue
-        ends_ns = _ends_ns(promises, gone.key, before_ns=gone.absent_ns)
-        found.append(max(0.0, _late_ns(ends_ns, gone.absent_ns, ()) / NS_PER_MS - history.grace_ms))
+        ends_ns = _list_lease_ends(promises, gone.key, before_ns=gone.absent_ns)
+        found.append(max(0.0, _min_lateness_ns(ends_ns, gone.absent_ns, ()) / NS_PER_MS - history.grace_ms))
     return sorted(found)
 
 
-def _ends_ns(promises: Promises, key: str, *, before_ns: int) -> list[tuple[int, int]]:
-    """Return the latest end of each lease on a key that was taken before `before_ns`."""
+def _list_lease_ends(promises: Promises, key: str, *, before_ns: int) -> list[tuple[int, int]]:
+    """Return (time of the last call, latest possible end) for each lease on a key.
+
+    Granted leases count only if they were requested before `before_ns`. Unanswered acquires always count.
+    """
     known = [
         promises.latest_end(promise) for promise in promises.by_key.get(key, ()) if promise.first_sent_ns < before_ns
     ]
     return [*known, *promises.possible_ends_ns.get(key, ())]
 
 
-def _late_ns(ends_ns: Sequence[tuple[int, int]], at_ns: int, faults: Sequence[_Span]) -> int:
-    """Return the least time since the last lease ended. A fault extends only the leases that began before it."""
+def _min_lateness_ns(ends_ns: Sequence[tuple[int, int]], at_ns: int, faults: Sequence[_Span]) -> int:
+    """Return a lower bound for the time from the end of the last lease until `at_ns`.
+
+    If that time exceeds `LATENESS_MS_MAX`, the duration of the faults since each lease's last call is subtracted.
+    """
     late_ns = at_ns - max((until_ns for _, until_ns in ends_ns), default=0)
     if late_ns <= LATENESS_MS_MAX * NS_PER_MS:
-        return late_ns  # of very many objects nearly all
+        return late_ns  # Nearly all objects are on time, so this saves the slower calculation below.
     return min(
-        (at_ns - until_ns - _disturbed_ns(faults, asked_ns, at_ns) for asked_ns, until_ns in ends_ns), default=late_ns
+        (at_ns - until_ns - _time_under_faults_ns(faults, asked_ns, at_ns) for asked_ns, until_ns in ends_ns),
+        default=late_ns,
     )
 
 
@@ -129,12 +153,12 @@ def _is_kept(promises: Promises, key: str) -> bool:
     return any(each.lease_id in promises.kept_ns for each in promises.by_key.get(key, ()))
 
 
-def _faults_of(history: History) -> list[_Span]:
-    """Return the spans of faults, and those in which the observer was stalled."""
+def _list_fault_spans(history: History) -> list[_Span]:
+    """Return the time spans in which a fault was active or the observer was stalled."""
     disturbed = [(each.began_ns, each.recovered_ns) for each in history.of(Disturbance)]
     return [*disturbed, *((each.began_ns, each.ended_ns) for each in history.of(Standstill))]
 
 
-def _disturbed_ns(faults: Sequence[_Span], from_ns: int, to_ns: int) -> int:
-    """For how much of a span something was broken, at most."""
+def _time_under_faults_ns(faults: Sequence[_Span], from_ns: int, to_ns: int) -> int:
+    """Return how long faults were active between `from_ns` and `to_ns`. Overlapping faults are each counted in full."""
     return sum(max(0, min(to_ns, ended_ns) - max(from_ns, began_ns)) for began_ns, ended_ns in faults)

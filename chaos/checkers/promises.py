@@ -1,4 +1,7 @@
-"""Reads a recorded history into the model of leases, and adds how long the cluster may keep each lease (I4)."""
+"""Builds the model of leases from a recorded history, including how long the cluster may keep each lease (I4).
+
+A *promise* is a lease that the cluster has acknowledged, together with the time until which its holder may rely on it.
+"""
 
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -7,43 +10,56 @@ from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
 from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, LeaseModel, Promise
 
 EXTENDING = frozenset({Verb.ACQUIRE, Verb.RENEW, Verb.OPEN_SESSION, Verb.RENEW_SESSION})
+"""The calls that start or extend the lifetime of a lease or session."""
 
 End = tuple[int, int]
-"""When a lease's last call ended, and its latest possible expiry. Only outages after the call can extend it."""
+"""A lease's end, as (time at which its last call returned, latest possible expiry).
+
+Only an outage after that call can postpone the expiry further.
+"""
 
 
 @dataclass(slots=True)
 class Promises(LeaseModel):
-    """The model, and what calls with an unknown outcome may have done."""
+    """The acknowledged leases of a history, plus the possible effects of calls whose outcome is unknown."""
 
     possible: list[Attempt] = field(default_factory=list)
-    """Acquires that were never answered. Each may have created a lease that no client knows."""
+    """The acquires that never got a response. Each may have created a lease that no client knows about."""
     possible_ends_ns: dict[str, list[End]] = field(default_factory=lambda: defaultdict(list))
-    """The ends of those leases, by key."""
+    """The latest ends of the leases that unanswered acquires may have created, by resource key."""
     kept_ns: dict[str, int] = field(default_factory=dict)
-    """By lease: when a release with `keep_resource` was acknowledged; `NEVER_NS` if its outcome is unknown."""
+    """When each lease's release with `keep_resource` was acknowledged, or `NEVER_NS` if the outcome is unknown."""
     expiries: dict[str, End] = field(default_factory=lambda: defaultdict(lambda: (0, 0)))
-    """By lease or session: the end if every call succeeded, and was applied just before it returned."""
+    """The latest possible expiry of each lease or session, by its id.
+
+    It assumes that every call with an unknown outcome succeeded, and that calls were applied just before they returned.
+    """
     ended_ns: dict[str, int] = field(default_factory=dict)
-    """By lease or session: when its release or close was first acknowledged."""
+    """When the release of each lease, or the closing of each session, was first acknowledged."""
 
     def latest_end(self, promise: Promise) -> End:
-        """A release may never arrive, so only its acknowledgement or expiry ends a lease for certain."""
+        """Return the latest time at which a lease can have ended.
+
+        A release may never reach the cluster, so only an acknowledged release or the expiry ends a lease for certain.
+        """
         expiry = self.expiries[promise.session_id or promise.lease_id]
         ended_ns = min(self.ended_ns.get(each, NEVER_NS) for each in (promise.lease_id, promise.session_id))
         return (ended_ns, ended_ns) if ended_ns < expiry[1] else expiry
 
 
 def promises_of(history: History) -> Promises:
-    """Read a whole history. A granted renewal also proves that the lease was live at all times before it."""
+    """Build the model of all leases from a history.
+
+    A successful renewal also proves that the lease was live at all times since it was granted.
+    """
     attempts = sorted(history.of(Attempt), key=lambda each: each.ended_ns)
     promises = Promises()
-    _grant(promises, [each for each in attempts if each.verb is Verb.ACQUIRE])
+    _record_acquires(promises, [each for each in attempts if each.verb is Verb.ACQUIRE])
     for attempt in attempts:
         if attempt.verb in EXTENDING:
-            _extend(promises, attempt)
+            _record_extension(promises, attempt)
         else:
-            _give_up(promises, attempt)
+            _record_release(promises, attempt)
     for attempt in promises.possible:
         own = attempt.ended_ns, attempt.ended_ns + attempt.ttl_ms * NS_PER_MS
         end = promises.expiries[attempt.session_id] if attempt.session_id else own
@@ -51,7 +67,8 @@ def promises_of(history: History) -> Promises:
     return promises
 
 
-def _grant(promises: Promises, acquires: list[Attempt]) -> None:
+def _record_acquires(promises: Promises, acquires: list[Attempt]) -> None:
+    """Add a promise for each granted acquire, and collect the acquires that never got a response."""
     first_sent_ns: dict[str, int] = {}
     for attempt in sorted(acquires, key=lambda each: each.sent_ns):
         if attempt.outcome is not Outcome.NOT_APPLIED:
@@ -75,7 +92,8 @@ def _grant(promises: Promises, acquires: list[Attempt]) -> None:
     ]
 
 
-def _extend(promises: Promises, attempt: Attempt) -> None:
+def _record_extension(promises: Promises, attempt: Attempt) -> None:
+    """Update the lifetime of the lease or session that an attempt opened or renewed."""
     if attempt.session_id:
         lifetime = promises.sessions[attempt.session_id]
     elif attempt.lease_id in promises.by_lease:
@@ -91,7 +109,8 @@ def _extend(promises: Promises, attempt: Attempt) -> None:
             promises.expiries[name] = attempt.ended_ns, expiry_ns
 
 
-def _give_up(promises: Promises, attempt: Attempt) -> None:
+def _record_release(promises: Promises, attempt: Attempt) -> None:
+    """Record an attempt to release or keep a lease, or to close a session. Other calls are ignored."""
     if attempt.verb is Verb.CLOSE_SESSION:
         name = attempt.session_id
         promises.sessions[name].close(attempt.sent_ns)
@@ -103,4 +122,5 @@ def _give_up(promises: Promises, attempt: Attempt) -> None:
     if attempt.ok:
         promises.ended_ns.setdefault(name, attempt.ended_ns)
     if attempt.verb is Verb.KEEP and attempt.outcome in {Outcome.OK, Outcome.UNKNOWN}:
-        promises.kept_ns[name] = min(promises.kept_ns.get(name, NEVER_NS), attempt.ended_ns if attempt.ok else NEVER_NS)
+        acknowledged_ns = attempt.ended_ns if attempt.ok else NEVER_NS
+        promises.kept_ns[name] = min(promises.kept_ns.get(name, NEVER_NS), acknowledged_ns)

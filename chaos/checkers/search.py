@@ -1,10 +1,10 @@
-"""The linearizability search of Wing and Gong (1993), with a memo (Lowe 2017), for one resource.
+"""The linearizability search of Wing and Gong (1993), with memoisation (Lowe 2017), for one resource.
 
-It looks for an order in which each call takes effect between its send and its answer, and every answer is right. The
-search is pure. After `STEPS_MAX` steps it is undecided.
+The search looks for an order of the calls in which each takes effect between its request and its response, and every
+response is correct. It has no side effects. After `STEPS_MAX` steps, its result is undecided.
 
-An optional event (an expiry, an unanswered call) is postponed until an answer needs it. Such an event stays possible
-for ever, so postponing it loses no valid order.
+An optional event, such as an expiry or an unanswered call, is postponed until a response requires it. Such an event
+stays possible for ever, so postponing it loses no valid order.
 """
 
 from collections.abc import Iterator, Mapping
@@ -12,48 +12,50 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 STEPS_MAX = 200_000
-"""The bound for one resource. Overlapping calls cost steps; sequential calls are cheap."""
+"""The most search steps for one resource. Concurrent calls need many steps, and sequential calls need few."""
 
 
 class Act(Enum):
-    """What a call shows of its resource at its moment."""
+    """What a call does to its resource, or observes about it, at the moment when the call takes effect."""
 
     STARTS = "starts"
-    """Creates its lease. Leases start in token order."""
+    """The call creates its lease. Leases must be created in the order of their fencing tokens."""
     ENDS = "ends"
-    """Ends its lease, which may have ended already."""
+    """The call ends its lease, which may have ended already."""
     IS_LIVE = "is live"
     IS_OVER = "is over"
     HOLDS = "holds"
-    """Exactly these leases are live."""
+    """The call observes that its `leases`, and no others, are live."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """One answered call. Leases are named by the requests that made them."""
+    """A call that got a response. Each of its `leases` is identified by the id of the request that created it."""
 
     act: Act
     sent_ns: int
     ended_ns: int
     leases: frozenset[str]
     token: int = 0
-    told: str
-    """The call's description in a violation."""
+    description: str
+    """The text that describes the call in a violation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Calls:
-    """All that concerns one resource."""
+    """The input of the search for one resource: its answered calls, and the events that may have happened
+    unobserved.
+    """
 
     answered: list[Call] = field(default_factory=list)
     may_start_ns: dict[str, int] = field(default_factory=dict)
-    """From when on leases may have been made whose acquires nobody answered."""
+    """For each unanswered acquire, the earliest time at which it may have created a lease."""
     may_end_ns: dict[str, int] = field(default_factory=dict)
-    """From when on a lease may be over without an answer that says so."""
+    """For each lease, the earliest time at which it may have ended without any response reporting that."""
 
 
 class SearchOutcome(Enum):
-    """The outcome of a search."""
+    """Whether a search found a valid order, proved that there is none, or reached its step limit."""
 
     EXPLAINED = "explained"
     UNEXPLAINED = "unexplained"
@@ -62,7 +64,10 @@ class SearchOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """The end of a search. `stuck` is a call that no order got past; empty when there is an order."""
+    """The result of a search.
+
+    `stuck` describes a call that no order could explain, or is empty if an order was found.
+    """
 
     verdict: SearchOutcome
     stuck: str = ""
@@ -71,6 +76,8 @@ class SearchResult:
 
 @dataclass(frozen=True, slots=True)
 class _State:
+    """The modelled state of a resource: which of its leases are live, and which have ended."""
+
     live: frozenset[str] = frozenset()
     over: frozenset[str] = frozenset()
     started: int = 0
@@ -79,7 +86,11 @@ class _State:
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """A point of the search: the calls that have taken effect (as bits), the first that has not, and the state."""
+    """A node of the search tree.
+
+    `done` is a bit set of the calls that have taken effect, `first` is the position of the first call that has not, and
+    `state` is the resulting state of the resource.
+    """
 
     done: int
     first: int
@@ -88,10 +99,15 @@ class _Node:
 
 @dataclass(slots=True)
 class _Search:
+    """A depth-first search for a valid order of one resource's calls."""
+
     calls: Calls
     ordered: list[Call] = field(init=False)
     starts: list[Call] = field(init=False)
-    """In token order, the only possible one. Otherwise every subset of overlapping acquires would be tried."""
+    """The granted acquires, sorted by fencing token, which is the only order in which they can take effect.
+
+    Without this restriction, the search would try every subset of concurrent acquires.
+    """
 
     def __post_init__(self) -> None:
         self.ordered = sorted(self.calls.answered, key=lambda each: (each.sent_ns, each.ended_ns))
@@ -109,63 +125,69 @@ class _Search:
             if node.done == everything:
                 return SearchResult(SearchOutcome.EXPLAINED, "", steps)
             if steps >= steps_max:
-                return SearchResult(SearchOutcome.UNDECIDED, self._next_to_answer(furthest).told, steps)
+                return SearchResult(SearchOutcome.UNDECIDED, self._earliest_pending_call(furthest).description, steps)
             steps += 1
             if node.done.bit_count() > furthest.done.bit_count():
                 furthest = node
-            for child in self._children(node):
+            for child in self._expand_node(node):
                 if (child.done, child.state) not in seen:
                     seen.add((child.done, child.state))
                     stack.append(child)
-        return SearchResult(
-            SearchOutcome.UNEXPLAINED, self._next_to_answer(furthest).told if self.ordered else "", steps
-        )
+        stuck = self._earliest_pending_call(furthest).description if self.ordered else ""
+        return SearchResult(SearchOutcome.UNEXPLAINED, stuck, steps)
 
-    def _children(self, node: _Node) -> list[_Node]:
+    def _expand_node(self, node: _Node) -> list[_Node]:
+        """Return the nodes that result from letting one more call take effect."""
         children: list[_Node] = []
-        chosen, horizon_ns = self._window(node)
+        chosen, horizon_ns = self._find_candidates(node)
         for position in chosen:
-            state = self._after(node.state, self.ordered[position], horizon_ns)
+            state = self._apply_call(node.state, self.ordered[position], horizon_ns)
             if state is None:
                 continue
-            child = self._moved(node, position, state)
+            child = self._make_child(node, position, state)
             if state == node.state:
-                # A call that changes nothing and is right now is taken now: postponing it allows no further order.
+                # This call is valid here and changes nothing, so trying other calls first cannot find more orders.
                 return [child]
             children.append(child)
-        children.reverse()  # the one that was sent first is tried first
+        children.reverse()  # The stack then pops the call that was sent first.
         return children
 
-    def _window(self, node: _Node) -> tuple[list[int], int]:
-        """Return the calls that were sent before the earliest remaining answer, and the time of that answer."""
+    def _find_candidates(self, node: _Node) -> tuple[list[int], int]:
+        """Return the positions of the calls that can take effect next, and the time of the earliest pending response.
+
+        A pending call can be next if it was sent no later than that response.
+        """
         chosen: list[int] = []
         horizon_ns: int | None = None
-        for position in self._left(node):
+        for position in self._pending_positions(node):
             call = self.ordered[position]
             if horizon_ns is not None and call.sent_ns > horizon_ns:
                 break
             chosen.append(position)
             horizon_ns = call.ended_ns if horizon_ns is None else min(horizon_ns, call.ended_ns)
-        assert horizon_ns is not None, "nothing is left"
+        assert horizon_ns is not None, "at least one call must be pending"
         return [each for each in chosen if self.ordered[each].sent_ns <= horizon_ns], horizon_ns
 
-    def _left(self, node: _Node) -> Iterator[int]:
+    def _pending_positions(self, node: _Node) -> Iterator[int]:
+        """Yield the positions of the calls that have not taken effect yet."""
         return (each for each in range(node.first, len(self.ordered)) if not node.done >> each & 1)
 
-    def _moved(self, node: _Node, position: int, state: _State) -> _Node:
+    def _make_child(self, node: _Node, position: int, state: _State) -> _Node:
+        """Return the child node in which the call at `position` has taken effect and has led to `state`."""
         done = node.done | 1 << position
         first = node.first
         while done >> first & 1:
             first += 1
         return _Node(done, first, state)
 
-    def _next_to_answer(self, node: _Node) -> Call:
-        return min((self.ordered[each] for each in self._left(node)), key=lambda each: each.ended_ns)
+    def _earliest_pending_call(self, node: _Node) -> Call:
+        """Return the pending call whose response came first."""
+        return min((self.ordered[each] for each in self._pending_positions(node)), key=lambda each: each.ended_ns)
 
     # -- The model of leases -------------------------------------------------------------------------------------------
 
-    def _after(self, state: _State, call: Call, horizon_ns: int) -> _State | None:
-        """Return the state after the call, or None if its answer would be wrong."""
+    def _apply_call(self, state: _State, call: Call, horizon_ns: int) -> _State | None:
+        """Return the state after the call takes effect, or None if that would contradict the call's response."""
         match call.act:
             case Act.STARTS:
                 if call is not self.starts[state.started]:
@@ -176,30 +198,33 @@ class _Search:
                     return None
                 return _State(state.live - call.leases, state.over | call.leases, state.started)
             case Act.IS_LIVE:
-                return self._let_live(state, call.leases, horizon_ns)
+                return self._assume_live(state, call.leases, horizon_ns)
             case Act.IS_OVER:
-                return self._let_end(state, call.leases, horizon_ns)
+                return self._assume_ended(state, call.leases, horizon_ns)
             case Act.HOLDS:
-                ended = self._let_end(state, state.live - call.leases, horizon_ns)
-                return None if ended is None else self._let_live(ended, call.leases, horizon_ns)
+                ended = self._assume_ended(state, state.live - call.leases, horizon_ns)
+                return None if ended is None else self._assume_live(ended, call.leases, horizon_ns)
 
-    def _let_live(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
+    def _assume_live(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
+        """Return the state in which unanswered acquires have made all `leases` live, or None if they cannot have."""
         absent = leases - state.live
-        if absent & state.over or not self._possible(self.calls.may_start_ns, absent, horizon_ns):
+        if absent & state.over or not self._are_possible_by(self.calls.may_start_ns, absent, horizon_ns):
             return None
         return _State(state.live | absent, state.over, state.started) if absent else state
 
-    def _let_end(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
+    def _assume_ended(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
+        """Return the state in which none of `leases` is live, or None if one of them cannot have ended yet."""
         ending = leases & state.live
-        if not self._possible(self.calls.may_end_ns, ending, horizon_ns):
+        if not self._are_possible_by(self.calls.may_end_ns, ending, horizon_ns):
             return None
         return _State(state.live - ending, state.over | ending, state.started) if ending else state
 
     @staticmethod
-    def _possible(since_ns: Mapping[str, int], leases: frozenset[str], horizon_ns: int) -> bool:
+    def _are_possible_by(since_ns: Mapping[str, int], leases: frozenset[str], horizon_ns: int) -> bool:
+        """Return True if every lease has an entry in `since_ns` that is no later than `horizon_ns`."""
         return all(lease in since_ns and since_ns[lease] <= horizon_ns for lease in leases)
 
 
 def search(calls: Calls, *, steps_max: int = STEPS_MAX) -> SearchResult:
-    """Look for an order that explains every answer."""
+    """Search for an order of one resource's calls that explains every response."""
     return _Search(calls).run(steps_max)
