@@ -20,19 +20,21 @@ EXIT_UNDECIDED = 3
 
 
 def main(arguments: list[str] | None = None) -> int:
+    """Run the seeds that the command line selects, print each result, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m garbagetruck.chaos.simulator", description=__doc__)
     parser.add_argument("--world", choices=WORLDS, default="cluster", help="what to simulate; default: %(default)s")
     parser.add_argument("--seeds", type=int, default=20, help="how many seeds to run")
     parser.add_argument("--start", type=int, default=1, help="the first seed")
-    parser.add_argument("--faults", default="", help="kinds of faults to draw from, separated by commas; default: all")
+    parser.add_argument("--faults", default="", help="the kinds of faults to inject, separated by commas; default: all")
     parser.add_argument("--history", type=Path, help="write the last seed's history to this file")
-    parser.add_argument("--keep-going", action="store_true", help="do not end at the first violation")
+    parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a violation")
     options = parser.parse_args(arguments)
     silence_logs()
     counts = dict.fromkeys(RunOutcome, 0)
     for seed in range(options.start, options.start + options.seeds):
         started_s = time.monotonic()
-        result = WORLDS[options.world](seed, tuple(filter(None, options.faults.split(","))))
+        kinds = tuple(filter(None, options.faults.split(",")))
+        result = WORLDS[options.world](seed, kinds)
         counts[result.verdict] += 1
         print(
             f"seed {seed} {result.verdict.value} in {time.monotonic() - started_s:.1f} s: {result.summary}", flush=True

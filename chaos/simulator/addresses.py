@@ -1,4 +1,4 @@
-"""The addresses of simulated nodes, which follow from their names, and the address book that a host keeps."""
+"""The addresses of simulated nodes, which are derived from their names, and their simulated address book."""
 
 from typing_extensions import override
 
@@ -11,11 +11,11 @@ from garbagetruck.cluster.members.address_book import AddressBook, SavedAddresse
 
 LOOPBACK = "127.0.0.1"
 PORT_BASES = {"raft": 0, "api": 1_000, "http": 2_000, "peer": 3_000}
-"""Added to a node's number, these are its ports."""
+"""The base of each kind of port. A node's port is the base plus the number in the node's name."""
 
 
 class HostBook(AddressBook):
-    """An address book that is stored atomically on the host, instead of in a file."""
+    """An address book that is kept in an attribute of the simulated host, instead of in a file."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(DATA_DIR)
@@ -33,12 +33,12 @@ class HostBook(AddressBook):
 
 
 def member_settings(name: str) -> MemberSettings:
-    """Return the addresses of the node with that name, on any host."""
+    """Return the member settings of a node, with addresses that are derived from its name, such as `n3`."""
     number = int(name.removeprefix("n"))
     return MemberSettings(id=name, **{kind: Address(LOOPBACK, base + number) for kind, base in PORT_BASES.items()})
 
 
 def new_member(name: str, disk_id: str) -> MemberRecord:
-    """Return the record with which an operator adds a node."""
+    """Return the member record that an operator submits to add a node to the cluster."""
     at = member_settings(name)
     return MemberRecord(name, str(at.api), str(at.http), str(at.raft), "", disk_id, 0, str(at.peer))

@@ -1,8 +1,9 @@
-"""Checks the storage: restores from it now and then with the product's code, as if every disk had been lost.
+"""Checks the backup storage by periodically restoring from it with the product's code, as if every disk had been lost.
 
-A restore must give exactly the state after the last archived entry or the latest snapshot, so only unarchived entries
-are lost. The new incarnation must delete nothing by itself (I9; `restore_check`). Each archived entry must match the
-committed log (I3), even if a deposed leader wrote it. Long after the last fault, everything must be archived.
+A restore must yield exactly the state after the last archived entry or the latest snapshot, so that only unarchived
+entries are lost. The restored cluster must delete nothing without an operator (I9; see `restore_check`). Each archived
+entry must match the committed log (I3), even if a deposed leader wrote it. Long after the last fault, every entry must
+be archived.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -24,14 +25,15 @@ from garbagetruck.storage.memory import MemoryStorage
 from garbagetruck.storage.records import ArchivedEntry
 
 NOW = Point()
+"""The restore point that selects the latest state in the storage."""
 
 
 @dataclass(eq=False)
 class ArchiveCheck:
-    """Compares the storage with what the nodes applied.
+    """Compares the backup storage with the entries that the nodes have applied.
 
-    `known` returns the highest reported applied index, `payload_at` the entry at an index, and `digest_behind` the
-    nodes' digest after it, or None.
+    `known` returns the highest index that any node has applied. `payload_at` returns the payload of the entry at an
+    index. `digest_behind` returns the digest of the nodes' state after that entry, or None if it is unknown.
     """
 
     storage: MemoryStorage
@@ -42,67 +44,72 @@ class ArchiveCheck:
     fail: Callable[[str], None]
 
     def __post_init__(self) -> None:
-        self._incarnation, self._compared = 1, 0
-        """The entries of this incarnation were compared up to there."""
+        self._incarnation = 1
+        self._compared = 0
+        """The index up to which the archived entries of the current incarnation have been compared with the log."""
         self.history = HistoryCheck(self.storage.history, self.fail)
         self.restores = 0
         self.archived_index = 0
 
     def look(self) -> None:
-        """Restore from what is there at this moment."""
+        """Restore from the storage's current content, and check the resulting state."""
         self._compare_entries()
-        source = source_of(self.storage)
+        source = find_restore_source(self.storage)
         if source is None or source.incarnation != self._incarnation:
             return
         self.restores += 1
-        furthest = max(source.archive_last_index, source.snapshot.header.index if source.snapshot is not None else 0)
+        snapshot_index = source.snapshot.header.index if source.snapshot is not None else 0
+        furthest = max(source.archive_last_index, snapshot_index)
         if source.last_index != furthest:
-            self.fail(f"I2: a restore gets to {source.last_index}, and the storage reaches {furthest}")
-        state, succession = self._make(source)
+            self.fail(f"I2: a restore ends at entry {source.last_index}, but the storage has entries up to {furthest}")
+        state, succession = self._rebuild_state(source)
         known = self.digest_behind(source.last_index)
         found = Queries(state).digest()
         if known is not None and known != found:
             self.fail(f"I3: a restore gives another state behind {source.last_index} than the nodes had")
-        RestoreCheck(state, succession, self.fail).judge()
+        RestoreCheck(state, succession, self.fail).run()
 
     def began_again(self, incarnation: int, index: int) -> None:
-        """The cluster was restored, and its log goes on after `index`."""
+        """Record that the cluster was restored as a new incarnation, whose log continues after `index`."""
         self._incarnation = incarnation
         self._compared = index
         self.archived_index = 0
         self.history.began_again(incarnation)
 
     def has_all_up_to(self, index: int) -> bool:
-        """Whether all entries up to there are archived, and covered by the history."""
+        """Return True if all entries up to `index` are archived and covered by the history of cleanups."""
         self._compare_entries()
         return min(self.archived_index, self.history.recorded_index) >= index
 
     def judge_end(self, known: int) -> None:
-        """Check the storage long after the last fault. Entries up to `known` were applied a while ago."""
+        """Check at the end of a run that a restore works, and that all entries up to the index `known` are archived."""
         self.look()
         if self.archived_index < known:
             self.fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
 
-    def _make(self, source: StoredSource) -> tuple[State, Succession]:
-        """Rebuild the state as a restoring node would, and check the incarnation that follows."""
+    def _rebuild_state(self, source: StoredSource) -> tuple[State, Succession]:
+        """Rebuild the state as a restoring node would. Return it with the description of the next incarnation."""
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
-        state, succession = restoring.read_without_succession(framed(pieces_of(self.storage, source, wanted)))
-        assert succession is not None, "it is told by what it is made of"
+        state, succession = restoring.read_without_succession(
+            framed(build_restored_snapshot(self.storage, source, wanted))
+        )
+        assert succession is not None, "the snapshot was built with a succession"
         return state, succession
 
     def _compare_entries(self) -> None:
+        """Compare the newly archived entries with those that the nodes applied, and update `archived_index`."""
         for span in at_once(self.storage.archive.spans(self._incarnation)):
             last_index = min(span.last_index, self.known())
             for index in range(max(span.first_index, self._compared + 1), last_index + 1):
-                entry = at_once(_first(self.storage.archive.read(self._incarnation, index, index)))
+                entry = at_once(_first_entry(self.storage.archive.read(self._incarnation, index, index)))
                 if entry.payload != (self.payload_at(index) or b""):
                     self.fail(f"I3: entry {index} is archived with another payload than the nodes applied")
             self._compared = max(self._compared, last_index)
             self.archived_index = max(self.archived_index, span.last_index)
 
 
-def source_of(storage: MemoryStorage, before: int = INCARNATION_MAX) -> StoredSource | None:
-    """What a restore finds of the incarnations before that one."""
+def find_restore_source(storage: MemoryStorage, before: int = INCARNATION_MAX) -> StoredSource | None:
+    """Return the backup that a restore would choose among the incarnations below `before`, or None if there is none."""
     reserved = [each for each in at_once(storage.incarnations.reserved()) if each.incarnation.number < before]
     if not reserved:
         return None
@@ -113,14 +120,16 @@ def source_of(storage: MemoryStorage, before: int = INCARNATION_MAX) -> StoredSo
         return None
 
 
-def pieces_of(storage: MemoryStorage, source: StoredSource, succession: Succession) -> list[bytes]:
-    """The first snapshot of the next incarnation."""
-    return at_once(_all(first_snapshot_pieces(storage, source, succession, index=source.last_index + 1, skips={})))
+def build_restored_snapshot(storage: MemoryStorage, source: StoredSource, succession: Succession) -> list[bytes]:
+    """Build the snapshot with which a restored cluster starts, and return its chunks."""
+    return at_once(
+        _collect_pieces(first_snapshot_pieces(storage, source, succession, index=source.last_index + 1, skips={}))
+    )
 
 
-async def _all(pieces: AsyncIterator[bytes]) -> list[bytes]:
+async def _collect_pieces(pieces: AsyncIterator[bytes]) -> list[bytes]:
     return [each async for each in pieces]
 
 
-async def _first(entries: AsyncIterator[ArchivedEntry]) -> ArchivedEntry:
+async def _first_entry(entries: AsyncIterator[ArchivedEntry]) -> ArchivedEntry:
     return await anext(entries)

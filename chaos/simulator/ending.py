@@ -1,6 +1,7 @@
-"""Lets a run come to rest after its last fault, and checks the final state.
+"""The last phase of a run: waits for the cluster to become idle after the last fault, and checks the final state.
 
-What should be gone is judged while the programs idle, since a forgotten lease would end with them. Then they end, too.
+The check for leftover objects runs while the programs are idle but still alive, because their exit would end a leaked
+lease and hide the leak. The programs are terminated afterwards.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -14,13 +15,15 @@ from garbagetruck.chaos.simulator.programs.program import Application, Program
 from garbagetruck.chaos.simulator.raft.host import Host
 
 WAIT_S_MAX = 40
-"""Longer than the longest job, and than a TTL with the time that cleanups may take."""
-LAG_S, ARCHIVE_LAG_S = 1, 3
-"""A run may end once entries of these ages are applied and archived. Newer ones always exist, as nodes log the time."""
+"""The timeout of each wait. It exceeds the longest job, and also a TTL plus the time that cleanups may take."""
+LAG_S = 1
+"""How far a node may lag in applying entries when a run ends. Some lag always remains, because nodes log the time."""
+ARCHIVE_LAG_S = 3
+"""How far the archive may lag behind the applied entries when a run ends."""
 
 
 class Ending:
-    """The end of one run."""
+    """Brings one run to its end after the last fault, and checks the final state."""
 
     def __init__(
         self,
@@ -38,9 +41,12 @@ class Ending:
         self._members = members
         self._check = check
         self._applied: list[int] = []
-        """The highest applied index at each second."""
+        """The highest index that any node had applied, sampled after each second of waiting."""
 
-    def settle(self, are_episodes_over: Callable[[], bool], programs: Collection[Program]) -> None:
+    def finish_run(self, are_episodes_over: Callable[[], bool], programs: Collection[Program]) -> None:
+        """Wait for the operator, the jobs and the cleanups to finish, terminate the programs, and run the final
+        checks.
+        """
         world = self._world
         operator = self._operator
         left_over = self._oracle.left_over
@@ -53,17 +59,17 @@ class Ending:
         for each in programs:
             each.terminate()
         operator.is_settled = False
-        self.wait(lambda: operator.is_settled and not self._store.under_way, operator.tidy)
-        operator.leave_timer("last")  # it has to expire although no client writes any more
+        self.wait(lambda: operator.is_settled and not self._store.requests_in_flight, operator.tidy)
+        operator.write_object_under_timer("last")  # This timer must expire even though no client writes any more.
         world.run_until(world.now_ns + NS_PER_S)
         if not self.wait(lambda: not left_over(operator.named)):
             world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, long after the last client")
         self.wait(self._has_caught_up)
         if not world.failures:
-            self._judge()
+            self._check_final_state()
 
     def wait(self, is_over: Callable[[], object], each_second: Callable[[], None] = lambda: None) -> bool:
-        """Let time pass until `is_over`, or until a violation. Returns False after `WAIT_S_MAX`."""
+        """Advance time until `is_over` returns true or a violation occurs. Return False on timeout (`WAIT_S_MAX`)."""
         for _ in range(WAIT_S_MAX):
             if self._world.failures or is_over():
                 return True
@@ -73,6 +79,7 @@ class Ending:
         return False
 
     def _has_caught_up(self) -> bool:
+        """Return True if all nodes run, no membership change is pending, and the nodes and the archive lag little."""
         applied = self._applied_by_node()
         archive = self._check.archive
         if len(applied) < len(self._hosts) or self._members.is_busy or len(self._applied) <= ARCHIVE_LAG_S:
@@ -80,11 +87,11 @@ class Ending:
         is_archived = archive is None or archive.has_all_up_to(self._applied[-1 - ARCHIVE_LAG_S])
         return is_archived and min(applied.values()) >= self._applied[-1 - LAG_S]
 
-    def _judge(self) -> None:
+    def _check_final_state(self) -> None:
         if self._members.is_busy:
             self._world.fail("I4: a change of the members has not finished, long after the last fault")
         if len(applied := self._applied_by_node()) < len(self._hosts):
-            self._world.fail(f"I4: only {sorted(applied)} run, long after the last fault")
+            self._world.fail(f"I4: only the nodes {sorted(applied)} are running, long after the last fault")
         self._check.cluster.oracle.judge_end(applied, self._applied[-1 - LAG_S])
         if (archive := self._check.archive) is not None:
             archive.judge_end(self._applied[-1 - ARCHIVE_LAG_S])

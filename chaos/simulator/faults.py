@@ -1,4 +1,7 @@
-"""Faults of whole nodes, in addition to `raft.faults`. Also records when no node could reach a majority."""
+"""Faults that need whole nodes, in addition to those of `raft.faults`.
+
+This module also records the periods in which no node could reach a majority, for the check of cluster time.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,7 +18,7 @@ from garbagetruck.chaos.simulator.store import STORE
 
 RESTART_MS = 300
 OUTAGE_MS = (2_000, 4_400, 6_000, 10_000)
-OF_PEERS = (
+MULTI_NODE_FAULTS = (
     "cut",
     "one_way",
     "cut_pair",
@@ -30,28 +33,40 @@ OF_PEERS = (
     "power_of_slow",
     "power_in_election",
 )
-"""A lone node has none of these. Its Raft thread blocks until its disk has written, which a simulated thread cannot."""
+"""The faults that are not injected into a single-node cluster.
+
+Most need a second node. Disk stalls are excluded because a single node's Raft thread blocks until its disk has written,
+and a simulated thread cannot block.
+"""
 FLAP_MS = (50, 200, 700)
 LATE_MS = (20, 150, 400)
 JUMPS_MS = (-86_400_000, -3_000, 3_000, 86_400_000)
 
 
 class ClusterFaults(Faults):
-    """It has the kinds of the storage only with `has_storage`, and those of `OF_PEERS` only with several nodes."""
+    """Injects faults into a cluster of whole nodes.
+
+    Storage faults are included only if `has_storage` is set, and those in `MULTI_NODE_FAULTS` only if there are several
+    nodes.
+    """
 
     def __init__(self, *, has_storage: bool, **options: Any) -> None:
-        super().__init__(more=(*_MORE, *_OF_THE_STORAGE), never_calm=True, **options)
-        left_out = (*(() if has_storage else OF_THE_STORAGE), *(() if len(self._hosts) > 1 else OF_PEERS))
+        super().__init__(more=(*_NODE_FAULTS, *_STORAGE_FAULTS), never_calm=True, **options)
+        left_out: list[str] = []
+        if not has_storage:
+            left_out += STORAGE_FAULT_NAMES
+        if len(self._hosts) <= 1:
+            left_out += MULTI_NODE_FAULTS
         self._kinds = [each for each in self._kinds if each.__name__ not in left_out]
         self._no_majority_since_ns: int | None = None
         self._rests_until_ns = 0
         self.windows: list[tuple[int, int]] = []
-        """(from, to) between which no renewal could be accepted."""
+        """The periods, as (start, end) in nanoseconds, in which the cluster could not accept any renewal."""
 
-    # --- kinds ------------------------------------------------------------------------------------------------------
+    # --- kinds -------------------------------------------------------------------------------------------------------
 
     def stall_main(self, host: Host, last_ms: int) -> None:
-        """The main loop hangs; the Raft thread goes on."""
+        """Stall the node's main loop, while its Raft thread keeps running."""
         node = node_of(host)
         if node is None or node.main.stalled:
             return
@@ -59,95 +74,98 @@ class ClusterFaults(Faults):
         since_ns = self._world.now_ns
         node.main.stall(stalled=True)
 
-        def go_on() -> None:
+        def end_stall() -> None:
             node.main.stall(stalled=False)
             others = (node_of(each) for each in self._hosts)
-            alone = all(other is None or other.replica.status.term <= epoch for other in others)
-            if host.is_up and host.node is node and epoch and alone and self._oracle().term_max <= epoch:
-                # The node led throughout and served no client. For renewals that equals having no majority.
+            no_later_term = all(other is None or other.replica.status.term <= epoch for other in others)
+            is_still_running = host.is_up and host.node is node
+            if is_still_running and epoch and no_later_term and self._oracle().term_max <= epoch:
+                # The node stayed the leader but served no client, so renewals failed just as without a majority.
                 self.windows.append((since_ns, self._world.now_ns))
 
-        self._end_after(last_ms, go_on)
+        self._call_after_ms(last_ms, end_stall)
 
     def clock_rate(self, host: Host, last_ms: int) -> None:
-        """Set the clock to one extreme of the allowed drift, and then to the other."""
+        """Set the host's clock drift to one extreme of the allowed range, and after `last_ms` to the other extreme."""
         drift_ppm = self._random.choice((-DRIFT_PPM_MAX, DRIFT_PPM_MAX))
         host.clock.set_drift(drift_ppm)
-        self._end_after(last_ms, lambda: host.clock.set_drift(-drift_ppm))
+        self._call_after_ms(last_ms, lambda: host.clock.set_drift(-drift_ppm))
 
     def flap(self, host: Host, last_ms: int) -> None:
         """Isolate and reconnect the host repeatedly."""
         apart_ms = min(self._random.choice(FLAP_MS), last_ms)
         self._isolate(host.name, apart_ms)
         if last_ms > 2 * apart_ms:
-            self._end_after(2 * apart_ms, lambda: self.flap(host, last_ms - 2 * apart_ms))
+            self._call_after_ms(2 * apart_ms, lambda: self.flap(host, last_ms - 2 * apart_ms))
 
     def slow_link(self, host: Host, last_ms: int) -> None:
-        """Delay one link, in one direction or both."""
+        """Add latency to the link between the host and one other host, in one direction or both."""
         other = self._random.choice([each for each in self._hosts if each is not host])
-        links = [(host.name, other.name), (other.name, host.name)][: self._random.choice((1, 2))]
+        directions = self._random.choice((1, 2))
+        links = [(host.name, other.name), (other.name, host.name)][:directions]
         self._network.conditions.late_ms.update(dict.fromkeys(links, self._random.choice(LATE_MS)))
-        self._end_after(last_ms, lambda: [self._network.conditions.late_ms.pop(link, None) for link in links])
+        self._call_after_ms(last_ms, lambda: [self._network.conditions.late_ms.pop(link, None) for link in links])
 
     def wall_jump(self, host: Host, last_ms: int) -> None:
-        """Set a wrong date, and correct it later."""
+        """Set the host's wall clock to a wrong time, and correct it after `last_ms`."""
         host.wall_ahead_ms = self._random.choice(JUMPS_MS)
-        self._end_after(last_ms, partial(setattr, host, "wall_ahead_ms", 0))
+        self._call_after_ms(last_ms, partial(setattr, host, "wall_ahead_ms", 0))
 
     def no_majority(self, host: Host, last_ms: int) -> None:
-        """All nodes, or a majority, are killed, lose power or are stopped, mostly for longer than a TTL."""
+        """Kill, power off or pause a majority of the nodes, usually for longer than a TTL."""
         del host, last_ms
         if self._world.now_ns < self._rests_until_ns:
             return
         count = len(self._hosts)
         last_ms = self._random.choice(OUTAGE_MS)
         self._rests_until_ns = self._world.now_ns + (last_ms + OUTAGE_MS[0]) * NS_PER_MS
-        stop = self._random.choice((Host.kill, Host.pull_plug, Host.pause))
+        stop = self._random.choice((Host.kill, Host.cut_power, Host.pause))
         for each in self._random.sample(self._hosts, self._random.randint(count // 2 + 1, count)):
             stop(each)
-            self._end_after(last_ms, each.resume)
-            self._end_after(last_ms, each.start)
+            self._call_after_ms(last_ms, each.resume)
+            self._call_after_ms(last_ms, each.start)
 
     def restarts(self, host: Host, last_ms: int) -> None:
-        """One node after the other is killed and started."""
+        """Kill and restart all nodes, one after the other."""
         del host
         each_ms = last_ms // len(self._hosts)
         for position, each in enumerate(self._hosts):
-            self._end_after(position * each_ms, each.kill)
-            self._end_after(position * each_ms + each_ms // 2, each.start)
+            self._call_after_ms(position * each_ms, each.kill)
+            self._call_after_ms(position * each_ms + each_ms // 2, each.start)
 
     def no_store(self, host: Host, last_ms: int) -> None:
+        """Make the object store unreachable for all nodes."""
         del host
         self._isolate(STORE, last_ms)
 
     def no_depot(self, host: Host, last_ms: int) -> None:
-        """The storage outside the nodes is out of reach of all of them, or of one."""
+        """Make the backup storage unreachable for all nodes, or only for this host."""
         names = [each.name for each in self._hosts] if self._random.happens(0.7) else [host.name]
         self._isolate(REMOTE_STORAGE, last_ms, names)
 
     def kill_leader_at_step(self) -> None:
-        """Force an election between two steps of a list of cleanups."""
+        """Kill and restart the leader, to force an election between two steps of a multi-step cleanup."""
         for host in filter(self._is_leader, self._hosts):
             self._world.note(f"fault kill_at_step, at {host.name}")
             self.bitten["kill_at_step"] += 1
             host.kill()
-            self._end_after(RESTART_MS, host.start)
-        self.watch()
+            self._call_after_ms(RESTART_MS, host.start)
+        self.track_majority()
 
-    # --- majorities -------------------------------------------------------------------------------------------------
-
-    @override
-    def _strike(self, host: Host, last_ms: int) -> None:
-        super()._strike(host, last_ms)
-        self.watch()
+    # --- majorities --------------------------------------------------------------------------------------------------
 
     @override
-    def _end_after(self, last_ms: int, end: Callable[[], object]) -> None:
-        def ended() -> None:
+    def _inject(self, host: Host, last_ms: int) -> None:
+        super()._inject(host, last_ms)
+        self.track_majority()
+
+    @override
+    def _call_after_ms(self, last_ms: int, end: Callable[[], object]) -> None:
+        def end_and_track_majority() -> None:
             end()
-            self.watch()
+            self.track_majority()
 
-        super()._end_after(last_ms, ended)
+        super()._call_after_ms(last_ms, end_and_track_majority)
 
     @override
     def _heal(self) -> None:
@@ -156,30 +174,31 @@ class ClusterFaults(Faults):
             node = node_of(host)
             if node is not None:
                 node.main.stall(stalled=False)
-        self.watch()
+        self.track_majority()
 
-    def watch(self) -> None:
-        """Call it whenever a majority may have come back."""
+    def track_majority(self) -> None:
+        """Record the start or end of a period without a majority. Call this whenever a majority may have changed."""
         now_ns = self._world.now_ns
-        if self._majority():
+        if self._has_majority():
             if self._no_majority_since_ns is not None:
                 self.windows.append((self._no_majority_since_ns, now_ns))
             self._no_majority_since_ns = None
         elif self._no_majority_since_ns is None:
             self._no_majority_since_ns = now_ns
 
-    def _majority(self) -> bool:
-        """Whether some node could hear, and be heard by, a majority whose disks work, itself included."""
+    def _has_majority(self) -> bool:
+        """Return True if some running node is connected to a majority of nodes with working disks, counting itself."""
         up = [host for host in self._hosts if host.is_up]
-        return any(sum(map(partial(self._hears, host), up)) * 2 > len(self._hosts) for host in up)
+        return any(sum(map(partial(self._can_replicate_to, host), up)) * 2 > len(self._hosts) for host in up)
 
-    def _hears(self, host: Host, other: Host) -> bool:
-        passes = self._network.passes
+    def _can_replicate_to(self, host: Host, other: Host) -> bool:
+        """Return True if messages pass both ways between the two hosts, and the disk of `other` is not stalled."""
+        passes = self._network.can_reach
         linked = other is host or (passes(host.name, other.name) and passes(other.name, host.name))
         return linked and not other.speed.is_stalled
 
 
-_MORE: tuple[Kind, ...] = (
+_NODE_FAULTS: tuple[Kind, ...] = (
     ClusterFaults.stall_main,
     ClusterFaults.stall_main,
     ClusterFaults.clock_rate,
@@ -189,10 +208,10 @@ _MORE: tuple[Kind, ...] = (
     ClusterFaults.restarts,
     ClusterFaults.no_store,
 )
-_OF_THE_STORAGE: tuple[Kind, ...] = (
+_STORAGE_FAULTS: tuple[Kind, ...] = (
     ClusterFaults.no_depot,
     ClusterFaults.no_depot,
     ClusterFaults.wall_jump,
 )
-OF_THE_STORAGE = tuple(each.__name__ for each in _OF_THE_STORAGE)
-OF_THE_CLUSTER = tuple(dict.fromkeys(each.__name__ for each in (*KINDS, *_MORE, *_OF_THE_STORAGE)))
+STORAGE_FAULT_NAMES = tuple(each.__name__ for each in _STORAGE_FAULTS)
+CLUSTER_FAULT_NAMES = tuple(dict.fromkeys(each.__name__ for each in (*KINDS, *_NODE_FAULTS, *_STORAGE_FAULTS)))

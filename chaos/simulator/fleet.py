@@ -1,8 +1,11 @@
-"""Holders with sessions that are all cut off for up to three TTLs. The brakes must keep their objects.
+"""Tests the brakes with a *fleet*: six holders with sessions, which are all cut off together for about three TTLs.
 
-If they share one namespace, that namespace's brake must engage. If there are two in each of several, only the fleet's
-brake can. The promise applies only if all had a recent heartbeat, because a holder that went silent earlier may have
-crashed. Two return late, after the others have released the brake. Streams keep some sessions alive through the cut.
+The brakes must prevent the deletion of their objects. If the holders share one namespace, that namespace's brake must
+engage. If they are spread over several namespaces, two in each, only the cluster-wide fleet brake can engage.
+
+The guarantee applies only if every holder had a recent heartbeat, because a holder that went silent earlier may have
+crashed. Two holders return late, after the others have released the brake. Streams keep some sessions alive through the
+cut.
 """
 
 import asyncio
@@ -19,21 +22,27 @@ from garbagetruck.client import Cleanup, GarbageTruckError, Lease, Truck
 
 MEMBERS = ("f1", "f2", "f3", "f4", "f5", "f6")
 TTL_S = 3.0
-HEARD_S = 1.1
+HEARTBEAT_AGE_S_MAX = 1.1
+"""The greatest age at which a holder's last heartbeat still counts as recent."""
 GRACE_S = 2.5
-"""Longer than the time between the first and the last expiry of their leases."""
+"""The grace in the fleet's namespaces.
+
+It exceeds the time between the first and last expiry of the fleet's leases.
+"""
 BEGINS_S = (1.5, 4.0)
 CUT_S = (7.0, 10.0)
 LATEST_S = 10
-"""If they have not all had a recent heartbeat by then, they are not cut off."""
-LOOK_S = 0.1
-LATE_MEMBERS, LATE_S = 2, 7.0
-"""Longer than the grace, and shorter than the brake's window."""
-RESUMES = 0.2
+"""The deadline for the cut. If the holders have not all had a recent heartbeat by then, the cut is skipped."""
+POLL_S = 0.1
+LATE_MEMBERS = 2
+LATE_S = 7.0
+"""How much later the late holders reconnect. This is longer than the grace, and shorter than the brake's window."""
+RESUME_SHARE = 0.2
+"""The probability that a holder opens its session with `resume`."""
 
 
 class Fleet:
-    """`namespaces` has that of each member. `promised` counts the objects that the brakes had to save."""
+    """A group of holders that lose the network together. `namespaces` maps each holder to its namespace."""
 
     def __init__(self, application: Application, transport: Transport) -> None:
         self._application = application
@@ -44,51 +53,57 @@ class Fleet:
         self._chance = self._world.random("fleet")
         names = self._chance.choice((("fleet",), ("fleet-1", "fleet-2", "fleet-3")))
         self.namespaces = {name: names[position % len(names)] for position, name in enumerate(MEMBERS)}
-        self._resuming = [name for name in MEMBERS[1:] if self._chance.happens(RESUMES)]
+        self._resuming = [name for name in MEMBERS[1:] if self._chance.happens(RESUME_SHARE)]
         self._leases: dict[str, Lease] = {}
         self._spans: list[Span] = []
 
     @property
-    def promised(self) -> int:
+    def protected_count(self) -> int:
+        """The number of objects that the brakes had to protect."""
         return len(self._spans)
 
     def start(self) -> None:
         for name in MEMBERS:
             process = Process(self._world, name, ProcessClock(self._world, offset_ns=NS_PER_S, drift_ppm=0))
             process.loop.start(self._run(process))
-        self._after(self._chance.uniform(*BEGINS_S), self._cut)
+        self._call_later(self._chance.uniform(*BEGINS_S), self._cut_off_all)
 
     async def _run(self, process: Process) -> None:
         async with connect(process, self._transport.addresses) as truck:
             while self._world.now_ns < self._application.quit_ns:
                 with suppress(GarbageTruckError):
-                    await self._hold(truck.in_namespace(self.namespaces[process.name]), process.name)
-                await asyncio.sleep(LOOK_S)
+                    await self._hold_object(truck.in_namespace(self.namespaces[process.name]), process.name)
+                await asyncio.sleep(POLL_S)
 
-    async def _hold(self, truck: Truck, name: str) -> None:
-        """Hold one object until the session is lost, or the programs quit."""
+    async def _hold_object(self, truck: Truck, name: str) -> None:
+        """Lease and write one object, and hold the lease until it is lost or the programs quit."""
         key = f"fleet/{name}"
         store = self._application.stores.own
         async with (
             truck.session(holder=name, ttl=TTL_S, resume=name in self._resuming) as session,
             session.lease(key, cleanup=Cleanup(STORE, path=key)) as lease,
         ):
-            if self._oracle.protected(lease.id) and store.write(key, lease.fencing_token):
-                self._leases[name], self._application.oracle.written[key] = lease, lease.fencing_token
+            if self._oracle.is_protected(lease.id) and store.write(key, lease.fencing_token):
+                self._leases[name] = lease
+                self._application.oracle.written[key] = lease.fencing_token
             with suppress(TimeoutError):
                 async with asyncio.timeout((self._application.quit_ns - self._world.now_ns) / NS_PER_S):
                     await lease.lost
             while name in self._apart:  # noqa: ASYNC110 - a release would look like the end of its work
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
 
-    def _was_heard(self, name: str) -> bool:
+    def _has_recent_heartbeat(self, name: str) -> bool:
+        """Return True if the holder has a lease that was renewed within the last `HEARTBEAT_AGE_S_MAX`."""
         promise = self._oracle.model.by_lease.get(self._leases[name].id) if name in self._leases else None
-        return promise is not None and promise.relied_on(self._world.now_ns + int((TTL_S - HEARD_S) * NS_PER_S))
+        return promise is not None and promise.relied_on(
+            self._world.now_ns + int((TTL_S - HEARTBEAT_AGE_S_MAX) * NS_PER_S)
+        )
 
-    def _cut(self) -> None:
-        if not all(map(self._was_heard, MEMBERS)):
+    def _cut_off_all(self) -> None:
+        """Cut off all holders if each has had a recent heartbeat. Otherwise retry shortly, until `LATEST_S`."""
+        if not all(map(self._has_recent_heartbeat, MEMBERS)):
             if self._world.now_ns < LATEST_S * NS_PER_S:
-                self._after(LOOK_S, self._cut)
+                self._call_later(POLL_S, self._cut_off_all)
             return
         last_s = self._chance.uniform(*CUT_S)
         self._world.note(f"the fleet is cut off for {last_s:.1f} s")
@@ -97,23 +112,26 @@ class Fleet:
         self._spans = [
             self._oracle.spare(f"fleet/{name}", "its holder was cut off with all others") for name in MEMBERS
         ]
-        self._after(last_s, self._join_first)
+        self._call_later(last_s, self._reconnect_most)
 
-    def _join_first(self) -> None:
+    def _reconnect_most(self) -> None:
+        """Reconnect all holders except the late ones, and schedule the late holders' return."""
         if not all(self._leases[name].id in self._oracle.ended for name in MEMBERS if name not in self._resuming):
-            self._join()  # cluster time stood still, so no brake has engaged, and late members would count as crashed
+            # Cluster time stood still, so no brake has engaged, and late holders would count as crashed.
+            self._reconnect_all()
             return
         self._world.note("most of the fleet is back")
         self._apart.difference_update(MEMBERS[LATE_MEMBERS:])
         for span in self._spans[LATE_MEMBERS:]:
             span.until_ns = self._world.now_ns
-        self._after(min(LATE_S, max(0, self._application.quit_ns - self._world.now_ns) / NS_PER_S), self._join)
+        until_quit_s = max(0, self._application.quit_ns - self._world.now_ns) / NS_PER_S
+        self._call_later(min(LATE_S, until_quit_s), self._reconnect_all)
 
-    def _join(self) -> None:
+    def _reconnect_all(self) -> None:
         self._world.note("the fleet is back")
         self._apart.difference_update(MEMBERS)
         for span in self._spans:
             span.until_ns = min(span.until_ns, self._world.now_ns)
 
-    def _after(self, delay_s: float, action: Callable[[], None]) -> None:
+    def _call_later(self, delay_s: float, action: Callable[[], None]) -> None:
         self._world.after(int(delay_s * NS_PER_S), action)

@@ -1,4 +1,8 @@
-"""Checks the history: each ending that the nodes applied is there once, or within a stated gap, and nothing else is."""
+"""Checks the stored history of cleanups against the log entries that the nodes applied.
+
+Each finished cleanup (an `Ending`) must appear exactly once, unless it falls into a gap that the history declares. The
+history must contain nothing else.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -12,58 +16,66 @@ from garbagetruck.storage.protocol import HistoryStorage
 
 
 class HistoryCheck:
-    """Hears of each entry once, and compares the storage with that."""
+    """Collects the finished cleanups from each applied entry, and compares the stored history with them."""
 
     def __init__(self, history: HistoryStorage, fail: Callable[[str], None]) -> None:
         self._history = history
         self._fail = fail
         self._endings: list[tuple[tuple[int, int], int, Ending]] = []
-        """Each with its entry's incarnation and index, and its time of day."""
+        """The finished cleanups, each as ((incarnation, index of its entry), time of day in ms, ending)."""
         self._incarnation = 1
         self._now_ms = 0
         self._clock_went_back = False
 
     @property
     def recorded_index(self) -> int:
+        """The log index up to which the history covers the current incarnation, or 0."""
         extent = at_once(self._history.extent())
         return extent.position.index if extent and extent.position.incarnation == self._incarnation else 0
 
     def applied(self, index: int, endings: Sequence[Ending], machine: Machine) -> None:
+        """Record the cleanups that the entry at `index` finished. Call this once for each entry."""
         now_ms = machine.time_of_day(machine.clock_ms)
         self._clock_went_back |= now_ms < self._now_ms
         self._now_ms = now_ms
         self._endings += [((self._incarnation, index), now_ms, each) for each in endings]
 
     def began_again(self, incarnation: int) -> None:
-        """The cluster was restored. The history keeps its rows, and must state a gap for those that it lacks."""
+        """Record that the cluster was restored. The history must keep its rows, and declare a gap for missing ones."""
         self._incarnation = incarnation
 
     def judge_end(self, known: int) -> None:
-        """Check the history long after the last fault. Entries up to `known` were applied a while ago."""
+        """Check at the end of a run that the history is correct, and covers all entries up to the index `known`."""
         extent = at_once(self._history.extent())
         if extent is None or self.recorded_index < known:
             self._fail(f"I4: the history covers {self.recorded_index} of {known} entries, long after the last fault")
             return
         if any(gap.reason == PUT_BACK for gap in extent.gaps):
             self._fail("I13: the history says that disks were put back, and none were")
-        rows = Counter(map(_identity, self._rows()))
+        rows = Counter(map(_comparison_key, self._read_all_rows()))
         for (incarnation, index), at_ms, ending in self._endings:
             if (incarnation, index) > (extent.position.incarnation, extent.position.index):
                 break
-            if rows[_identity(ending)]:
-                rows[_identity(ending)] -= 1
-            elif not self._is_excused(extent, at_ms):
-                self._fail(f"I13: the history lacks {_identity(ending)} of entry {index}, and states no gap there")
+            if rows[_comparison_key(ending)]:
+                rows[_comparison_key(ending)] -= 1
+            elif not self._may_be_missing(extent, at_ms):
+                self._fail(
+                    f"I13: the history lacks {_comparison_key(ending)} of entry {index}, and states no gap there"
+                )
         if surplus := sorted(rows.elements()):
-            self._fail(f"I13: the history has these rows once more than they happened: {surplus}")
+            self._fail(f"I13: the history has surplus rows, which match no finished cleanup: {surplus}")
 
-    def _is_excused(self, extent: Extent, at_ms: int) -> bool:
-        """Once a clock went back, a gap's times no longer say which entries it covers."""
+    def _may_be_missing(self, extent: Extent, at_ms: int) -> bool:
+        """Return True if a row may be missing because its time is before the history begins, or in a declared gap.
+
+        After the clock has gone backwards, a gap's times do not identify the entries that it covers, so any gap counts.
+        """
         if self._clock_went_back and extent.gaps:
             return True
         return at_ms <= extent.begins_at_ms or bool(extent.gaps_within(at_ms, at_ms))
 
-    def _rows(self) -> list[HistoryRow]:
+    def _read_all_rows(self) -> list[HistoryRow]:
+        """Return all rows of the stored history, fetching one page after another."""
         page = at_once(self._history.search(Search()))
         rows = page.rows
         while page.next_after is not None:
@@ -72,5 +84,6 @@ class HistoryCheck:
         return rows
 
 
-def _identity(row: HistoryRow | Ending) -> tuple[str, str, int, int, str, str]:
+def _comparison_key(row: HistoryRow | Ending) -> tuple[str, str, int, int, str, str]:
+    """Return the fields by which a history row is matched with a finished cleanup."""
     return row.namespace, row.resource, row.generation, row.step, row.target, str(row.outcome)

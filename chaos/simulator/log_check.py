@@ -1,4 +1,4 @@
-"""Hears each entry once, from the first node that applies it, and tells all oracles. Also looks into the storage."""
+"""Passes each log entry to all oracles when the first node applies it, and periodically checks the backup storage."""
 
 from collections.abc import Sequence
 
@@ -7,7 +7,7 @@ from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
-from garbagetruck.chaos.simulator.programs.stores import thing_at
+from garbagetruck.chaos.simulator.programs.stores import key_of_target
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
 from garbagetruck.chaos.simulator.raft.host import Cluster
 from garbagetruck.cluster.backup.archiving.archiver import PUT_BACK
@@ -19,13 +19,16 @@ from garbagetruck.cluster.machine.operations import AcquireLease, EnterEpoch, Op
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.storage.memory import MemoryStorage
 
-LOOK_MS = (3_000, 8_000)
-"""How often the storage is checked."""
+CHECK_INTERVAL_MS = (3_000, 8_000)
+"""The range of the random interval between two checks of the backup storage."""
 EVENTS_MAX = 1_000_000
 
 
 class LogCheck:
-    """`archive` checks the storage, in runs that have one."""
+    """Feeds applied log entries to the oracles.
+
+    `archive` checks the backup storage, or is None in a run without one.
+    """
 
     def __init__(
         self,
@@ -44,30 +47,34 @@ class LogCheck:
         self._chance = self._world.random("looks")
         self._stamped_at: dict[bytes, int] = {}
         self._applied_at: dict[int, int] = {}
-        self._heard_index = self._heard_event = 0
-        self.archive = None if storage is None else self._archive_check(storage)
+        self._last_index = 0
+        self._last_event_index = 0
+        self.archive = None if storage is None else self._make_archive_check(storage)
 
-    def _archive_check(self, storage: MemoryStorage) -> ArchiveCheck:
+    def _make_archive_check(self, storage: MemoryStorage) -> ArchiveCheck:
         cluster = self.cluster
         return ArchiveCheck(
             storage,
             known=lambda: cluster.oracle.applied_max,
             payload_at=lambda index: cluster.oracle.payload_at(index),  # noqa: PLW0108 - a restore replaces the oracle
-            digest_behind=self._digest_behind,
+            digest_behind=self._digest_after,
             fail=self._world.fail,
         )
 
     def start(self) -> None:
-        self._world.after(self._chance.randint(*LOOK_MS) * NS_PER_MS, self._look_outside)
+        """Schedule the next check of the backup storage."""
+        self._world.after(self._chance.randint(*CHECK_INTERVAL_MS) * NS_PER_MS, self._check_storage)
 
-    def proposed(self, payload: bytes) -> None:
+    def on_proposed(self, payload: bytes) -> None:
+        """Record when a batch was proposed, for the check of its timestamp."""
         self._stamped_at[payload] = self._world.now_ns
 
-    def restored(self, node: SimulatedNode) -> None:
-        self._leases.restored(node.name, node.applier.applied_index, node.machine.digest())
+    def on_snapshot_restored(self, node: SimulatedNode) -> None:
+        """Check the state of a node that has just loaded a snapshot."""
+        self._leases.check_restored_digest(node.name, node.applier.applied_index, node.machine.digest())
 
     def began_again(self, state: State, index: int) -> None:
-        """The cluster is restored to this state, which is that after the entry `index`."""
+        """Notify all oracles that the cluster was restored from a backup to `state`, the state after entry `index`."""
         cluster = self.cluster
         now_ns = self._world.now_ns
         lost_tokens = range(state.next_token(), cluster.incarnation << TOKEN_COUNTER_BITS)
@@ -76,54 +83,64 @@ class LogCheck:
         self._leases.began_again(lost_tokens)
         if self._workers is not None:
             self._workers.began_again()
-        assert self.archive is not None, "it is restored from the storage"
+        assert self.archive is not None, "a run with a restore has a storage"
         self.archive.began_again(cluster.incarnation, index + 1)
         cluster.oracle = cluster.oracle.after_restore(index + 1)
-        self._heard_index, self._heard_event = index + 1, state.event_index
+        self._last_index = index + 1
+        self._last_event_index = state.event_index
 
-    def applied(self, node: SimulatedNode, applied: Applied) -> None:
+    def on_applied(self, node: SimulatedNode, applied: Applied) -> None:
+        """Check a node's digest after an entry. If no node has applied the entry before, pass it to the oracles."""
         machine = node.machine
         index = node.applier.applied_index
-        self._leases.applied(node.name, index, digest := machine.digest())
-        if index <= self._heard_index:
+        digest = machine.digest()
+        self._leases.applied(node.name, index, digest)
+        if index <= self._last_index:
             return
-        self._heard_index, self._applied_at[index] = index, self._world.now_ns
+        self._last_index = index
+        self._applied_at[index] = self._world.now_ns
         if self.archive is not None:
             self.archive.history.applied(index, applied.endings, machine)
         payload = self.cluster.oracle.payload_at(index)
         assert payload is not None
         batch = decode_batch(payload)
-        kinds = ",".join(type(each).__name__ for each in batch.operations) + (" refused" if applied.refused else "")
+        kinds = ",".join(type(each).__name__ for each in batch.operations)
+        if applied.refused:
+            kinds += " refused"
         self._world.note(f"apply {index} epoch={batch.epoch} at={batch.at_ms} [{kinds}] digest={digest:016x}")
         if applied.refused is None and not any(isinstance(each, EnterEpoch) for each in batch.operations):
             self._leases.stamped(batch.at_ms, self._stamped_at[payload])
-        self._hear_events(machine, batch.operations)
+        self._dispatch_events(machine, batch.operations)
         for ending in applied.endings:
             self._world.note(f"the cleanup of {ending.target} ends: {ending.outcome}")
             if ending.outcome in (End.DELETED, End.ALREADY_GONE):
-                self._application.called_cleaned(thing_at(ending.target))
+                self._application.called_cleaned(key_of_target(ending.target))
             if ending.outcome is End.ALREADY_GONE:
-                self._application.called_already_gone(thing_at(ending.target), ending.generation)
+                self._application.check_reported_already_gone(key_of_target(ending.target), ending.generation)
 
-    def _hear_events(self, machine: Machine, operations: Sequence[Operation]) -> None:
+    def _dispatch_events(self, machine: Machine, operations: Sequence[Operation]) -> None:
+        """Pass the state machine's new events to the oracles."""
         acquires = {each.lease_id: each for each in operations if isinstance(each, AcquireLease)}
-        for event in machine.events_after(self._heard_event, EVENTS_MAX):
-            self._heard_event = event.index
+        for event in machine.events_after(self._last_event_index, EVENTS_MAX):
+            self._last_event_index = event.index
             if event.type is EventType.LEASE_ACQUIRED:
-                asked = acquires[event.lease_id]
-                self._leases.created(asked.request_id, event.lease_id, is_timer=not (asked.session_id or asked.renewed))
+                acquire = acquires[event.lease_id]
+                self._leases.created(
+                    acquire.request_id, event.lease_id, is_timer=not (acquire.session_id or acquire.renewed)
+                )
             elif event.type is EventType.LEASE_EXPIRED:
                 self._world.note(f"the lease of {event.holder} on {event.resource} expires")
                 self._leases.expired(event.lease_id, event.holder)
             elif "brake" in event.type:
                 self._world.note(f"{event.type} {event.namespace}: {event.detail}")
             if self._workers is not None:
-                self._workers.happened(event, machine)
-        for holders in machine._state.expired_holders.values():  # noqa: SLF001 - this shows it also without a brake
+                self._workers.on_event(event, machine)
+        for holders in machine._state.expired_holders.values():  # noqa: SLF001 - visible here even if no brake is on
             for holder in holders:
                 self._leases.counted_as_cut_off(holder)
 
-    def _digest_behind(self, index: int) -> int | None:
+    def _digest_after(self, index: int) -> int | None:
+        """Return the digest of the nodes' state after the entry at `index`, or None if it is unknown."""
         log = self.cluster.oracle
         if index > log.applied_max:
             return None
@@ -131,15 +148,16 @@ class LogCheck:
             index -= 1
         return self._leases.digest_at(index)
 
-    def _look_outside(self) -> None:
+    def _check_storage(self) -> None:
+        """Check the backup storage and the nodes' archiving errors, and schedule the next check."""
         if self.archive is None:
             return
         self.archive.look()
         for node in filter(None, map(node_of, self.cluster.hosts.values())):
-            # No disk is rolled back here, so a node that reports it has mistaken its own history for another.
+            # The simulator never rolls back a disk, so a node that reports a rollback has a bug.
             storage = node.parts.storage
             if storage is not None and storage.failure.endswith(("see the log", PUT_BACK)):
                 self._world.fail(f"I10: {node.name} cannot archive because of a bug: {storage.failure}")
             if storage is not None and storage.recorder and storage.recorder.progress.failure.endswith("see the log"):
-                self._world.fail(f"I10: {node.name} cannot record because of a bug")
+                self._world.fail(f"I10: {node.name} cannot record the history because of a bug")
         self.start()

@@ -1,6 +1,7 @@
-"""An asyncio event loop without its own thread, selector or clock. The world drives it.
+"""An asyncio event loop without a thread, selector or clock of its own. The simulator's `World` drives it.
 
-Nothing runs outside `turn`. Tasks and futures have stable hashes, so sets of them have the same order in every run.
+Callbacks run only within `turn`. Tasks and futures have deterministic hashes, so that sets of them have the same order
+in every run.
 """
 
 import asyncio
@@ -18,11 +19,11 @@ from typing_extensions import override
 Ts = TypeVarTuple("Ts")
 RESOLUTION_S = 1e-6
 UNWINDINGS_MAX = 8
-"""How often a task may await something while it unwinds."""
+"""How many times `GeneratorExit` is thrown into a coroutine that keeps awaiting while it is being closed."""
 
 
 class _Hashed:
-    """A hash that depends on the order of creation alone, not on where the object lies in memory."""
+    """A mixin whose hash is the object's creation number, and so does not depend on its memory address."""
 
     _number: int
 
@@ -48,7 +49,7 @@ class SimulatedFuture(_Hashed, asyncio.Future[Any]):
 
 
 class Callback:
-    """What asyncio's `Handle` and `TimerHandle` do, at a fraction of their cost. A run makes some 40,000."""
+    """A cheaper replacement for asyncio's `Handle` and `TimerHandle`. A run creates about 40,000 callbacks."""
 
     __slots__ = ("arguments", "context", "function", "when_s")
     when_s: float
@@ -70,10 +71,10 @@ class Callback:
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """One process's loop. `monotonic_s` is that process's clock.
+    """The event loop of one simulated process. `monotonic_s` is that process's clock.
 
-    `on_error` receives what asyncio would only log: a callback that raised, or a task that failed unseen. `on_touched`
-    is called when an idle loop gets work.
+    `on_error` receives the errors that asyncio would only log: a callback that raised, or a failed task that nobody
+    awaited. `on_work_added` is called when an idle loop gets work.
     """
 
     def __init__(
@@ -81,21 +82,21 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         *,
         monotonic_s: Callable[[], float],
         on_error: Callable[[str, BaseException | None], None],
-        on_touched: Callable[[], None],
+        on_work_added: Callable[[], None],
     ) -> None:
         super().__init__()
         self.ready: list[Callback] = []
         self.is_idle = True
-        """The world has no turn planned for this loop, except for its next timer."""
+        """True if the scheduler will not run this loop until it gets work or its next timer fires."""
         self._timers: list[tuple[float, int, Callback]] = []
         self._monotonic_s = monotonic_s
         self._on_error = on_error
-        self._on_touched = on_touched
+        self._on_work_added = on_work_added
         self._numbers = itertools.count(1)
         self._tasks: dict[int, asyncio.Task[Any]] = {}
         self._abandoned = False
         self.set_task_factory(self._make_task)
-        super().set_exception_handler(self._complain)
+        super().set_exception_handler(self._handle_exception)
 
     @override
     def time(self) -> float:
@@ -110,7 +111,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         handle = Callback(callback, arguments, context)
         self.ready.append(handle)
         if self.is_idle:
-            self._on_touched()
+            self._on_work_added()
         return handle
 
     call_soon_threadsafe = call_soon
@@ -123,7 +124,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         timer.when_s = when
         heapq.heappush(self._timers, (when, next(self._numbers), timer))
         if self.is_idle:
-            self._on_touched()
+            self._on_work_added()
         return timer
 
     @override
@@ -133,7 +134,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return self.call_at(self._monotonic_s() + delay, callback, *arguments, context=context)
 
     def turn(self, timers_due: bool) -> float:
-        """Run what is ready and what is due, once. Return the time of the next timer, or infinity."""
+        """Run one iteration of the loop, and return the time of the next timer, or infinity if there is none.
+
+        The iteration runs the ready callbacks, and also the due timers if `timers_due` is set.
+        """
         timers = self._timers
         batch = self.ready
         self.ready = []
@@ -149,36 +153,36 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 handle.context.run(function, *handle.arguments)
             except (SystemExit, KeyboardInterrupt):
                 raise
-            except BaseException as error:  # noqa: BLE001  # as asyncio does
-                self._complain(self, {"message": "a callback failed", "exception": error})
+            except BaseException as error:  # noqa: BLE001  # asyncio's loop also catches everything here.
+                self._handle_exception(self, {"message": "a callback failed", "exception": error})
         while timers and timers[0][2].function is None:
             heapq.heappop(timers)
         return timers[0][0] if timers else math.inf
 
     def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Start a task, from outside of the loop or from within. Its failure, if nobody awaits it, is an error."""
-        self.create_task(coroutine).add_done_callback(self._seen)
+        """Start a task, from inside or outside the loop. If the task raises, the exception is passed to `on_error`."""
+        self.create_task(coroutine).add_done_callback(self._report_task_failure)
 
-    def _seen(self, task: "asyncio.Task[Any]") -> None:
+    def _report_task_failure(self, task: "asyncio.Task[Any]") -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None and not self._abandoned:
             self._on_error("a task failed", error)
 
     def abandon(self) -> None:
-        """Stop the loop of a dead process. Nothing runs again, and leftover tasks are not reported."""
+        """Stop the loop of a dead process. No callback runs again, and leftover tasks are not reported."""
         self._abandoned = True
         self.ready.clear()
         self._timers.clear()
 
     def close_all(self) -> None:
-        """Unwind what an abandoned loop left behind, now and not when memory is collected."""
+        """Close an abandoned loop and its unfinished tasks now, instead of leaving them to the garbage collector."""
         before = asyncio.events._get_running_loop()  # noqa: SLF001 - a loop is driven by hand here
-        asyncio.events._set_running_loop(self)  # noqa: SLF001 - likewise
+        asyncio.events._set_running_loop(self)  # noqa: SLF001 - a loop is driven by hand here
         try:
-            while self._tasks:  # a task may start others as it unwinds
-                _unwind(self._tasks.pop(next(iter(self._tasks))))
+            while self._tasks:  # A task may start other tasks while it is being closed.
+                _force_close(self._tasks.pop(next(iter(self._tasks))))
         finally:
-            asyncio.events._set_running_loop(before)  # noqa: SLF001 - likewise
+            asyncio.events._set_running_loop(before)  # noqa: SLF001 - a loop is driven by hand here
         self.ready.clear()
         self._timers.clear()
         self.close()
@@ -196,22 +200,23 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         task.add_done_callback(lambda _: self._tasks.pop(number, None))
         return task
 
-    def _complain(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _handle_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         del loop
         if not self._abandoned:
             self._on_error(str(context["message"]), context.get("exception"))
 
     @override
     def set_exception_handler(self, handler: Any) -> None:
-        """Keep the simulator's handler: an error that production only logs is a bug here."""
+        """Ignore the new handler and keep the simulator's, because an error that production only logs is a bug here."""
 
 
-def _unwind(task: "asyncio.Task[Any]") -> None:
+def _force_close(task: "asyncio.Task[Any]") -> None:
+    """Force an unfinished task to exit by throwing `GeneratorExit` into each coroutine that it is awaiting."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - it is pending on purpose
     chain: list[Any] = [task.get_coro()]
     while isinstance(inner := getattr(chain[-1], "cr_await", None), Coroutine):
         chain.append(inner)
-    for coroutine in reversed(chain):  # the innermost first: each may wait again for something as it ends
-        with contextlib.suppress(BaseException):  # what an ended world does to those in it is nobody's concern
+    for coroutine in reversed(chain):  # The innermost goes first, because each may await again while it exits.
+        with contextlib.suppress(BaseException):  # The run is over, so errors during this teardown do not matter.
             for _ in range(UNWINDINGS_MAX):
-                coroutine.throw(GeneratorExit())  # `close` would not reach an asynchronous generator
+                coroutine.throw(GeneratorExit())  # `close` would not reach an asynchronous generator.

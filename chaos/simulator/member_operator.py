@@ -1,4 +1,4 @@
-"""Adds, removes and replaces whole nodes through a leader's gateway.
+"""Adds, removes and replaces whole nodes by submitting operations to a leader's gateway.
 
 `raft.operator` chooses the changes, and the nodes' own membership driver carries them out.
 """
@@ -20,20 +20,23 @@ TIMEOUT_S = 2.0
 
 
 class MemberOperator(Operator):
-    """An operator of whole nodes. Each change keeps one request id across retries."""
+    """A simulated operator who changes the members of a cluster of whole nodes.
+
+    Each change keeps the same request id across retries.
+    """
 
     def stop(self) -> None:
-        """All disks are lost: drop the changes that are running, and begin no more."""
+        """Drop the pending membership changes and start no new ones. This is called when all disks are lost."""
         self._tasks = []
         self._suspects = []
         self._until_ns = 0
 
     def add_again(self, host: Host) -> None:
-        """Let a machine join a restored cluster."""
-        self._await_vote(host)
+        """Start adding a host to a restored cluster as a voter."""
+        self._queue_promotion(host)
 
     @override
-    def _ask_at(self, leader: Host, running: RaftNode, task: MemberChange) -> None:
+    def _request_change_at(self, leader: Host, running: RaftNode, task: MemberChange) -> None:
         assert isinstance(running, SimulatedNode)
         running.main.loop.start(self._submit(running, task))
 
@@ -53,8 +56,8 @@ class MemberOperator(Operator):
         node.main.world.note(f"operator {type(operation).__name__} {host.name}: {type(outcome).__name__}")
 
     @override
-    def _is_settled(self, task: MemberChange) -> bool:
-        """Whether a leader's member record shows the change."""
+    def _is_change_final(self, task: MemberChange) -> bool:
+        """Return True if the member records of a leader reflect the change."""
         leaders = [each for each in map(node_of, self._hosts) if each is not None and each.role is Role.LEADER]
         records = [each.machine.member(task.host.name) for each in leaders]
         if not task.wanted:
@@ -63,5 +66,5 @@ class MemberOperator(Operator):
         return any(each.role is MemberRole.VOTER for each in own)
 
     @override
-    def _tell(self) -> None:
-        """Do nothing: nodes learn the members from the replicated records."""
+    def _spread_member_list(self) -> None:
+        """Do nothing, because whole nodes learn the members from the replicated member records."""

@@ -1,4 +1,4 @@
-"""A whole simulated node: the product's `Node` in a simulated `World`, with taps for the oracles.
+"""A whole simulated node: the product's `Node` in a simulated `World`, with hooks that report to the oracles.
 
 Must not know: which parts a node has, how they are connected, or which tasks they run (`cluster.node.compose` and
 `cluster.node.running`).
@@ -34,19 +34,19 @@ from garbagetruck.cluster.replication.peers.wire import PEER
 from garbagetruck.storage.memory import MemoryStorage
 
 BEGAN_MS = 1_800_000_000_000
-"""The date at which every run begins."""
+"""The wall-clock time at which every run begins, in milliseconds since the Unix epoch."""
 MEMORY_BYTES = 1 << 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeEnvironment:
-    """What all nodes of a run share, and the oracle's hooks."""
+    """The network, storage and settings that all nodes of a run share, and the callbacks of the oracles."""
 
     network: Network
     storage: MemoryStorage | None
-    """The storage outside the nodes, in runs that have one."""
+    """The backup storage, or None in a run without one."""
     calm_from_ms: int
-    """The time from which the storage has no faults."""
+    """The time after which no more faults are injected into calls to the backup storage."""
     settings: DrawnSettings
     bounds: Bounds
     on_proposed: Callable[[bytes], None]
@@ -57,7 +57,7 @@ class NodeEnvironment:
 
 @dataclass(frozen=True, slots=True)
 class HostMemory(Memory):
-    """A node's memory, which is either almost empty or full."""
+    """A node's simulated memory usage, which is zero unless a fault sets it to the limit."""
 
     host: Host
 
@@ -71,11 +71,11 @@ class HostMemory(Memory):
 
     @override
     def trim(self) -> None:
-        """There is nothing to return."""
+        """Do nothing, because a simulated node has no memory to return to the operating system."""
 
     @override
     def collect(self) -> None:
-        """There is no garbage."""
+        """Do nothing, because garbage collection does not affect the simulated memory usage."""
 
 
 class RemovedError(Exception):
@@ -83,22 +83,22 @@ class RemovedError(Exception):
 
 
 class SimulatedNode(RaftNode):
-    """One node, from a start to its exit. `parts` is the product's node."""
+    """One run of a whole node, from its start to its exit. `parts` is the product's `Node`."""
 
     _host: Host
 
     def __init__(self, context: NodeEnvironment, host: Host, cluster: Cluster, number: int) -> None:
         self._context = context
         self.is_listening = False
-        """Whether the start is complete, so that a real node's ports would be open."""
+        """True once the node has finished starting, when a real node's ports would be open."""
         super().__init__(host, cluster, number)
 
     @property
     def process(self) -> Process:
-        """What the node's main loop runs in."""
+        """The simulated process that runs the node's main loop."""
         return self.main
 
-    # --- building -----------------------------------------------------------------------------------------------------
+    # --- building ----------------------------------------------------------------------------------------------------
 
     @override
     def _build(self) -> SimulatedReplica:
@@ -111,26 +111,31 @@ class SimulatedNode(RaftNode):
             has_journal=True,
             joined=host.founders is None,
         )
-        self.parts = Node(self._context.settings.of(host.name, host.told), identity, self._world(), TUNING)
+        self.parts = Node(
+            self._context.settings.of(host.name, host.known_members), identity, self._make_world(), TUNING
+        )
         core = self.parts.core
         self.gateway = self.parts.gateway
-        self.machine, self.applier, self.leadership = core.machine, core.applier, core.leadership
+        self.machine = core.machine
+        self.applier = core.applier
+        self.leadership = core.leadership
         self.applier.listen(_ApplyTap(self))
-        self.leadership.open_with(self._first_bounds)
+        self.leadership.open_with(self._founding_operations)
         assert isinstance(core.log, SimulatedReplica)
         return core.log
 
-    def _world(self) -> World:
+    def _make_world(self) -> World:
+        """Build the `World` that gives the product's node its simulated clocks, threads, disk and networks."""
         host = self._host
         cluster = self._cluster
         context = self._context
         storage = None
         if context.storage is not None:
-            chance = self._stream("archive")
+            chance = self._make_random_stream("archive")
             storage = RemoteStorage(context.storage, context.network, self.main, chance, context.calm_from_ms)
         return World(
             clocks=Clocks(host.clock.monotonic_ns, host.clock.monotonic_ns, self._wall_ns),
-            random=self._stream("node"),
+            random=self._make_random_stream("node"),
             threads=Threads(
                 make=self._make_thread, run_blocking=run_directly, snapshots=self.executor, storage=self.executor
             ),
@@ -140,7 +145,7 @@ class SimulatedNode(RaftNode):
             disk=host.disk,
             read_only_disk=host.disk,
             address_book=HostBook(host),
-            raft_network=self._raft_network(),
+            raft_network=self._make_raft_network(),
             peer_network=WireNetwork(
                 wires=cluster.peer_wires,
                 station=host.peer_station,
@@ -149,7 +154,7 @@ class SimulatedNode(RaftNode):
                 on_bug=self.on_fatal,
                 wire_format=PEER,
             ),
-            connections_max=0,  # it opens no port: `programs.channels` calls its API
+            connections_max=0,  # The node opens no port, because `programs.channels` calls its API directly.
             storage=storage,
             handlers=context.make_handlers(self),
             memory=HostMemory(host),
@@ -160,11 +165,13 @@ class SimulatedNode(RaftNode):
     def _wall_ns(self) -> int:
         return self._cluster.world.now_ns + (BEGAN_MS + self._host.wall_ahead_ms) * NS_PER_MS
 
-    def _first_bounds(self) -> Sequence[Operation]:
-        """The batch that creates the cluster also sets this run's bounds."""
-        return () if self.machine.cluster_id or self.parts.identity.joined else (SetBounds(self._context.bounds),)
+    def _founding_operations(self) -> Sequence[Operation]:
+        """Return the operation that sets this run's bounds, if the next batch founds the cluster."""
+        if self.machine.cluster_id or self.parts.identity.joined:
+            return ()
+        return (SetBounds(self._context.bounds),)
 
-    # --- running ------------------------------------------------------------------------------------------------------
+    # --- running -----------------------------------------------------------------------------------------------------
 
     @override
     async def _start(self) -> None:
@@ -173,7 +180,7 @@ class SimulatedNode(RaftNode):
 
     @override
     async def _serve(self) -> None:
-        """Nobody asks a simulated node to stop, so it serves until the cluster removes it."""
+        """Serve until the cluster removes this node. A simulated node is never asked to shut down gracefully."""
         note = self._cluster.world.note
         try:
             await self.parts.serve(
@@ -182,30 +189,30 @@ class SimulatedNode(RaftNode):
                 on_stopping=lambda: note(f"{self.name} drains"),
                 on_removed=lambda: note(f"{self.name} is no longer needed"),
             )
-        except IdentityError:  # rightly so, if the node has started after its removal
+        except IdentityError:  # This error is expected if the node was started after its removal.
             if not self.parts.core.enrolment.gone.is_set():
                 raise
-        self._host.exited(RemovedError())
+        self._host.on_node_exited(RemovedError())
 
     @override
     async def hand_over(self) -> None:
         if self.leadership.leading:
             await self.leadership.hand_over()
 
-    # --- reports to the oracles ---------------------------------------------------------------------------------------
+    # --- reports to the oracles --------------------------------------------------------------------------------------
 
     @override
-    def _tap(self, listener: LogListener) -> LogListener:
+    def _wrap_listener(self, listener: LogListener) -> LogListener:
         return _LogTap(self, listener)
 
     @override
-    def _proposed(self, payload: bytes, term: int) -> None:
-        super()._proposed(payload, term)
+    def _record_proposal(self, payload: bytes, term: int) -> None:
+        super()._record_proposal(payload, term)
         self._context.on_proposed(payload)
 
     @override
     def on_restored(self, state: object, index: int) -> None:
-        """The machine's snapshot has no checksum of the log, so the oracle supplies it."""
+        """Report a restored snapshot, taking the log's checksum from the oracle because real snapshots have none."""
         super().on_restored((index, self._cluster.oracle.checksum_at(index), ()), index)
 
     def on_applied(self, applied: Applied) -> None:
@@ -215,13 +222,16 @@ class SimulatedNode(RaftNode):
         self._context.on_restored(self)
 
     def on_progress(self) -> None:
+        """Fail the run if the node has paused cleanups because it wrongly believes that the states have diverged."""
         if self.parts.core.digests.holds_cleanups:
             self.main.world.fail(f"I3: {self.name} reports a divergence, although all states are equal")
 
 
 @dataclass(frozen=True, slots=True)
 class _LogTap(LogListener):
-    """Shows the log's callbacks to the simulated node, and then passes them to the product's listener."""
+    """A log listener that reports each callback to the simulated node, and then forwards it to the product's
+    listener.
+    """
 
     node: SimulatedNode
     listener: LogListener
@@ -243,12 +253,12 @@ class _LogTap(LogListener):
 
     @override
     def on_fatal(self, error: BaseException) -> None:
-        self.listener.on_fatal(error)  # it reaches the node through `World.on_fatal`
+        self.listener.on_fatal(error)  # The simulated node gets the error through `World.on_fatal`.
 
 
 @dataclass(frozen=True, slots=True)
 class _ApplyTap(ApplyListener):
-    """Shows the applier's callbacks to the simulated node, after all of the product's listeners."""
+    """A listener that forwards the applier's callbacks to the simulated node. It runs after the product's listeners."""
 
     node: SimulatedNode
 
@@ -266,12 +276,13 @@ class _ApplyTap(ApplyListener):
 
 
 def node_of(host: Host) -> SimulatedNode | None:
-    """Return the node that currently runs on the host."""
+    """Return the node that currently runs on the host, or None."""
     node = host.node
     assert node is None or isinstance(node, SimulatedNode)
     return node
 
 
 def leads(host: Host) -> bool:
+    """Return True if the host runs a node that has started, is not paused, and considers itself the leader."""
     node = node_of(host)
     return node is not None and host.is_up and node.is_listening and node.leadership.leading

@@ -1,12 +1,12 @@
-"""What one run has: its nodes, faults and jobs, drawn from the seed and from the kinds that were named."""
+"""Chooses the nodes, faults and jobs of one run from its seed, and from the kinds that `--faults` names."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from garbagetruck.chaos.simulator.faults import OF_PEERS, OF_THE_CLUSTER, OF_THE_STORAGE
-from garbagetruck.chaos.simulator.programs.episodes import EPISODES, LANES, OF_STORES, PRESSURES, RESTORE
-from garbagetruck.chaos.simulator.programs.faults import CANCEL, OF_A_PROGRAM
-from garbagetruck.chaos.simulator.programs.jobs import JOBS, USUAL
+from garbagetruck.chaos.simulator.faults import CLUSTER_FAULT_NAMES, MULTI_NODE_FAULTS, STORAGE_FAULT_NAMES
+from garbagetruck.chaos.simulator.programs.episodes import EPISODES, LANES, PRESSURES, RESTORE, STORE_EPISODES
+from garbagetruck.chaos.simulator.programs.faults import CANCEL, PROGRAM_FAULT_NAMES
+from garbagetruck.chaos.simulator.programs.jobs import DEFAULT_JOBS, JOBS
 from garbagetruck.chaos.simulator.world import World
 
 ONE = ("n1",)
@@ -21,12 +21,12 @@ FLEET = "fleet"
 WORKERS = "workers"
 OUTAGE = "store_outage"
 SHARES = {MEMBERS: 0.2, CORRUPT: 0.15, STORAGE: 0.6, FLEET: 0.3, WORKERS: 0.25, OUTAGE: 0.2}
-"""The share of the runs without named kinds that have each part."""
+"""The optional parts of a run, each with the probability that a run has it when no kinds are named."""
 LANE_SHARE = 0.5
 LONG_GRACE_SHARE = 0.4
 WAITS_SHARE = 0.75
 
-FAULTS = (*OF_THE_CLUSTER, *OF_A_PROGRAM, CANCEL, *EPISODES)
+FAULTS = (*CLUSTER_FAULT_NAMES, *PROGRAM_FAULT_NAMES, CANCEL, *EPISODES)
 ALIASES = {
     "outage": ("no_majority", OUTAGE),
     "cut_client": ("cut_off",),
@@ -36,12 +36,17 @@ ALIASES = {
     "custodian": ("hold", "forget", "preview"),
     "keeps": ("upload", "erase", "retract"),
 }
+"""Additional names that `--faults` accepts, each with the kinds that it stands for."""
 KINDS = tuple(dict.fromkeys((*FAULTS, *SHARES, *JOBS, *ALIASES)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """`parts` are keys of `SHARES`. With the long grace, a program that resumes survives a cut."""
+    """The nodes, faults, jobs and options of one run.
+
+    `parts` are keys of `SHARES`. If `has_long_grace` is set, the grace is long enough for a program that resumes its
+    session to survive a cut.
+    """
 
     nodes: Sequence[str]
     parts: frozenset[str]
@@ -53,7 +58,10 @@ class Plan:
 
 
 def draw_plan(world: World, kinds: Sequence[str]) -> Plan:
-    """If `kinds` names no fault, or no job, the run may have any. Raises `ValueError` for unknown kinds."""
+    """Choose a random plan that is limited to `kinds`. Raise `ValueError` if a kind is unknown.
+
+    If `kinds` names no fault, the run may have any fault. If it names no job, the run may have any job.
+    """
     if not {*kinds} <= {*KINDS}:
         raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; known are {', '.join(sorted(KINDS))}")
     named = {each for kind in kinds for each in ALIASES.get(kind, (kind,))}
@@ -61,17 +69,26 @@ def draw_plan(world: World, kinds: Sequence[str]) -> Plan:
     has_brakes = world.seed % 2 == 0
     drawn = {part for part, share in SHARES.items() if chance.happens(share) and (has_brakes or part != FLEET)}
     parts = named & {*SHARES} if named else drawn
-    parts |= {STORAGE} if named & {RESTORE, *OF_THE_STORAGE} else set()
-    parts |= {MEMBERS} if CORRUPT in parts else set()
-    idle = {kind for lane in LANES if not chance.happens(LANE_SHARE) for kind in lane}
-    faults = [each for each in FAULTS if each in named] or [each for each in FAULTS if each not in idle]
-    impossible = {*(OF_STORES if WORKERS in parts else ()), *(() if STORAGE in parts else (RESTORE,))}
-    needs_peers = MEMBERS in parts or bool(named & {*OF_PEERS})
+    if named & {RESTORE, *STORAGE_FAULT_NAMES}:
+        parts.add(STORAGE)
+    if CORRUPT in parts:
+        parts.add(MEMBERS)
+    skipped: set[str] = set()
+    for lane in LANES:
+        if not chance.happens(LANE_SHARE):
+            skipped.update(lane)
+    faults = [each for each in FAULTS if each in named] or [each for each in FAULTS if each not in skipped]
+    impossible: set[str] = set()
+    if WORKERS in parts:
+        impossible.update(STORE_EPISODES)
+    if STORAGE not in parts:
+        impossible.add(RESTORE)
+    needs_peers = MEMBERS in parts or bool(named & {*MULTI_NODE_FAULTS})
     return Plan(
         nodes=chance.choice([each for each in SIZES if len(each) > 1 or not needs_peers]),
         parts=frozenset(parts),
         faults=[each for each in dict.fromkeys(faults) if each not in impossible],
-        jobs=[each for each in JOBS if each in named] or USUAL,
+        jobs=[each for each in JOBS if each in named] or DEFAULT_JOBS,
         has_brakes=has_brakes,
         has_long_grace=bool(named & {*PRESSURES}) or (not named & {*FAULTS} and chance.happens(LONG_GRACE_SHARE)),
         has_silence_wait=chance.happens(WAITS_SHARE),

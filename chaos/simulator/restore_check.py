@@ -1,8 +1,8 @@
-"""Checks that a new incarnation deletes nothing by itself (I9).
+"""Checks that a restored cluster deletes nothing without an operator's decision (I9).
 
-The product's code begins the incarnation from a restored state, and its machine runs for the longest TTL. Every lease
-must have its full TTL again. Nothing may be cleaned, even after an operator has resumed cleanups and the longest TTL
-has passed once more. Every keep must still be remembered (I14).
+The product's code begins a new incarnation from a restored state, and the state machine runs for the longest TTL. Every
+lease must have its full TTL again. Nothing may be cleaned, even after an operator has resumed cleanups and the longest
+TTL has passed once more. Every keep must still be remembered (I14).
 """
 
 from collections.abc import Callable, Iterator
@@ -26,7 +26,7 @@ PAGE = 1_000
 
 
 class RestoreCheck:
-    """Checks one restored state, and consumes it. `fail` receives the violations."""
+    """Checks one restored state, which it modifies in the process. `fail` is called with each violation."""
 
     def __init__(self, state: State, succession: Succession, fail: Callable[[str], None]) -> None:
         self._fail = fail
@@ -37,41 +37,44 @@ class RestoreCheck:
         self._epoch = state.epoch
         self._sequence = 0
 
-    def judge(self) -> None:
-        """Run the machine, and check it."""
+    def run(self) -> None:
+        """Run the restored state machine, and check its keeps, its TTLs, and that no cleanup becomes ready."""
         self._epoch += 1
-        self._write(EnterEpoch(FOUNDER.id))
+        self._apply_batch(EnterEpoch(FOUNDER.id))
         if (keeps := self._machine.keep_statistics().count) != self._keeps:
             self._fail(f"I14: {keeps} of {self._keeps} keeps are remembered after a restore")
-        leases = [each for each in self._leases() if each.state is LeaseState.ACTIVE]
+        leases = [each for each in self._list_leases() if each.state is LeaseState.ACTIVE]
         short = [each.id for each in leases if each.remaining_ms != each.ttl_ms and not each.session_id]
         if short:
-            self._fail(f"I9: {short} have not their full TTL again after a restore")
+            self._fail(f"I9: the leases {short} did not get their full TTL back after a restore")
         longest_ms = max((each.ttl_ms for each in leases), default=0)
-        self._pass(longest_ms + STEP_MS, "before anybody has resumed cleanups")
-        self._write(ResumeCleanups(self._at_ms, "", "", "operator", "looked"))
+        self._advance_time(longest_ms + STEP_MS, "before anybody has resumed cleanups")
+        self._apply_batch(ResumeCleanups(self._at_ms, "", "", "operator", "looked"))
         waits = {each.name: self._machine.wait_left_ms(each.name) or 0 for each in self._machine.namespaces()}
         for each in leases:
-            if (left_ms := min(waits.values()) if each.session_id else waits[each.namespace]) < each.ttl_ms:
+            left_ms = min(waits.values()) if each.session_id else waits[each.namespace]
+            if left_ms < each.ttl_ms:
                 return self._fail(f"I9: cleanups wait {left_ms} ms after a restore, and a TTL is {each.ttl_ms} ms")
-        return self._pass(max(waits.values()) + STEP_MS, "before anybody has ended the doubt")
+        return self._advance_time(max(waits.values()) + STEP_MS, "before an operator has ended the wait")
 
-    def _leases(self) -> Iterator[LeaseView]:
+    def _list_leases(self) -> Iterator[LeaseView]:
         for namespace in self._machine.namespaces():
             page = self._machine.leases(LeaseFilter(namespace.name), 0, PAGE, self._at_ms)
             yield from page.items
 
-    def _pass(self, span_ms: int, when: str) -> None:
+    def _advance_time(self, span_ms: int, when: str) -> None:
+        """Advance cluster time by `span_ms`, and fail if a cleanup becomes ready. `when` describes the phase."""
         end_ms = self._at_ms + span_ms
         while self._at_ms < end_ms:
             self._at_ms = min(self._at_ms + max(STEP_MS, span_ms // STEPS_MAX), end_ms)
-            self._write()
+            self._apply_batch()
             ready = self._machine.ready(1)
             if ready:
                 self._fail(f"I9: {ready[0].name} may be cleaned after a restore, {when}")
                 return
 
-    def _write(self, *operations: Operation) -> None:
+    def _apply_batch(self, *operations: Operation) -> None:
+        """Apply one batch with these operations to the state machine, at the current cluster time."""
         self._sequence += 1
         batch = Batch(format_of(operations), self._epoch, self._at_ms, FOUNDER.id, self._sequence, operations)
         applied = self._machine.apply(codec.encode_batch(batch))

@@ -5,6 +5,8 @@ from enum import Enum
 
 
 class RunOutcome(Enum):
+    """The verdict on a run. A run is undecided if it found no violation but proved too little to pass."""
+
     PASSED = "passed"
     VIOLATED = "violated"
     UNDECIDED = "undecided"
@@ -12,7 +14,7 @@ class RunOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a run showed. `history` is the same for the same seed, byte for byte."""
+    """The verdict, violations and history of a simulated run. The same seed gives the same `history`, byte for byte."""
 
     seed: int
     verdict: RunOutcome

@@ -1,6 +1,7 @@
-"""Tells the oracle what clients send, and what the nodes answer.
+"""Reports the clients' requests and the nodes' responses to the lease oracle.
 
-An answer counts when a node gives it, whether or not it arrives. A client gives a lease up when it sends the release.
+A response counts when a node sends it, whether or not it arrives. A client stops relying on a lease when it sends the
+release.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,21 +22,21 @@ DENIED = (errors.PermissionDenied, errors.Unauthenticated)
 
 
 class Witness:
-    """Sees the calls of all clients."""
+    """Observes the gRPC calls of all clients, and reports them to the lease oracle."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
 
     def sent(self, request: Any) -> Callable[[Any], None]:
-        """A client sends a request now. Returns what takes the node's response, or its error."""
+        """Record that a client is sending a request. Return the callback to call with the node's response or error."""
         oracle = self._oracle
         sent_ns = self._oracle.now_ns()
-        request = deepcopy(request)  # the client rewrites a batch for its next attempt, while this one is in flight
-        for request_id in _acquires(request):
+        request = deepcopy(request)  # The client may modify a batch for its retry while this attempt is in flight.
+        for request_id in _acquire_request_ids(request):
             oracle.attempted(request_id)
         match request:
             case lease_pb2.RenewRequest() | lease_pb2.BatchRenewRequest():
-                oracle.timers.difference_update(_leases(request))
+                oracle.timers.difference_update(_renewed_lease_ids(request))
             case lease_pb2.ReleaseRequest():
                 oracle.releasing(request.lease_id)
             case lease_pb2.BatchReleaseRequest():
@@ -44,45 +45,51 @@ class Witness:
             case session_pb2.CloseSessionRequest():
                 oracle.closing(request.session_id)
             case resource_pb2.ForgetRequest() if request.force:
-                oracle.releasing_all(request.resource)
+                oracle.record_release_of_all(request.resource)
             case resource_pb2.UnholdRequest() if request.hold_id == REFUSED_HOLD:
-                oracle.releasing_all(request.resource)
-        return lambda answer: (self._failed if isinstance(answer, aio.AioRpcError) else self._answered)(
-            request, answer, sent_ns
-        )
+                oracle.record_release_of_all(request.resource)
+
+        def on_answer(answer: Any) -> None:
+            if isinstance(answer, aio.AioRpcError):
+                self._on_error(request, answer)
+            else:
+                self._on_response(request, answer, sent_ns)
+
+        return on_answer
 
     def attached(self, session_id: str) -> None:
-        """A node has answered the stream of a session."""
+        """Record that a node has sent a response on a session's stream."""
         self._oracle.attached.add(session_id)
 
-    def _failed(self, request: Any, failure: aio.AioRpcError, _sent_ns: int) -> None:
+    def _on_error(self, request: Any, failure: aio.AioRpcError) -> None:
         error = error_from_rpc(failure)
-        for request_id in () if may_have_effect(failure) else _acquires(request):
-            self._oracle.not_applied(request_id, error.reason)
+        if not may_have_effect(failure):
+            for request_id in _acquire_request_ids(request):
+                self._oracle.not_applied(request_id, error.reason)
         if isinstance(request, lease_pb2.RenewRequest):
-            self._not_renewed(request.lease_id, error)
+            self._on_renewal_failed(request.lease_id, error)
         elif isinstance(request, lease_pb2.GetLeaseRequest) and isinstance(error, ENDED):
             self._oracle.told_ended(request.lease_id, "read as unknown")
         elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, ENDED):
             self._oracle.session_told_ended(request.session_id, error.reason)
         elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, DENIED):
-            self._oracle.session_denied(request.session_id)
+            self._oracle.record_session_denial(request.session_id)
 
-    def _answered(self, request: Any, response: Any, sent_ns: int) -> None:
+    def _on_response(self, request: Any, response: Any, sent_ns: int) -> None:
         oracle = self._oracle
         match response:
             case lease_pb2.AcquireResponse():
-                self._granted(request.request_id, response.lease, sent_ns)
+                self._on_lease_granted(request.request_id, response.lease, sent_ns)
             case lease_pb2.BatchAcquireResponse():
-                for request_id, result in zip(_acquires(request), response.results, strict=True):
-                    self._item_answered(request_id, result, sent_ns)
+                for request_id, result in zip(_acquire_request_ids(request), response.results, strict=True):
+                    self._on_batch_item_result(request_id, result, sent_ns)
             case lease_pb2.RenewResponse():
                 oracle.renewed(request.lease_id, sent_ns, response.remaining_ms)
             case lease_pb2.BatchRenewResponse():
                 for lease_id, remaining_ms in zip(request.lease_ids, response.remaining_ms, strict=True):
                     oracle.renewed(lease_id, sent_ns, remaining_ms)
                 for each in response.errors:
-                    self._not_renewed(request.lease_ids[each.index], error_from_status(each.status))
+                    self._on_renewal_failed(request.lease_ids[each.index], error_from_status(each.status))
             case lease_pb2.GetLeaseResponse() if response.lease.state != lease_pb2.LEASE_STATE_ACTIVE:
                 oracle.told_ended(request.lease_id, f"read as ended at {response.header.node_id}")
             case session_pb2.OpenSessionResponse():
@@ -92,13 +99,13 @@ class Witness:
             case temporary_pb2.KeepResponse() if request.earlier_token:
                 oracle.repeated_ns[request.resource] = oracle.now_ns()
 
-    def _item_answered(self, request_id: str, result: lease_pb2.AcquireResult, sent_ns: int) -> None:
+    def _on_batch_item_result(self, request_id: str, result: lease_pb2.AcquireResult, sent_ns: int) -> None:
         if result.HasField("lease"):
-            self._granted(request_id, result.lease, sent_ns)
+            self._on_lease_granted(request_id, result.lease, sent_ns)
         elif isinstance(error := error_from_status(result.error), errors.Refused):
             self._oracle.not_applied(request_id, error.reason)
 
-    def _granted(self, request_id: str, lease: lease_pb2.Lease, sent_ns: int) -> None:
+    def _on_lease_granted(self, request_id: str, lease: lease_pb2.Lease, sent_ns: int) -> None:
         self._oracle.acquired(
             request_id=request_id,
             lease_id=lease.id,
@@ -109,19 +116,19 @@ class Witness:
             session_id=lease.session_id,
         )
 
-    def _not_renewed(self, lease_id: str, error: errors.GarbageTruckError) -> None:
+    def _on_renewal_failed(self, lease_id: str, error: errors.GarbageTruckError) -> None:
         if isinstance(error, ENDED):
             self._oracle.told_ended(lease_id, error.reason)
         elif isinstance(error, DENIED):
             self._oracle.denied(lease_id)
 
 
-def _acquires(request: Any) -> list[str]:
-    """The request id of each acquire in a request."""
+def _acquire_request_ids(request: Any) -> list[str]:
+    """Return the request id of each acquire in a single or batch request. Other requests have none."""
     if isinstance(request, lease_pb2.BatchAcquireRequest):
         return [each.request_id or item_request_id(request.request_id, at) for at, each in enumerate(request.items)]
     return [request.request_id] if isinstance(request, lease_pb2.AcquireRequest) else []
 
 
-def _leases(request: lease_pb2.RenewRequest | lease_pb2.BatchRenewRequest) -> Sequence[str]:
+def _renewed_lease_ids(request: lease_pb2.RenewRequest | lease_pb2.BatchRenewRequest) -> Sequence[str]:
     return [request.lease_id] if isinstance(request, lease_pb2.RenewRequest) else request.lease_ids

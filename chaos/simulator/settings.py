@@ -1,4 +1,4 @@
-"""The settings of simulated nodes. Times and sizes are small, so that a run of half a minute reaches their limits."""
+"""The settings of simulated nodes. Timeouts and sizes are small, so that a run of half a minute reaches the limits."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -24,7 +24,7 @@ SEGMENT_BYTES = 64 * 1024
 SNAPSHOT_ENTRIES = (24, 120, 100_000)
 TUNING = Tuning(digest_after_entries=EVERY_ENTRIES, observe_timeout_ms=1_000, rest_ms=50, history_gap_wait_s=3.0)
 CLEANUP = CleanupSection(
-    slots=8,  # one of two handlers gets half of them
+    slots=8,  # With two handlers, each can use half of the slots.
     attempt_timeout_ms=1_500,
     breaker_failures=2,
     breaker_window_ms=5_000,
@@ -35,7 +35,7 @@ CLEANUP = CleanupSection(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrawnSettings:
-    """The sections that differ from run to run, and are the same on all nodes."""
+    """The settings that are chosen randomly for each run, and are the same on all of its nodes."""
 
     raft: RaftSection
     clock: ClockSection
@@ -43,7 +43,7 @@ class DrawnSettings:
     access: AccessSection = field(default_factory=AccessSection)
 
     def of(self, name: str, others: Iterable[str]) -> NodeSettings:
-        """Return the settings of the node `name`, whose configuration also names `others`."""
+        """Return the full settings of the node `name`, with itself and `others` as the cluster's members."""
         return NodeSettings(
             cluster=ClusterSection(id=CLUSTER_ID, members=tuple(map(member_settings, sorted({name, *others})))),
             node=NodeSection(id=name, data_dir=DATA_DIR),
@@ -56,7 +56,7 @@ class DrawnSettings:
 
 
 def draw_settings(chance: RandomStream) -> DrawnSettings:
-    """Draw the settings of one run. Those of the storage matter only if the run has one."""
+    """Choose random settings for one run. The storage settings matter only if the run has a backup storage."""
     heartbeat_ms = chance.choice((50, 100, 100))
     return DrawnSettings(
         raft=RaftSection(

@@ -1,4 +1,6 @@
-"""One seed of the simulator: start a cluster and programs on the real client, inject faults, recover, and judge."""
+"""Runs one seed: starts a cluster and programs on the real client, injects faults, heals them, and checks the
+result.
+"""
 
 import logging
 import tempfile
@@ -11,7 +13,7 @@ from unittest import mock
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.ending import Ending
-from garbagetruck.chaos.simulator.faults import OF_THE_CLUSTER, ClusterFaults
+from garbagetruck.chaos.simulator.faults import CLUSTER_FAULT_NAMES, ClusterFaults
 from garbagetruck.chaos.simulator.fleet import Fleet
 from garbagetruck.chaos.simulator.log_check import LogCheck
 from garbagetruck.chaos.simulator.member_operator import MemberOperator
@@ -47,31 +49,40 @@ from garbagetruck.cluster.raft.pysyncobj import virtual_time
 from garbagetruck.storage.memory import MemoryStorage, Vault
 
 PROGRAMS = ("p1", "p2", "p3", "p4")
-"""Every second one resumes its session."""
+"""The names of the simulated programs. Every second program opens its session with `resume`."""
 QUIT_S = 22
-"""Faults end at this time, and programs begin no more jobs."""
+"""The simulated time at which faults end and programs stop starting new jobs."""
 BEHIND_BALANCER = 0.3
+"""The probability that a program connects through the load balancer instead of to the nodes directly."""
 GRACE_S = 0.5
 LONG_GRACE_S = 7.0
 SILENCE_WAIT_S = 12.0
-"""Longer than any one cut."""
+"""How long the cluster waits for a silent program before its leases expire. This is longer than any single cut."""
 TICKET_TTLS_S = (1.0, 8.0)
 LASTING_S = 3_600.0
 HAND_OFF_MS = (0.05, 4.0)
 KILL_AFTER_STEP_MS = (0, 5, 15, 50)
-"""From before the step is reported to after the next one is claimed."""
+"""The possible delays between a cleanup step's deletion and the killing of the leader.
+
+They range from before the step's result is reported to after the next step is claimed.
+"""
 FOREIGN = ("foreign", "scratch/foreign", "albums/1-not", "tmp/foreign")
+"""The keys of objects that are never leased, and so must never be deleted."""
 
 
 class Simulation:
-    """One run; call `run` once. `kinds` names what to draw from (see `plan`), and `grants` is a file to write."""
+    """One simulated run of a cluster with programs. Call `run` only once.
+
+    `kinds` limits the faults and jobs (see `plan`). `grants` is the path at which the run writes the nodes' grants
+    file.
+    """
 
     def __init__(self, seed: int, kinds: Sequence[str], grants: Path) -> None:
         self._world = world = World(seed)
         self._plan = plan = draw_plan(world, kinds)
         self._chance = world.random("setup")
         self._network = Network(world)
-        self._store = ObjectStore(world, self._removed)
+        self._store = ObjectStore(world, self._on_object_removed)
         self._interrupted_list = ""
         self.oracle = Oracle(now_ns=lambda: world.now_ns, fail=world.fail, foreign={*FOREIGN})
         self._application = application = self._make_application()
@@ -89,7 +100,7 @@ class Simulation:
             network=self._network,
             hosts=hosts,
             oracle=lambda: cluster.oracle,
-            only=[each for each in plan.faults if each in OF_THE_CLUSTER],
+            only=[each for each in plan.faults if each in CLUSTER_FAULT_NAMES],
             has_storage=storage is not None,
         )
         self._members = MemberOperator(cluster, hosts, corrupts=CORRUPT in plan.parts)
@@ -97,9 +108,11 @@ class Simulation:
         self._transport = Transport(world, self._network, hosts, names, Witness(self.oracle))
         self._operator = Operator(application, self._transport.addresses, grants)
         self._programs: dict[str, Program] = {}
-        self._troubles = ProgramFaults(application, self._transport, self._programs, self._operator, plan.faults)
+        self._program_faults = ProgramFaults(application, self._transport, self._programs, self._operator, plan.faults)
         disaster = Disaster(cluster, hosts, self._members, self._check)
-        self._episodes = Episodes(application, self._transport, self._troubles, self._operator, disaster, plan.faults)
+        self._episodes = Episodes(
+            application, self._transport, self._program_faults, self._operator, disaster, plan.faults
+        )
         self._fleet = Fleet(application, self._transport) if FLEET in plan.parts else None
         self._outage = Outage(world, self._network, self._store, lambda: cluster.oracle)
         self._ending = Ending(application, hosts, self._operator, self._members, self._check)
@@ -109,12 +122,17 @@ class Simulation:
             self._start()
             self._world.run_until(QUIT_S * NS_PER_S)
             self._settle()
-            return self._result()
+            return self._build_result()
 
     @contextmanager
     def _running(self) -> Iterator[None]:
+        """Install the simulated clock, transport and logging for the block, and close all processes afterwards."""
         world = self._world
-        with virtual_time(world.running_s, world.random("pysyncobj")), self._transport.installed(), _logging_to(world):
+        with (
+            virtual_time(world.running_s, world.random("pysyncobj")),
+            self._transport.installed(),
+            _capture_client_logs(world),
+        ):
             try:
                 self._operator.write_grants(PROGRAMS, self._fleet)
                 yield
@@ -129,8 +147,8 @@ class Simulation:
             self._store.write(key, 1)
         for host in self._hosts:
             world.after(self._chance.randrange(300) * NS_PER_MS, host.start)
-        self._operator.set_up(self._fleet, has_brakes=plan.has_brakes, then=self._begin)
-        if {*plan.faults} & {*OF_THE_CLUSTER}:
+        self._operator.set_up(self._fleet, has_brakes=plan.has_brakes, then=self._start_workload)
+        if {*plan.faults} & {*CLUSTER_FAULT_NAMES}:
             self._faults.schedule(quit_ms)
         if MEMBERS in plan.parts or RESTORE in plan.faults:
             self._members.schedule(quit_ms if MEMBERS in plan.parts else 0)
@@ -138,13 +156,16 @@ class Simulation:
             self._outage.schedule()
         self._check.start()
 
-    def _begin(self) -> None:
-        """The cluster is set up."""
+    def _start_workload(self) -> None:
+        """Start the programs, the workers and their faults.
+
+        This is called once the operator has configured the cluster.
+        """
         for position, name in enumerate(PROGRAMS):
             endpoints = [BALANCER] if self._chance.happens(BEHIND_BALANCER) else self._transport.addresses
             self._programs[name] = Program(self._application, name, endpoints, resume=bool(position % 2))
             self._programs[name].start()
-        self._troubles.start()
+        self._program_faults.start()
         self._operator.run(self._episodes.run)
         self._operator.read_leases()
         if self._worker_oracle is not None:
@@ -153,13 +174,15 @@ class Simulation:
             self._fleet.start()
 
     def _settle(self) -> None:
-        self._ending.settle(lambda: self._episodes.is_over, self._programs.values())
+        """Wait for the run to finish, and check the final state and the cluster time during outages."""
+        self._ending.finish_run(lambda: self._episodes.is_over, self._programs.values())
         if not self._world.failures and MEMBERS not in self._plan.parts and self._cluster.incarnation == 1:
             clock = self._settings.clock
+            allowance_ms = 2 * clock.step_ms + clock.tick_ms + 50
             for from_ns, to_ns in self._faults.windows:
-                self.oracle.no_majority(from_ns, to_ns, 2 * clock.step_ms + clock.tick_ms + 50)
+                self.oracle.no_majority(from_ns, to_ns, allowance_ms)
 
-    # -- The parts -----------------------------------------------------------------------------------------------------
+    # -- The parts ----------------------------------------------------------------------------------------------------
 
     def _make_application(self) -> Application:
         world = self._world
@@ -187,7 +210,10 @@ class Simulation:
             wires=SimulatedTcp(world, self._network),
             peer_wires=SimulatedTcp(world, self._network, "peer-wire"),
             make_node=self._make_node,
-            oracle=RaftOracle(world.fail, lambda name: self._cluster.look(name)),  # noqa: PLW0108 - it is made later
+            oracle=RaftOracle(
+                world.fail,
+                lambda name: self._cluster.get_voter_view(name),  # noqa: PLW0108 - `_cluster` is not set yet
+            ),
             hand_off_ms=HAND_OFF_MS,
             settings=raft_settings(self._settings.of(names[0], names)),
         )
@@ -204,19 +230,19 @@ class Simulation:
             calm_from_ms=QUIT_S * 1_000,
             settings=self._settings,
             bounds=Bounds(expirations_per_batch_max=self._chance.choice((2, 1_000))),
-            on_proposed=self._check.proposed,
-            on_applied=self._check.applied,
-            on_restored=self._check.restored,
+            on_proposed=self._check.on_proposed,
+            on_applied=self._check.on_applied,
+            on_restored=self._check.on_snapshot_restored,
             make_handlers=(lambda _node: worker_handlers(stores.own)) if by_workers else stores.start_handlers,
         )
 
     def _make_node(self, host: Host, cluster: Cluster, number: int) -> SimulatedNode:
-        self._world.after(0, self._faults.watch)
+        self._world.after(0, self._faults.track_majority)
         return SimulatedNode(self._context, host, cluster, number)
 
-    def _removed(self, key: str, bearing: int, token: int, asked_ns: int) -> None:
-        """Tell both oracles, and kill the leader at each step of the first list that is cleaned."""
-        self.oracle.removed(key, bearing, token, asked_ns)
+    def _on_object_removed(self, key: str, object_token: int, token: int, asked_ns: int) -> None:
+        """Report a deletion to both oracles, and kill the leader after each step of the first multi-step cleanup."""
+        self.oracle.removed(key, object_token, token, asked_ns)
         self._application.oracle.removed(key, token)
         earlier = self.oracle.order.earlier.get(key)
         if earlier is not None and self._world.now_ns < self._application.quit_ns:
@@ -224,7 +250,7 @@ class Simulation:
             if self._interrupted_list in (key, *earlier):
                 self._world.after(self._chance.choice(KILL_AFTER_STEP_MS) * NS_PER_MS, self._faults.kill_leader_at_step)
 
-    def _result(self) -> Result:
+    def _build_result(self) -> Result:
         world = self._world
         oracle = self._application.oracle
         log = self._cluster.oracle
@@ -237,7 +263,7 @@ class Simulation:
             "removed": len(self.oracle.removals),
             "named": len(self._operator.named),
             "denied": sum(each.lifetime.denied for each in self.oracle.model.by_lease.values()),
-            "promised": self._fleet.promised if self._fleet else 0,
+            "promised": self._fleet.protected_count if self._fleet else 0,
             "entries": log.applied_max,
             "terms": log.term_max,
             "restored": log.restored_count,
@@ -258,14 +284,18 @@ class Simulation:
             or world.deferred
             or log.term_max > 1
         )
-        passed = RunOutcome.PASSED if has_effect and self.oracle.removals else RunOutcome.UNDECIDED
-        verdict = RunOutcome.VIOLATED if world.failures else passed
+        if world.failures:
+            verdict = RunOutcome.VIOLATED
+        elif has_effect and self.oracle.removals:
+            verdict = RunOutcome.PASSED
+        else:
+            verdict = RunOutcome.UNDECIDED
         return Result(world.seed, verdict, tuple(world.failures), tuple(world.history), summary)
 
 
 @contextmanager
-def _logging_to(world: World) -> Iterator[None]:
-    """Write the clients' warnings into the history."""
+def _capture_client_logs(world: World) -> Iterator[None]:
+    """Redirect the Python client's warnings into the run's history for the duration of the block."""
     logger = logging.getLogger("garbagetruck.client")
     handler = mock.Mock(level=logging.WARNING, handle=lambda each: world.note(f"a client logs: {each.getMessage()}"))
     with mock.patch.object(logger, "handlers", [handler]), mock.patch.object(logger, "propagate", new=False):
@@ -273,6 +303,6 @@ def _logging_to(world: World) -> Iterator[None]:
 
 
 def simulate(seed: int, kinds: Sequence[str] = ()) -> Result:
-    """Run one seed, with all kinds of faults and jobs or with some. Raises `ValueError` for unknown kinds."""
+    """Run one seed, limited to `kinds` of faults and jobs if any are given. Raise `ValueError` for an unknown kind."""
     with tempfile.TemporaryDirectory(prefix="garbagetruck-simulation-") as folder:
         return Simulation(seed, kinds, Path(folder) / "grants.toml").run()

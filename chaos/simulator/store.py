@@ -1,8 +1,8 @@
-"""The simulated object store, and the handler that cleans it.
+"""The simulated object store, the handler that deletes from it, and a long outage of the store.
 
-Each object has a slash-separated key, and the token of the lease that wrote it. The store fences: a delete removes only
-objects with a lower token, and a write is refused if its token is below the key's highest delete. Every removal is
-reported to the oracle.
+Each object has a slash-separated key, and the fencing token of the lease that wrote it. The store enforces fencing: a
+delete removes only objects with a lower token, and a write is refused if its token is lower than that of the key's
+highest delete. Every removal is reported to the oracle.
 """
 
 import asyncio
@@ -26,16 +26,24 @@ from garbagetruck.cluster.handlers.interface import (
 
 STORE = "store"
 KEPT = "kept"
-"""The store's answer about a confirmed key."""
+"""The store's response for a key that the application has confirmed, and that must therefore not be deleted."""
 CALL_S_MAX = 1.0
-HANGS, RAISES, DECLINES = 0.03, 0.05, 0.08
-"""The shares of calls in which the handler hangs, raises, and fails with the promise that it touched nothing."""
+HANGS = 0.03
+"""The share of cleanup attempts in which the handler hangs."""
+RAISES = 0.05
+"""The share of cleanup attempts in which the handler raises an exception."""
+DECLINES = 0.08
+"""The share of cleanup attempts that fail with the guarantee that nothing was deleted."""
 PUTS_OFF = 0.05
-"""The share of calls that answer "not yet". As many answer that the cleanup goes on or was accepted."""
+"""The share of `observe` calls that raise `NotYet`, and of deletions that are reported as still in progress."""
 
 
 class ObjectStore:
-    """Objects by key. `on_removed` hears (key, token of the object, token of the delete, when that was asked for)."""
+    """An in-memory object store that enforces fencing tokens.
+
+    `on_removed` is called for each deleted object with its key, its token, the token of the delete request, and the
+    time at which that request was sent.
+    """
 
     def __init__(self, world: World, on_removed: Callable[[str, int, int, int], None]) -> None:
         self._world = world
@@ -43,17 +51,18 @@ class ObjectStore:
         self.objects: dict[str, int] = {}
         self._highest_delete: dict[str, int] = {}
         self.not_yet: set[str] = set()
-        """The keys whose cleanup the store puts off."""
+        """The keys for which the handler raises `NotYet`, which postpones their cleanup."""
         self.confirmed: set[str] = set()
-        """The keys that a cleanup leaves alone, like rows that `keep_if` finds."""
-        self.under_way = 0
-        """The handlers' requests that are still in flight."""
-        self.on_asked: Callable[[], None] = lambda: None
-        """Called when a cleanup asks for something, whether that arrives or not."""
+        """The keys that a cleanup must keep instead of deleting, like the rows that `keep_if` finds."""
+        self.requests_in_flight = 0
+        """The number of requests from handlers that have not reached the store yet."""
+        self.on_request: Callable[[], None] = lambda: None
+        """The callback for each request that a cleanup sends to the store, whether or not the request arrives."""
         self.fenced = 0
-        """Deletes and writes that were refused for their token."""
+        """The number of deletes and writes that were refused because their fencing token was too low."""
 
     def write(self, key: str, token: int) -> bool:
+        """Write an object, and return True. Return False if a later write or delete has fenced off this token."""
         if token < self._highest_delete.get(key, 0) or token < self.objects.get(key, 0):
             self.fenced += 1
             self._world.note(f"store fences write {key} token={token}")
@@ -63,12 +72,13 @@ class ObjectStore:
         return True
 
     def identity(self, key: str) -> str:
+        """Return the object's version, `KEPT` if it is confirmed, or `ABSENT` if it does not exist."""
         if key in self.confirmed:
             return KEPT
         return f"v{self.objects[key]}" if key in self.objects else ABSENT
 
     def delete(self, key: str, token: int, asked_ns: int) -> str:
-        """Remove the key and all below it; the answer is `removed`, `absent`, `fenced` or `KEPT`."""
+        """Delete the key and all keys below it. Return `removed`, `absent`, `fenced` or `KEPT`."""
         if key in self.confirmed:
             return KEPT
         found = [each for each in self.objects if each == key or each.startswith(f"{key}/")]
@@ -85,7 +95,10 @@ class ObjectStore:
 
 
 class StoreHandler(Handler):
-    """Deletes one key over the network. A request may take effect after its attempt was given up."""
+    """A handler that deletes one key over the simulated network.
+
+    A request may take effect after its attempt has timed out.
+    """
 
     def __init__(self, *, name: str, world: World, network: Network, process: Process, store: ObjectStore) -> None:
         self._world = world
@@ -96,7 +109,7 @@ class StoreHandler(Handler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        answer = await self._ask(lambda store: store.identity(parameters["path"]))
+        answer = await self._send_request(lambda store: store.identity(parameters["path"]))
         if answer is None:
             raise ObservationError("the store did not answer")
         if self._random.happens(PUTS_OFF) or parameters["path"] in self._store.not_yet:
@@ -107,18 +120,20 @@ class StoreHandler(Handler):
     async def clean(self, call: CleanupCall) -> CleanupResult:
         if self._random.happens(0.2):
             await asyncio.sleep(self._random.uniform(0.0, 1.5))
-        mishap = self._random.random()
-        if mishap < HANGS:
+        roll = self._random.random()
+        if roll < HANGS:
             await asyncio.get_running_loop().create_future()
-        if mishap < HANGS + RAISES:
+        if roll < HANGS + RAISES:
             raise OSError("the handler's own trouble")
-        if mishap < HANGS + RAISES + DECLINES:
+        if roll < HANGS + RAISES + DECLINES:
             return CleanupResult.failed("the store declines", of_target=True, untouched=True)
         if not call.may_proceed():
             return CleanupResult.failed("the attempt is over")
         self._world.note(f"handler {self._process.name} deletes {call.target} token={call.fencing_token}")
         asked_ns = self._world.now_ns
-        answer = await self._ask(lambda store: store.delete(call.parameters["path"], call.fencing_token, asked_ns))
+        answer = await self._send_request(
+            lambda store: store.delete(call.parameters["path"], call.fencing_token, asked_ns)
+        )
         if answer is None:
             return CleanupResult.failed("the store did not answer")
         if answer == "fenced":
@@ -127,29 +142,32 @@ class StoreHandler(Handler):
             return self._random.choice((CleanupResult.goes_on(), CleanupResult.accepted("queued", again_in_s=0.2)))
         return CleanupResult.done() if answer == "removed" else CleanupResult.already_gone()
 
-    def _reach(self) -> ObjectStore:
-        """The store to which a request goes now."""
+    def _select_store(self) -> ObjectStore:
+        """Return the store that the next request is sent to."""
         return self._store
 
-    async def _ask(self, effect: Callable[[ObjectStore], str]) -> str | None:
-        """Send a request to the store. None means no answer: the request may have taken effect, or still may."""
-        store = self._reach()
+    async def _send_request(self, effect: Callable[[ObjectStore], str]) -> str | None:
+        """Send a request to the store, and return the response. Raise `Keep` if the key is confirmed.
+
+        Return None on a timeout. In that case the request may have taken effect, or still may.
+        """
+        store = self._select_store()
         answered: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-        def arrive() -> None:
-            store.under_way -= 1
+        def execute_at_store() -> None:
+            store.requests_in_flight -= 1
             answer = effect(store)
-            self._process.post(NS_PER_MS, lambda: self._process.loop.call_soon(resolve, answer))
+            self._process.post(NS_PER_MS, lambda: self._process.loop.call_soon(deliver_response, answer))
 
-        def resolve(answer: str) -> None:
+        def deliver_response(answer: str) -> None:
             if not answered.done():
                 answered.set_result(answer)
 
         late = self._random.happens(0.05)
         delay_ms = self._random.uniform(1_000.0, 8_000.0) if late else self._random.uniform(0.2, 3.0)
-        if self._network.passes(self._process.name, STORE):
-            store.under_way += 1
-            self._world.after(int(delay_ms * NS_PER_MS), arrive)
+        if self._network.can_reach(self._process.name, STORE):
+            store.requests_in_flight += 1
+            self._world.after(int(delay_ms * NS_PER_MS), execute_at_store)
         try:
             async with asyncio.timeout(CALL_S_MAX):
                 answer = await answered
@@ -160,23 +178,30 @@ class StoreHandler(Handler):
         return answer
 
 
-# A long outage of the store, during which the handler's circuit breaker must open.
-#
-# It counts the failed attempts. Without a breaker, every slot tries about once a second. With one, attempts come one at
-# a time after the first seconds. The end of the run checks that the backlog was cleaned (I4).
-
 BEGINS_MS = (2_500, 4_000)
 LASTS_MS = (9_000, 11_000)
 FIRST_ATTEMPTS_MAX = 16
-"""The attempts until enough have failed, and the opening of the breaker is committed."""
+"""The attempts that are allowed at the start of an outage, until the opening of the breaker is committed."""
 ATTEMPTS_OF_A_LEADER_MAX = 6
-"""A new leader counts afresh: this allows for the failures that open the breaker, and the attempts in flight."""
+"""The additional attempts that are allowed for each change of leader.
+
+A new leader counts failures from zero, so it needs some to open the breaker, and has other attempts in flight.
+"""
 COMMITS_WITHIN_NS = 500 * NS_PER_MS
-"""After a longer time without commits, the breaker cannot have been opened either."""
+"""How recent the last commit must be for an attempt to count.
+
+A cluster that cannot commit cannot open the breaker.
+"""
 
 
 class Outage:
-    """`log` returns the oracle of the present log. `tried` counts the failed attempts."""
+    """A long outage of the store, during which the handler's circuit breaker must open.
+
+    `tried` counts the failed attempts. Without a breaker, every slot tries about once a second. With a breaker,
+    attempts come one at a time after the first seconds. The end of the run checks that the backlog was cleaned (I4).
+
+    `log` returns the oracle of the current Raft log.
+    """
 
     def __init__(self, world: World, network: Network, store: ObjectStore, log: Callable[[], RaftOracle]) -> None:
         self._world = world
@@ -186,34 +211,36 @@ class Outage:
         self._term_before = 0
         self._chance = world.random("outage")
         self._seen = (0, 0)
-        """(applied index, when it was first seen)"""
+        """The highest applied index, and the time at which this index was first seen."""
         self.tried = 0
 
     def schedule(self) -> None:
-        self._world.after(self._chance.randint(*BEGINS_MS) * NS_PER_MS, self._begin)
+        self._world.after(self._chance.randint(*BEGINS_MS) * NS_PER_MS, self._begin_outage)
 
-    def _begin(self) -> None:
+    def _begin_outage(self) -> None:
         last_ms = self._chance.randint(*LASTS_MS)
         self._world.note(f"the store is down for {last_ms} ms")
         self._term_before = self._log().term_max
         self._network.apart.add(STORE)
-        self._store.on_asked = self._asked
-        self._world.after(last_ms * NS_PER_MS, lambda: self._end(last_ms))
+        self._store.on_request = self._count_attempt
+        self._world.after(last_ms * NS_PER_MS, lambda: self._end_outage(last_ms))
 
-    def _asked(self) -> None:
+    def _count_attempt(self) -> None:
+        """Count an attempt to reach the store, unless the cluster has not committed anything recently."""
         now_ns = self._world.now_ns
         applied = self._log().applied_max
         if applied != self._seen[0]:
             self._seen = (applied, now_ns)
-        self.tried += now_ns - self._seen[1] < COMMITS_WITHIN_NS
+        if now_ns - self._seen[1] < COMMITS_WITHIN_NS:
+            self.tried += 1
 
-    def _end(self, last_ms: int) -> None:
+    def _end_outage(self, last_ms: int) -> None:
         self._world.note(f"the store is back, and was tried {self.tried} times")
         self._network.apart.discard(STORE)
-        self._store.on_asked = lambda: None
+        self._store.on_request = lambda: None
         leaders = abs(self._log().term_max - self._term_before)
         most = FIRST_ATTEMPTS_MAX + leaders * ATTEMPTS_OF_A_LEADER_MAX + last_ms * NS_PER_MS // NS_PER_S
         if self.tried > most:
             self._world.fail(
-                f"I4: a store that was down for {last_ms} ms was tried {self.tried} times, {most} are enough"
+                f"I4: a store that was down for {last_ms} ms was tried {self.tried} times; the limit is {most}"
             )

@@ -1,7 +1,7 @@
-"""The scheduler: runs events and the processes' loops in simulated time, on one thread, and keeps the history.
+"""The simulator's scheduler, which runs events and the processes' event loops in simulated time on one thread.
 
-Nothing depends on a wall clock, hashes or memory addresses. Each part has its own random stream, so an extra draw in
-one part does not change the others.
+Nothing depends on the wall clock, on hashes or on memory addresses. Each component has a separate random stream, so
+that drawing an extra random number in one component does not affect the others.
 """
 
 import math
@@ -16,21 +16,21 @@ from garbagetruck.chaos.simulator.loops import SimulatedLoop
 
 PPM = 1_000_000
 TURN_NS = 20_000
-"""What one turn of a loop costs."""
+"""The simulated time that one iteration of an event loop takes."""
 TURNS_AT_ONCE_MAX = 200_000
-"""More turns without an idle moment than this are an endless loop."""
+"""The number of scheduler steps without an idle moment at which the run is aborted as an endless loop."""
 
 
 class RandomStream(random.Random):
-    """A random stream."""
+    """The seeded random number generator of one component of the simulation."""
 
     def happens(self, probability: float) -> bool:
-        """True in that share of all cases."""
+        """Return True with the given probability."""
         return self.random() < probability
 
 
 class ProcessClock:
-    """A process's monotonic clock: off by a constant, and fast or slow by some parts per million."""
+    """A process's monotonic clock, which has a constant offset and drifts by some parts per million."""
 
     def __init__(self, world: "World", *, offset_ns: int, drift_ppm: int) -> None:
         self._world = world
@@ -38,7 +38,7 @@ class ProcessClock:
         self._rate_ppm = PPM + drift_ppm
 
     def set_drift(self, drift_ppm: int) -> None:
-        """Go faster or slower from now on, without a jump."""
+        """Change the clock's rate from now on, without making its current reading jump."""
         shown_ns = self.monotonic_ns()
         self._rate_ppm = PPM + drift_ppm
         self._offset_ns += shown_ns - self.monotonic_ns()
@@ -50,34 +50,36 @@ class ProcessClock:
         return (self._offset_ns + self._world.now_ns * self._rate_ppm // PPM) / NS_PER_S
 
     def real_ns(self, monotonic_s: float) -> int:
-        """When, in the world's time, this clock shows `monotonic_s`, or a little later."""
+        """Convert a reading of this clock to simulated time, adding a microsecond so that timers never fire early."""
         return int((monotonic_s * NS_PER_S - self._offset_ns) * PPM / self._rate_ppm) + 1_000
 
 
 class Process:
-    """Something with a loop of its own, that can be stopped, continued and killed."""
+    """A simulated process or thread with its own event loop. It can be paused, resumed and killed."""
 
     def __init__(self, world: "World", name: str, clock: ProcessClock) -> None:
         self.world = world
         self.name = name
         self.clock = clock
-        self.loop = SimulatedLoop(monotonic_s=clock.monotonic_s, on_error=self._error, on_touched=self._touched)
+        self.loop = SimulatedLoop(
+            monotonic_s=clock.monotonic_s, on_error=self._report_error, on_work_added=self._mark_runnable
+        )
         self.alive = True
         self.paused = False
         self.stalled = False
         self.on_turned: Callable[[], None] | None = None
         self._alarm_s = math.inf
-        """When, on its own clock, the world next wakes this process for a timer."""
+        """The time, on this process's clock, at which the scheduler next wakes the process for a timer."""
         self._timers_due = False
         self._deferred: list[Callable[[], object]] = []
         world.processes.append(self)
 
     def post(self, delay_ns: int, action: Callable[[], object]) -> None:
-        """Run `action` in this process: after a delay, and not while it is stopped."""
+        """Run `action` after a delay. If the process is paused by then, `action` runs when it is resumed."""
         self.world.after(delay_ns, partial(self.deliver, action))
 
     def deliver(self, action: Callable[[], object]) -> None:
-        """Run `action` now, or when the process is resumed."""
+        """Run `action` now, or on resumption if the process is paused. If the process is dead, drop `action`."""
         if not self.alive:
             return
         if self.paused:
@@ -87,7 +89,10 @@ class Process:
             action()
 
     def turn(self) -> bool:
-        """Run the loop once, unless it is stopped. Return whether it has more to run at once."""
+        """Run one iteration of the event loop, unless the process is stopped.
+
+        Return True if more callbacks are ready.
+        """
         if self.paused or self.stalled or not self.alive:
             return False
         timers_due = self._timers_due
@@ -95,21 +100,22 @@ class Process:
         timer_s = self.loop.turn(timers_due)
         if timer_s < self._alarm_s:
             self._alarm_s = timer_s
-            self.world.after(max(0, self.clock.real_ns(timer_s) - self.world.now_ns), partial(self._ring, timer_s))
+            self.world.after(max(0, self.clock.real_ns(timer_s) - self.world.now_ns), partial(self._on_alarm, timer_s))
         if self.on_turned is not None:
             self.on_turned()
         return bool(self.loop.ready)
 
-    def _ring(self, alarm_s: float) -> None:
-        if alarm_s == self._alarm_s:  # else an earlier alarm has replaced it
+    def _on_alarm(self, alarm_s: float) -> None:
+        """Wake the process, because its next timer is due."""
+        if alarm_s == self._alarm_s:  # Otherwise an earlier alarm has replaced this one.
             self._alarm_s = math.inf
             self._timers_due = True
-            self._touched()
+            self._mark_runnable()
 
     def stall(self, *, stalled: bool) -> None:
-        """Hang the loop, or let it go on; the other threads of the process run in any case."""
+        """Stall or unstall this event loop. The node's other threads keep running."""
         self.stalled = stalled
-        self._touched()
+        self._mark_runnable()
 
     def pause(self) -> None:
         self.paused = True
@@ -117,7 +123,7 @@ class Process:
     def resume(self) -> None:
         """Resume the process. Input that arrived meanwhile is handled first, in order."""
         self.paused = False
-        self._touched()
+        self._mark_runnable()
         deferred = self._deferred
         self._deferred = []
         for action in deferred:
@@ -130,17 +136,18 @@ class Process:
         self.world.processes.remove(self)
         self.world.graveyard.append(self)
 
-    def _touched(self) -> None:
+    def _mark_runnable(self) -> None:
+        """Add the process to the scheduler's runnable processes, unless it is already there."""
         if self.loop.is_idle:
             self.loop.is_idle = False
             self.world.runnable.append(self)
 
-    def _error(self, message: str, error: BaseException | None) -> None:
+    def _report_error(self, message: str, error: BaseException | None) -> None:
         self.world.fail(f"{self.name}: {message}: {error!r}")
 
 
 class World:
-    """Time, randomness and scheduling. `failures` collects the violations."""
+    """The clock, random streams and scheduler of one run. `failures` collects the violations."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -151,37 +158,37 @@ class World:
         self.history: list[str] = []
         self.failures: list[str] = []
         self.deferred = 0
-        """How often something had to wait for a stopped process."""
+        """The number of actions that had to wait because their process was paused."""
         self._events: list[tuple[int, int, Callable[[], object]]] = []
         self._serial = 0
         self._order = self.random("order")
         self._running: Process | None = None
 
     def running_s(self) -> float:
-        """Return the clock of the process whose loop is running, or the world's time between turns."""
+        """Return the clock reading of the process that is running, or the simulated time if no process is running."""
         return self.now_ns / NS_PER_S if self._running is None else self._running.clock.monotonic_s()
 
     def random(self, name: str) -> RandomStream:
-        """Return the random stream of one part."""
+        """Create the random stream with this name. It depends only on the name and on the run's seed."""
         return RandomStream(f"{self.seed}:{name}")
 
     def after(self, delay_ns: int, action: Callable[[], object]) -> None:
-        """Do something later, in no process."""
+        """Schedule `action` to run after a delay, outside any process."""
         assert delay_ns >= 0
         self._serial += 1
         heappush(self._events, (self.now_ns + delay_ns, self._serial, action))
 
     def note(self, line: str) -> None:
-        """Write a line of history."""
+        """Append a timestamped line to the run's history."""
         self.history.append(f"{self.now_ns / NS_PER_MS:.3f} {line}")
 
     def fail(self, violation: str) -> None:
-        """Record a violation."""
+        """Record a violation, which stops the run."""
         self.note(f"VIOLATION {violation}")
         self.failures.append(f"at {self.now_ns / NS_PER_MS:.3f} ms: {violation}")
 
     def run_until(self, end_ns: int) -> None:
-        """Let time pass until `end_ns`, or until something went wrong."""
+        """Run the simulation until the time `end_ns`, or until a violation is recorded."""
         outer = _get_running_loop()
         try:
             self._run_until(end_ns)
@@ -189,7 +196,7 @@ class World:
             _set_running_loop(outer)
 
     def _run_until(self, end_ns: int) -> None:
-        """Due events come first, then a turn of a runnable loop, drawn by lot. With neither, time jumps ahead."""
+        """Run due events first, then a randomly chosen runnable loop. If there is neither, skip to the next event."""
         events = self._events
         runnable = self.runnable
         failures = self.failures
@@ -202,7 +209,7 @@ class World:
             elif runnable:
                 place = 0 if len(runnable) == 1 else int(draw() * len(runnable))
                 self._running = process = runnable[place]
-                if process is not last:  # switching costs a system call
+                if process is not last:  # Switching the running loop costs a system call.
                     _set_running_loop(process.loop)
                     last = process
                 if not process.turn():
@@ -221,7 +228,7 @@ class World:
             assert turns < TURNS_AT_ONCE_MAX, "something runs in an endless loop"
 
     def close_all(self) -> None:
-        """Unwind all processes: the world has ended."""
+        """Kill all processes and close their event loops, at the end of a run."""
         for process in list(self.processes):
             process.kill()
         for process in self.graveyard:

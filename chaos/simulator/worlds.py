@@ -1,4 +1,4 @@
-"""The simulated worlds, by the names that `--world` takes. `cluster` and `programs` are the same."""
+"""The simulations that `--world` can select, by name. `cluster` and `programs` select the same simulation."""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -17,14 +17,18 @@ WORLDS: Mapping[str, Callable[[int, Sequence[str]], Result]] = {
 
 
 def silence_logs() -> None:
-    """The nodes' logs add nothing to a run's history."""
+    """Discard the nodes' log output, which adds nothing to a run's history."""
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL),
-        logger_factory=structlog.ReturnLoggerFactory(),  # operators' calls are logged at any level
+        logger_factory=structlog.ReturnLoggerFactory(),  # Operators' calls bypass the level filter.
     )
 
 
 def repeat_command(world: str, seed: int, faults: str = "") -> str:
     """Return the command that repeats a run and writes its history."""
     command = f"python -m garbagetruck.chaos.simulator --seeds 1 --start {seed} --history history.txt"
-    return command + ("" if world == "cluster" else f" --world {world}") + (f" --faults {faults}" if faults else "")
+    if world != "cluster":
+        command += f" --world {world}"
+    if faults:
+        command += f" --faults {faults}"
+    return command

@@ -1,1 +1,1 @@
-"""The application's view: small programs on the real Python client, against simulated nodes (I14, I15)."""
+"""Small simulated programs that use the real Python client, to check what an application sees (I14, I15)."""

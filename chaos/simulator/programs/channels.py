@@ -1,7 +1,7 @@
 """Replaces gRPC's transport with the simulated network, between the real client and the nodes' real API.
 
-It carries unary calls, and the streams of sessions. A channel stays with one node until that node ends, also behind the
-balancer. A stream outlasts a cut or a freeze, unless the fault itself ends it.
+The transport carries unary calls and the streams of sessions. A channel stays connected to one node until that node
+exits, even behind the load balancer. A stream survives a cut or a pause, unless the fault explicitly resets it.
 """
 
 import asyncio
@@ -26,27 +26,32 @@ from garbagetruck.cluster.api.server import METHODS, PACKAGE, ApiServer
 from garbagetruck.cluster.node.compose import api_server
 
 BALANCER = "127.0.0.1:999"
-"""One address in front of all nodes. It gives each new connection to the next node that listens."""
-LOOK_S, STREAM_LOOK_S = 0.1, 0.5
-"""How soon a waiting call or stream notices that its node was killed."""
+"""The address of a simulated load balancer, which assigns new connections to the listening nodes in turn."""
+POLL_S = 0.1
+"""How often a waiting call checks whether its node was killed, or retries its connection."""
+STREAM_POLL_S = 0.5
+"""How often a waiting stream checks whether its node was killed."""
 REFUSED = "failed to connect to all addresses; last error: Connection refused"
 
 CALL = "call"
-"""The name of the task in which a node serves a call."""
+"""The name of every asyncio task in which a node serves a client's call."""
 
 Pairs = Sequence[tuple[str, Any]]
 
 
 class Tap(Protocol):
-    """Sees the calls of one process, and may hold them up."""
+    """An interceptor that observes the unary calls of one process, and may delay them."""
 
-    async def sending(self, request: object) -> None: ...
+    async def before_request(self, request: object) -> None: ...
 
-    async def received(self, request: object, response: object) -> None: ...
+    async def after_response(self, request: object, response: object) -> None: ...
 
 
 class Transport:
-    """The channels of all programs. `hosts` are the present members, and `names` all that there may ever be."""
+    """Creates the simulated gRPC channels of all clients.
+
+    `hosts` are the cluster's current members, and `names` are all node names that the run may ever use.
+    """
 
     def __init__(
         self, world: World, network: Network, hosts: list[Host], names: Sequence[str], witness: Witness
@@ -56,43 +61,45 @@ class Transport:
         self.witness = witness
         self.taps: dict[str, Tap] = {}
         self.streams: list[Stream] = []
-        """Those that a node serves now."""
+        """The session streams that are currently open."""
         self._world = world
         self._names = {str(member_settings(name).api): name for name in names}
         self.addresses = list(self._names)
         self._turns = itertools.count()
         self._server = cache(lambda node: api_server(node.parts))
-        self.handler = cache(self._handler)
+        self.handler = cache(self._get_method_handler)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Within the block, clients get simulated channels, and open no socket."""
-        with mock.patch.object(aio, "insecure_channel", self._open):
+        """Patch gRPC for the duration of the block, so that clients get simulated channels and open no sockets."""
+        with mock.patch.object(aio, "insecure_channel", self._open_channel):
             yield
 
     def host_at(self, address: str) -> Host | None:
+        """Return the host that a new connection to `address` reaches, or None if there is no such host."""
         if address != BALANCER:
             return next((host for host in self.hosts if host.name == self._names[address]), None)
-        listening = [host for host in self.hosts if _listening(host)]
+        listening = [host for host in self.hosts if _get_listening_node(host)]
         return listening[next(self._turns) % len(listening)] if listening else None
 
     def reset_streams(self, name: str) -> None:
-        """End the streams of a process at both ends, as its death does, or a timeout."""
+        """Reset all streams of the process `name` at both ends, as its death or a keepalive timeout would."""
         for stream in [each for each in self.streams if each.client.name == name]:
             stream.reset()
 
-    def _open(self, address: str, **_: object) -> "Channel":
+    def _open_channel(self, address: str, **_: object) -> "Channel":
         loop = asyncio.get_running_loop()
         return Channel(self, next(each for each in self._world.processes if each.loop is loop), address)
 
-    def _handler(self, node: SimulatedNode, path: str) -> Any:
+    def _get_method_handler(self, node: SimulatedNode, path: str) -> Any:
+        """Return the node's gRPC method handler for a method path."""
         server: ApiServer = self._server(node)
         name = path.removeprefix("/").replace("/", ".")
         return server._handler(name, METHODS[name.removeprefix(f"{PACKAGE}.")])  # noqa: SLF001 - what gRPC would call
 
 
 class Channel:
-    """What the client uses of `grpc.aio.Channel`."""
+    """A simulated `grpc.aio.Channel`, with only the methods that the client uses."""
 
     def __init__(self, transport: Transport, process: Process, address: str) -> None:
         self._transport = transport
@@ -114,11 +121,13 @@ class Channel:
     ) -> Callable[..., "UnaryCall"]:
         async def exchange(request: Any, timeout_s: float, metadata: Pairs) -> tuple[Any, Pairs]:
             if tap := self._transport.taps.get(self._process.name):
-                await tap.sending(request)
-            answer, trailers = await self._exchange(path, request, request_serializer(request), timeout_s, metadata)
+                await tap.before_request(request)
+            answer, trailers = await self._make_unary_call(
+                path, request, request_serializer(request), timeout_s, metadata
+            )
             response = response_deserializer(answer)
             if tap:
-                await tap.received(request, response)
+                await tap.after_response(request, response)
             return response, trailers
 
         def call(request: Any, *, timeout: float, metadata: Pairs = (), **_: object) -> UnaryCall:
@@ -129,11 +138,11 @@ class Channel:
     def unary_stream(self, path: str, request_serializer: Any, **_: object) -> Callable[..., "Stream"]:
         def call(request: Any, *, metadata: Pairs, wait_for_ready: bool) -> Stream:
             def serve(node: SimulatedNode, write: Callable[[Any], Awaitable[None]]) -> Any:
-                async def answer(response: Any) -> None:
+                async def send_response(response: Any) -> None:
                     self._transport.witness.attached(request.session_id)
                     await write(response)
 
-                context = Context(node.process.loop.time, None, metadata, answer)
+                context = Context(node.process.loop.time, None, metadata, send_response)
                 return self._transport.handler(node, path).unary_stream(request_serializer(request), context)
 
             return Stream(self._transport, self._process, partial(self._connect, waits=wait_for_ready), serve)
@@ -141,11 +150,12 @@ class Channel:
         return call
 
     def stream_stream(self, *_: object, **__: object) -> None:
-        """The client does not use these."""
+        """Return None, because the client makes no bidirectional streaming calls."""
 
-    async def _exchange(
+    async def _make_unary_call(
         self, path: str, request: object, encoded: bytes, timeout_s: float, metadata: Pairs
     ) -> tuple[bytes, Pairs]:
+        """Connect and make one unary call within a timeout. Return the serialized response and its trailers."""
         try:
             async with asyncio.timeout(timeout_s):
                 host, node = await self._connect()
@@ -153,35 +163,49 @@ class Channel:
                     return b"", ()
                 context = Context(node.process.loop.time, node.process.loop.time() + timeout_s, metadata)
                 serve = partial(self._transport.handler(node, path).unary_unary, encoded, context)
-                return await self._ask(host, node, serve, self._transport.witness.sent(request)), context.trailers
+                on_answer = self._transport.witness.sent(request)
+                response = await self._send_request(host, node, serve, on_answer)
+                return response, context.trailers
         except TimeoutError:
-            raise _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
+            raise _make_rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
 
     async def _connect(self, *, waits: bool = False) -> tuple[Host, SimulatedNode]:
-        passes = self._transport.network.passes
+        """Return the connected host and node, and connect first if necessary.
+
+        Keep retrying while the host does not respond. If it refuses the connection, raise UNAVAILABLE unless `waits` is
+        set.
+        """
+        can_reach = self._transport.network.can_reach
         name = self._process.name
         while self._connection is None or _was_killed(*self._connection):
             host = self._transport.host_at(self._address)
             is_silent = host is not None and (
-                host.station.is_dark or host.is_paused or not (passes(name, host.name) and passes(host.name, name))
+                host.station.is_powered_off
+                or host.is_paused
+                or not (can_reach(name, host.name) and can_reach(host.name, name))
             )
-            if host and not is_silent and (node := _listening(host)):
+            if host and not is_silent and (node := _get_listening_node(host)):
                 self._connection = (host, node)
             elif is_silent or waits:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
             else:
                 await asyncio.sleep(0.001)
-                raise _error(grpc.StatusCode.UNAVAILABLE, REFUSED)
+                raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, REFUSED)
         return self._connection
 
-    async def _ask(self, host: Host, node: SimulatedNode, serve: Any, on_answer: Callable[[Any], None]) -> bytes:
-        """Send a request, and wait for its answer. As in gRPC, the node stops working on a call that is given up."""
+    async def _send_request(
+        self, host: Host, node: SimulatedNode, serve: Any, on_answer: Callable[[Any], None]
+    ) -> bytes:
+        """Send a request to a node, and wait for the response.
+
+        As in gRPC, cancelling also cancels the node's handler.
+        """
         send = self._transport.network.send
         client = self._process
         answer: asyncio.Future[Any] = client.loop.create_future()
         serving: list[asyncio.Task[None]] = []
 
-        async def work() -> None:
+        async def serve_and_respond() -> None:
             try:
                 result = await serve()
             except aio.AioRpcError as error:
@@ -189,19 +213,24 @@ class Channel:
             on_answer(result)
             send(node.name, client, partial(answer.set_result, result))
 
-        send(client.name, node.process, lambda: serving.append(node.process.loop.create_task(work(), name=CALL)))
+        send(
+            client.name,
+            node.process,
+            lambda: serving.append(node.process.loop.create_task(serve_and_respond(), name=CALL)),
+        )
         try:
-            await _wait_for(answer, host, node, LOOK_S)
+            await _wait_unless_killed(answer, host, node, POLL_S)
         except asyncio.CancelledError:
             send(client.name, node.process, lambda: [each.cancel() for each in serving])
             raise
-        if isinstance(result := answer.result(), aio.AioRpcError):
+        result = answer.result()
+        if isinstance(result, aio.AioRpcError):
             raise result
         return bytes(result.SerializeToString())
 
 
 class Stream:
-    """What the client uses of `grpc.aio.UnaryStreamCall`."""
+    """A simulated `grpc.aio.UnaryStreamCall`, with only the methods that the client uses."""
 
     def __init__(
         self,
@@ -215,7 +244,7 @@ class Stream:
         self._connect = connect
         self._serve = serve
         self._arrived: list[Any] = []
-        """Responses, and at last an error or None."""
+        """The responses that the client has not read yet. An error or None marks the end of the stream."""
         self._has_news: asyncio.Future[None] = client.loop.create_future()
         self._node: SimulatedNode | None = None
         self._serving: asyncio.Task[None] | None = None
@@ -224,10 +253,12 @@ class Stream:
         host, node = await self._connect()
         self._node = node
         self._transport.streams.append(self)
-        self._transport.network.insist(self.client.name, node.process, partial(self._begin, node))
+        self._transport.network.send_with_retry(self.client.name, node.process, partial(self._start_serving, node))
         while True:
-            await _wait_for(self._has_news, host, node, STREAM_LOOK_S)
-            arrived, self._arrived, self._has_news = self._arrived, [], self.client.loop.create_future()
+            await _wait_unless_killed(self._has_news, host, node, STREAM_POLL_S)
+            arrived = self._arrived
+            self._arrived = []
+            self._has_news = self.client.loop.create_future()
             for each in arrived:
                 if isinstance(each, aio.AioRpcError):
                     raise each
@@ -236,22 +267,23 @@ class Stream:
                 yield each
 
     def cancel(self) -> None:
-        """The node learns of it once the network allows."""
+        """Cancel the stream. The node is notified as soon as the network lets the cancellation through."""
         if self._node is not None and self in self._transport.streams:
             self._transport.streams.remove(self)
-            self._transport.network.insist(self.client.name, self._node.process, self._stop)
+            self._transport.network.send_with_retry(self.client.name, self._node.process, self._cancel_serving)
 
     def reset(self) -> None:
-        assert self._node is not None, "only a stream that is served is reset"
+        """Break the stream at both ends immediately, regardless of the network's state."""
+        assert self._node is not None, "only a connected stream can be reset"
         self._transport.streams.remove(self)
-        self._node.process.deliver(self._stop)
-        self.client.deliver(partial(self._arrive, _error(grpc.StatusCode.UNAVAILABLE, "Socket closed")))
+        self._node.process.deliver(self._cancel_serving)
+        self.client.deliver(partial(self._on_message, _make_rpc_error(grpc.StatusCode.UNAVAILABLE, "Socket closed")))
 
-    def _begin(self, node: SimulatedNode) -> None:
+    def _start_serving(self, node: SimulatedNode) -> None:
         async def write(message: Any) -> None:
-            self._transport.network.insist(node.name, self.client, partial(self._arrive, message))
+            self._transport.network.send_with_retry(node.name, self.client, partial(self._on_message, message))
 
-        async def work() -> None:
+        async def serve_and_respond() -> None:
             try:
                 await self._serve(node, write)
                 await write(None)
@@ -259,13 +291,13 @@ class Stream:
                 await write(error)
 
         if self in self._transport.streams:
-            self._serving = node.process.loop.create_task(work(), name=CALL)
+            self._serving = node.process.loop.create_task(serve_and_respond(), name=CALL)
 
-    def _stop(self) -> None:
+    def _cancel_serving(self) -> None:
         if self._serving is not None:
             self._serving.cancel()
 
-    def _arrive(self, message: Any) -> None:
+    def _on_message(self, message: Any) -> None:
         self._arrived.append(message)
         if not self._has_news.done():
             self._has_news.set_result(None)
@@ -273,7 +305,7 @@ class Stream:
 
 @dataclass(slots=True)
 class UnaryCall:
-    """What the client uses of `grpc.aio.UnaryUnaryCall`."""
+    """A simulated `grpc.aio.UnaryUnaryCall`, with only the methods that the client uses."""
 
     exchange: Callable[[], Any]
     trailers: Pairs = ()
@@ -288,7 +320,9 @@ class UnaryCall:
 
 @dataclass(slots=True)
 class Context:
-    """What the API uses of `grpc.aio.ServicerContext`, for a caller on loopback without TLS."""
+    """A simulated `grpc.aio.ServicerContext` for a caller on loopback without TLS, with the methods that the API
+    uses.
+    """
 
     now_s: Callable[[], float]
     deadline_s: float | None
@@ -312,29 +346,31 @@ class Context:
         self.trailers = trailers
 
     async def abort(self, code: grpc.StatusCode, details: str, trailers: Pairs) -> NoReturn:
-        raise _error(code, details, trailers)
+        raise _make_rpc_error(code, details, trailers)
 
 
 def is_in_call() -> bool:
-    """Whether the running task serves a client's call."""
-    return (task := asyncio.current_task()) is not None and task.get_name() == CALL
+    """Return True if the current task is serving a client's call."""
+    task = asyncio.current_task()
+    return task is not None and task.get_name() == CALL
 
 
-async def _wait_for(answer: "asyncio.Future[Any]", host: Host, node: SimulatedNode, look_s: float) -> None:
-    while not (await asyncio.wait([answer], timeout=look_s))[0]:
+async def _wait_unless_killed(answer: "asyncio.Future[Any]", host: Host, node: SimulatedNode, poll_s: float) -> None:
+    """Wait until `answer` is done. Check every `poll_s` whether the node was killed, and raise UNAVAILABLE if so."""
+    while not (await asyncio.wait([answer], timeout=poll_s))[0]:
         if _was_killed(host, node):
-            raise _error(grpc.StatusCode.UNAVAILABLE, "Socket closed")
+            raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, "Socket closed")
 
 
-def _error(code: grpc.StatusCode, details: str, trailers: Pairs = ()) -> aio.AioRpcError:
+def _make_rpc_error(code: grpc.StatusCode, details: str, trailers: Pairs = ()) -> aio.AioRpcError:
     return aio.AioRpcError(code, aio.Metadata(), aio.Metadata(*trailers), details)
 
 
-def _listening(host: Host) -> SimulatedNode | None:
+def _get_listening_node(host: Host) -> SimulatedNode | None:
     node = node_of(host)
     return node if node is not None and node.is_listening else None
 
 
 def _was_killed(host: Host, node: SimulatedNode) -> bool:
-    """A machine without power resets no connection."""
-    return host.node is not node and not host.station.is_dark
+    """Return True if the node has exited and its host has power, so that the kernel would reset its connections."""
+    return host.node is not node and not host.station.is_powered_off

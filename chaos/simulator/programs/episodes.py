@@ -1,6 +1,7 @@
-"""Faults that last through several steps of the operator: alarms and quotas, changes of handlers, and a restore.
+"""Episodes: faults that span several actions of the operator, such as alarms, quotas, handler changes and a restore.
 
-Those of one lane follow each other. The lanes run side by side, and beside all other faults.
+Episodes are grouped into *lanes*. The episodes of one lane run one after another. The lanes run concurrently with each
+other and with all other faults. Each episode returns True if it had an effect on the programs.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from garbagetruck.base.units import MIB
 from garbagetruck.chaos.simulator.nodes import leads, node_of
 from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.faults import BETWEEN_S, LAST_S, RESET, ProgramFaults
-from garbagetruck.chaos.simulator.programs.operator import Operator, insist
+from garbagetruck.chaos.simulator.programs.operator import Operator, retry_until_answered
 from garbagetruck.chaos.simulator.programs.program import RETURN_S, TTL_S, Application, Program, connect
 from garbagetruck.chaos.simulator.programs.restore import Disaster
 from garbagetruck.chaos.simulator.programs.stores import NONE, OTHER
@@ -24,26 +25,34 @@ from garbagetruck.client import GarbageTruckError, Limits, Refused, Truck
 ALARMS = ("disk_alarm", "memory_alarm")
 QUOTAS = ("leases_quota", "sessions_quota", "rate")
 PRESSURES = (*ALARMS, *QUOTAS)
-OF_STORES = ("other_store", "no_store", "reload", "reconfigure", "no_handler", "second_name", "move")
+STORE_EPISODES = ("other_store", "no_store", "reload", "reconfigure", "no_handler", "second_name", "move")
 RESTORE = "restore"
-EPISODES = (*PRESSURES, *OF_STORES, RESTORE)
-LANES = (ALARMS, QUOTAS, (*OF_STORES, *(RESTORE,) * len(OF_STORES)))
-"""A restore is as likely as any change of the handlers."""
+EPISODES = (*PRESSURES, *STORE_EPISODES, RESTORE)
+LANES = (ALARMS, QUOTAS, (*STORE_EPISODES, *(RESTORE,) * len(STORE_EPISODES)))
+"""The groups of episodes. The episodes of a group never overlap.
+
+`RESTORE` is repeated so that a restore is as likely as all handler changes together.
+"""
 
 SILENT_S = (1.1 * TTL_S, 1.4 * TTL_S)
-"""How long a program is cut off under an alarm or quota: its session expires, and the long grace does not."""
+"""How long a program is cut off under an alarm or quota.
+
+Its session expires in this time, but the long grace does not.
+"""
 FULL_DISK_BYTES = 64 * MIB
 FULL = 1
 AMPLE = 100_000
 LIMITS = ("leases_max", "leases_per_holder_max", "sessions_max")
-LAG_S, DOWN_S = (0.5, 6.0), (0.2, 1.5 * TTL_S)
-"""How much a backup lacks, and how long the restore takes."""
-LOOK_S = 0.1
+LAG_S = (0.5, 6.0)
+"""How long the backup storage is unreachable before all disks are lost. The backup lacks this period."""
+DOWN_S = (0.2, 1.5 * TTL_S)
+"""How long the cluster stays down before it is restored."""
+POLL_S = 0.1
 SECOND_NAME = "second"
 
 
 class Episodes:
-    """Draws from `kinds`. It runs in the operator's process."""
+    """Runs random episodes of the given `kinds` in the operator's process. Each kind is the name of a method."""
 
     _truck: Truck
 
@@ -70,14 +79,16 @@ class Episodes:
 
     async def run(self, truck: Truck) -> None:
         self._truck = truck
-        await asyncio.gather(*map(self._follow, LANES))
+        await asyncio.gather(*map(self._run_lane, LANES))
         self.is_over = True
 
-    async def _follow(self, lane: Sequence[str]) -> None:
+    async def _run_lane(self, lane: Sequence[str]) -> None:
+        """Run random episodes from one lane, one after another, until the programs quit."""
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
         while (kinds := [each for each in lane if each in self._kinds]) and not self._has_quit():
-            if (kind := self._chance.choice(kinds)) in OF_STORES:
-                await _until(lambda: self._is_recorded() or self._has_quit())
+            kind = self._chance.choice(kinds)
+            if kind in STORE_EPISODES:
+                await _wait_until(lambda: self._is_store_recorded() or self._has_quit())
             if not self._has_quit():
                 self._world.note(f"episode {kind} begins")
                 self._application.bitten[kind] += await getattr(self, kind)()
@@ -87,160 +98,188 @@ class Episodes:
     def _has_quit(self) -> bool:
         return self._world.now_ns >= self._application.quit_ns
 
-    # -- Alarms and quotas. Each bites if a program that resumes comes back under it, with a running block -------------
+    # -- Alarms and quotas: these have an effect if a program resumes a running block while they apply ----------------
 
     async def disk_alarm(self) -> bool:
-        with _changed(self._chance.choice(self._hosts).disk, "capacity_bytes", FULL_DISK_BYTES):
-            return await self._come_back()
+        """Leave one host little disk space, while a program is cut off and resumes its session."""
+        with _override_attribute(self._chance.choice(self._hosts).disk, "capacity_bytes", FULL_DISK_BYTES):
+            return await self._cut_off_resuming_program()
 
     async def memory_alarm(self) -> bool:
-        with _changed(self._chance.choice(self._hosts), "is_low_on_memory", to=True):
-            return await self._come_back()
+        """Fill one host's memory, while a program is cut off and resumes its session."""
+        with _override_attribute(self._chance.choice(self._hosts), "is_low_on_memory", to=True):
+            return await self._cut_off_resuming_program()
 
     async def leases_quota(self) -> bool:
-        return await self._under_quota(self._chance.choice(LIMITS[:2]))
+        return await self._run_under_quota(self._chance.choice(LIMITS[:2]))
 
     async def sessions_quota(self) -> bool:
-        return await self._under_quota("sessions_max")
+        return await self._run_under_quota("sessions_max")
 
-    async def _under_quota(self, limit: str) -> bool:
-        await insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: FULL})))
-        has_bitten = await self._come_back()
-        await insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: AMPLE})))
-        return has_bitten
+    async def _run_under_quota(self, limit: str) -> bool:
+        """Lower one of the namespace's limits to 1, while a program is cut off and resumes its session."""
+        await retry_until_answered(partial(self._truck.namespaces.set, limits=Limits(**{limit: FULL})))
+        had_effect = await self._cut_off_resuming_program()
+        await retry_until_answered(partial(self._truck.namespaces.set, limits=Limits(**{limit: AMPLE})))
+        return had_effect
 
     async def rate(self) -> bool:
-        """Another process with the program's token uses up the rate of their grant."""
-        return await self._come_back(beside=self._use_up_rate)
+        """Exhaust a program's rate limit from another client with its token, while the program resumes its session."""
+        return await self._cut_off_resuming_program(beside=self._use_up_rate)
 
     async def _use_up_rate(self, program: Program) -> None:
         self._operator.limit_rate(program.name, FULL)
         try:
-            async with connect(self._operator.process, program.endpoints, LOOK_S, grant=program.name) as truck:
+            async with connect(self._operator.process, program.endpoints, POLL_S, grant=program.name) as truck:
                 while True:
                     with suppress(GarbageTruckError):
                         await truck.resources.get("anything", stale=True)
-                    await asyncio.sleep(LOOK_S / 2)
+                    await asyncio.sleep(POLL_S / 2)
         finally:
             self._operator.limit_rate(program.name, None)
 
-    async def _come_back(self, beside: Callable[[Program], Awaitable[None]] | None = None) -> bool:
-        """Cut off a program that resumes for just over its TTL, and wait until the grace is over."""
-        if not (busy := [each for each in self._faults.busy if each.resume]):
+    async def _cut_off_resuming_program(self, beside: Callable[[Program], Awaitable[None]] | None = None) -> bool:
+        """Cut off a resuming program for just over its TTL, and wait until the grace has passed.
+
+        `beside` runs concurrently, if given. Return True if the program still had a running block when the cut ended.
+        """
+        busy = [each for each in self._faults.eligible_programs if each.resume]
+        if not busy:
             return False
         program = self._chance.choice(busy)
         silent_s = self._chance.uniform(*SILENT_S)
-        self._faults.strike(RESET, program, silent_s)
+        self._faults.inject(RESET, program, silent_s)
         meanwhile = asyncio.ensure_future(beside(program) if beside else asyncio.sleep(0))
         await asyncio.sleep(silent_s)
-        has_bitten = bool(program.blocks)
+        had_effect = bool(program.blocks)
         await asyncio.sleep(self._application.grace_s + 1)
         meanwhile.cancel()
         with suppress(asyncio.CancelledError):
             await meanwhile
-        return has_bitten
+        return had_effect
 
-    # -- Handlers. Each bites if programs write while it lasts ---------------------------------------------------------
+    # -- Handler changes: these have an effect if programs write meanwhile --------------------------------------------
 
     async def other_store(self) -> bool:
-        return await self._mount(OTHER)
+        return await self._mount_wrong_store(OTHER)
 
     async def no_store(self) -> bool:
-        return await self._mount(NONE)
+        return await self._mount_wrong_store(NONE)
 
-    async def _mount(self, store: str) -> bool:
+    async def _mount_wrong_store(self, store: str) -> bool:
+        """Make one node find a different store, or none, at its configured location for a while."""
         host = self._choose_host()
         self._world.note(f"{host.name} finds the store {store}")
-        with _changed(self._stores, "mounted", {host.name: store}):
-            return await self._watch()
+        with _override_attribute(self._stores, "mounted", {host.name: store}):
+            return await self._wait_and_follow_advice()
 
     async def reload(self) -> bool:
-        """A node's configuration names another place by mistake."""
-        return await self._misconfigure(self._choose_host())
+        """Configure one running node with the wrong store location for a while."""
+        return await self._misconfigure_handler(self._choose_host())
 
     async def reconfigure(self) -> bool:
-        """The same, and the node crashes before it reloads."""
-        return await self._misconfigure(self._restart_host())
+        """Restart one node with the wrong store location in its configuration, and correct it later."""
+        return await self._misconfigure_handler(self._restart_host())
 
     async def no_handler(self) -> bool:
-        """A node starts with a configuration that lacks the handler. It bites even if nobody can write."""
+        """Restart one node without the store's handler.
+
+        This has an effect on running blocks even if nothing is written.
+        """
         self._stores.has_lacked_handler = True
         has_blocks = bool(self._application.oracle.blocks)
-        return await self._misconfigure(self._restart_host(), "") or has_blocks
+        return await self._misconfigure_handler(self._restart_host(), "") or has_blocks
 
     def _restart_host(self) -> Host:
-        if (host := self._choose_host()).is_up:
+        host = self._choose_host()
+        if host.is_up:
             self._world.after(0, host.kill)
             self._world.after(0, host.start)
         return host
 
-    async def _misconfigure(self, host: Host, place: str = OTHER) -> bool:
-        with _changed(self._stores, "mistakes", {host.name: {STORE: place}}):
-            return await self._watch()
+    async def _misconfigure_handler(self, host: Host, place: str = OTHER) -> bool:
+        with _override_attribute(self._stores, "mistakes", {host.name: {STORE: place}}):
+            return await self._wait_and_follow_advice()
 
     async def second_name(self) -> bool:
-        """All nodes get a second handler for the same place, and programs use both for a while."""
-        self._kinds -= {"second_name", "move"}  # the second name stays, and would have to move, too
+        """Give all nodes a second handler for the same store, and let the programs use both handlers for a while."""
+        self._kinds -= {"second_name", "move"}  # The second handler stays, and a move would have to move it too.
         self._stores.places[SECOND_NAME] = self._stores.places[STORE]
-        with _changed(self._stores, "names", [STORE, SECOND_NAME]):
-            return await self._watch()
+        with _override_attribute(self._stores, "names", [STORE, SECOND_NAME]):
+            return await self._wait_and_follow_advice()
 
     async def move(self) -> bool:
-        """The store gets another address on purpose. The operator accepts that once all nodes have it."""
+        """Move the store to a new address on purpose, and have the operator accept it once all nodes use that
+        address.
+        """
         self._stores.places[STORE] = f"moved-{self._world.now_ns}"
-        has_bitten = await self._watch()
-        await insist(partial(self._truck.cleanups.accept_stores, STORE), despite=Refused)
-        return has_bitten
+        had_effect = await self._wait_and_follow_advice()
+        await retry_until_answered(partial(self._truck.cleanups.accept_stores, STORE), despite=Refused)
+        return had_effect
 
     def _choose_host(self) -> Host:
-        """Mostly the leader, since no other node cleans."""
+        """Choose a random host, preferring the leader because only the leader runs cleanups."""
         return self._chance.choice([*self._hosts, *filter(leads, self._hosts * len(self._hosts))])
 
-    async def _watch(self) -> bool:
-        """Let a fault last, and hand over the leadership whenever `status` advises that."""
+    async def _wait_and_follow_advice(self) -> bool:
+        """Wait while a fault lasts, and transfer the leadership whenever `status` advises it.
+
+        Return True if the programs wrote new objects meanwhile.
+        """
         written = len(self._application.oracle.written)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._chance.choice(LAST_S)):
                 while True:
                     await asyncio.sleep(1)
                     with suppress(GarbageTruckError):
-                        if any("transfer" in each for each in (await self._truck.status()).warning_advice.values()):
+                        status = await self._truck.status()
+                        if any("transfer" in advice for advice in status.warning_advice.values()):
                             await self._truck.transfer_leadership()
         return len(self._application.oracle.written) > written
 
-    def _is_recorded(self) -> bool:
-        """Before that, the cluster cannot know which store is the application's."""
-        records = (node.machine.stores().get(STORE) for node in filter(None, map(node_of, filter(leads, self._hosts))))
+    def _is_store_recorded(self) -> bool:
+        """Return True if a leader has recorded the store's identity, without which it cannot detect a wrong store."""
+        leaders = (node_of(host) for host in self._hosts if leads(host))
+        records = (node.machine.stores().get(STORE) for node in leaders if node is not None)
         return any(each and each.stores for each in records)
 
-    # -- The restore. It bites if the backup lacks something that programs wrote ---------------------------------------
+    # -- The restore: it has an effect if the backup lacks something that programs wrote ------------------------------
 
     async def restore(self) -> bool:
-        """Lose the storage, and a little later all disks. Restore as the manual says, but repeat no keeps."""
+        """Cut off the backup storage, lose all disks a little later, and restore the cluster.
+
+        The operator follows the manual, but does not repeat any keeps. Return True if the backup lacks a lease under
+        which a program wrote.
+        """
         self._kinds.remove(RESTORE)
         disaster = self._disaster
         apart = self._transport.network.apart
         oracle = self._application.oracle
         configured = disaster.applied_index
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
-        await _until(lambda: disaster.restorable_index >= configured, look_s=1.0)
+        await _wait_until(lambda: disaster.restorable_index >= configured, poll_s=1.0)
         apart.add(REMOTE_STORAGE)
         await asyncio.sleep(self._chance.uniform(*LAG_S))
-        self._world.after(0, disaster.strike)
-        with _changed(self._faults, "spares_programs", to=True):
+        self._world.after(0, disaster.lose_all_hosts)
+        with _override_attribute(self._faults, "spares_programs", to=True):
             await asyncio.sleep(self._chance.uniform(*DOWN_S))
-            await _until(lambda: not self._stores.own.under_way)  # nothing is left of the old nodes
+            await _wait_until(
+                lambda: not self._stores.own.requests_in_flight
+            )  # The old nodes' requests must arrive first.
             apart.remove(REMOTE_STORAGE)
             self._world.after(0, disaster.restore)
-            await insist(partial(self._truck.namespaces.set, limits=Limits(**dict.fromkeys(LIMITS, AMPLE))))
-            await _until(lambda: not self._faults.troubled)
-            await asyncio.sleep(RETURN_S)  # the holders are back
-            await insist(partial(self._truck.cleanups.resume, all_namespaces=True))
+            await retry_until_answered(
+                partial(self._truck.namespaces.set, limits=Limits(**dict.fromkeys(LIMITS, AMPLE)))
+            )
+            await _wait_until(lambda: not self._faults.troubled)
+            await asyncio.sleep(RETURN_S)  # This gives the holders time to take their leases back.
+            await retry_until_answered(partial(self._truck.cleanups.resume, all_namespaces=True))
         return any(token in oracle.lost_tokens for token in oracle.written.values())
 
 
 @contextmanager
-def _changed(owner: object, name: str, to: object) -> Iterator[None]:
+def _override_attribute(owner: object, name: str, to: object) -> Iterator[None]:
+    """Set an attribute of `owner` for the duration of the block, and restore its previous value afterwards."""
     before = getattr(owner, name)
     setattr(owner, name, to)
     try:
@@ -249,6 +288,6 @@ def _changed(owner: object, name: str, to: object) -> Iterator[None]:
         setattr(owner, name, before)
 
 
-async def _until(is_so: Callable[[], bool], look_s: float = LOOK_S) -> None:
-    while not is_so():  # noqa: ASYNC110 - other processes decide
-        await asyncio.sleep(look_s)
+async def _wait_until(condition: Callable[[], bool], poll_s: float = POLL_S) -> None:
+    while not condition():  # noqa: ASYNC110 - other processes decide
+        await asyncio.sleep(poll_s)

@@ -1,4 +1,4 @@
-"""What happens to single programs. A fault bites if it meets a running block."""
+"""Faults that hit a single program. They are injected only while the program is running a block."""
 
 from collections.abc import Callable, Collection
 from functools import partial
@@ -10,22 +10,22 @@ from garbagetruck.chaos.simulator.programs.program import TTL_S, Application, Pr
 
 RESET = "reset_client"
 CUTS = ("cut_off", "silence", RESET)
-OF_A_PROGRAM = (*CUTS, "crash", "close", "revoke", "refuse")
+PROGRAM_FAULT_NAMES = (*CUTS, "crash", "close", "revoke", "refuse")
 CANCEL = "cancel"
 
 LAST_S = (0.5 * TTL_S, 1.1 * TTL_S, 1.5 * TTL_S, 2.5 * TTL_S)
 BETWEEN_S = (1.0, 5.0)
-"""From one fault of a program to the next."""
+"""The range of the random pause between two program faults."""
 REVOKE_NS = 6 * NS_PER_S
-"""How late an operator's command may take effect."""
+"""The longest time that an operator's command to close a session may need to take effect."""
 PING_S = 0.6 * TTL_S
-"""When the streams of a silent program time out. As with real pings, a heartbeat is overdue by then."""
+"""The time after which a silent program's streams time out. As with real pings, a heartbeat is overdue by then."""
 SILENT = 1 / 2
-"""The share of cuts in which the cluster does not hear the program."""
+"""The share of `cut_off` faults that stop the program's requests. The others drop only the responses."""
 
 
 class ProgramFaults:
-    """Draws from `kinds`. `programs` has the latest run of each program."""
+    """Injects random faults of the given `kinds` into programs. `programs` maps each name to its latest run."""
 
     def __init__(
         self,
@@ -41,67 +41,73 @@ class ProgramFaults:
         self._network = transport.network
         self._programs = programs
         self._operator = operator
-        self._kinds = [each for each in kinds if each in OF_A_PROGRAM]
+        self._kinds = [each for each in kinds if each in PROGRAM_FAULT_NAMES]
         self._chance = self._world.random("troubles")
         self.troubled: set[str] = set()
-        """The programs that have a fault now."""
+        """The names of the programs that currently have a fault."""
         self.spares_programs = False
-        """While this is set, no fault of a program begins."""
+        """True while no new fault may be injected into a program."""
 
     @property
-    def busy(self) -> list[Program]:
-        """The programs that run a block, and may get a fault."""
+    def eligible_programs(self) -> list[Program]:
+        """The programs that can get a fault now: those that are running a block and have no fault yet."""
         free = [] if self.spares_programs else [each for each in self._programs.values() if each.blocks]
         return [each for each in free if each.name not in self.troubled]
 
     def start(self) -> None:
-        self._after(self._chance.uniform(*BETWEEN_S), self._strike_next)
+        self._after(self._chance.uniform(*BETWEEN_S), self._inject_next)
 
-    def _strike_next(self) -> None:
-        """Each fault is over when the programs quit."""
+    def _inject_next(self) -> None:
+        """Inject a random fault that ends before the programs quit, and schedule the next fault."""
         left_s = (self._application.quit_ns - self._world.now_ns) / NS_PER_S
         if self._kinds and left_s > 0:
-            if busy := self.busy:
+            if busy := self.eligible_programs:
                 kind = self._chance.choice(self._kinds)
                 last_s = min(self._chance.choice(LAST_S), left_s)
-                self.strike(kind, self._chance.choice(busy), last_s)
+                self.inject(kind, self._chance.choice(busy), last_s)
             self.start()
 
-    def strike(self, kind: str, program: Program, last_s: float) -> None:
+    def inject(self, kind: str, program: Program, last_s: float) -> None:
+        """Inject a fault of this kind into a program, and schedule its end after `last_s`."""
         self._world.note(f"fault {kind} for {last_s:.1f} s, of {program.name}")
         self._application.bitten[kind] += 1
         self.troubled.add(program.name)
         program.troubled_until_ns = program.now_ns + last_s * NS_PER_S
         if kind in CUTS:
             program.note_cut(last_s, looks_like_exit=kind == RESET)
-        self._after(last_s, getattr(self, kind)(program))
+        end_fault = getattr(self, kind)(program)
+        self._after(last_s, end_fault)
         self._after(last_s, partial(self.troubled.remove, program.name))
 
     def _after(self, delay_s: float, action: Callable[[], object]) -> None:
         self._world.after(int(delay_s * NS_PER_S), action)
 
-    # -- Each kind begins its fault, and returns what ends it ----------------------------------------------------------
+    # -- Each method injects one kind of fault, and returns the callback that ends it ---------------------------------
 
     def cut_off(self, program: Program) -> Callable[[], None]:
-        """The program alone is silent, or gets no answers. Its streams stay open."""
+        """Pause or disconnect the program, or drop only the responses to it. Its streams stay open."""
         if self._chance.happens(SILENT):
-            return self._stop(program)
+            return self._pause_or_disconnect(program)
         answers = {(host.name, program.name) for host in self._transport.hosts}
         self._network.conditions.cut.update(answers)
         return lambda: self._network.conditions.cut.difference_update(answers)
 
     def silence(self, program: Program) -> Callable[[], None]:
-        """The program alone loses its network, or is stopped. Its streams time out."""
+        """Pause or disconnect the program, and let its streams time out after `PING_S`."""
         if program.troubled_until_ns > program.now_ns + PING_S * NS_PER_S:
             self._after(PING_S, partial(self._transport.reset_streams, program.name))
-        return self._stop(program)
+        return self._pause_or_disconnect(program)
 
     def reset_client(self, program: Program) -> Callable[[], None]:
-        """The same, but its streams end at once. That looks like an exit, so its sessions can expire."""
-        self._transport.reset_streams(program.name)
-        return self._stop(program)
+        """Pause or disconnect the program, and reset its streams immediately.
 
-    def _stop(self, program: Program) -> Callable[[], None]:
+        To the cluster this looks like an exit, so the program's sessions can expire.
+        """
+        self._transport.reset_streams(program.name)
+        return self._pause_or_disconnect(program)
+
+    def _pause_or_disconnect(self, program: Program) -> Callable[[], None]:
+        """Either pause the program or cut it off from the network. Return the callback that undoes this."""
         if self._chance.happens(1 / 2):
             program.process.pause()
             return program.process.resume
@@ -109,12 +115,12 @@ class ProgramFaults:
         return partial(self._network.apart.discard, program.name)
 
     def crash(self, program: Program) -> Callable[[], None]:
-        """The program is killed, and started again."""
+        """Kill the program, and restart it when the fault ends."""
         self._kill(program)
         return partial(self._restart, program)
 
     def close(self, program: Program) -> Callable[[], None]:
-        """The program gets SIGTERM, and is replaced after a while."""
+        """Terminate the program as SIGTERM would, and restart it when the fault ends."""
         program.terminate()
         return partial(self._restart, program)
 
@@ -130,7 +136,7 @@ class ProgramFaults:
         again.start()
 
     def revoke(self, program: Program) -> Callable[[], None]:
-        """An operator closes the session of one of the program's blocks."""
+        """Have the operator close the session of one of the program's running blocks."""
         session_id = self._chance.choice(program.blocks).session_id
         program.ended_sessions.append(session_id or program.session)
         program.stopped_ns = program.now_ns + REVOKE_NS
@@ -138,6 +144,6 @@ class ProgramFaults:
         return lambda: None
 
     def refuse(self, program: Program) -> Callable[[], None]:
-        """The program's token is missing from the grants for a while."""
-        self._operator.grant(program.name, valid=False)
-        return partial(self._operator.grant, program.name, valid=True)
+        """Make the program's access token invalid until the fault ends."""
+        self._operator.write_grant(program.name, valid=False)
+        return partial(self._operator.write_grant, program.name, valid=True)

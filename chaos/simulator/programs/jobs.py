@@ -1,4 +1,8 @@
-"""What programs do, written as an application would write it. Jobs share a few names at a time, so that they meet."""
+"""The jobs that simulated programs run, written as an application would write them.
+
+Jobs choose some names from a small shared set, so that they collide with each other. A job's function name is also its
+name for `--faults`.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -18,30 +22,33 @@ STEPS_MAX = 8
 TTLS_S = (0.3, 0.5, 1.0, 2.0, 5.0)
 WAIT_S = (0.5, 2.5)
 LONG_GRACE_S = 3_600
-"""Longer than a run, so only `cleanup now` ends it."""
+"""A grace that is longer than a run, so that only `cleanup now` can end it."""
 
 
 async def scratch(program: Program) -> None:
-    """Work on a temporary file."""
+    """Lease a new temporary file, write it, and work on it."""
     file = program.new_name("scratch")
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def rerun(program: Program) -> None:
-    """Use the name of a temporary file again, at about the time of its cleanup."""
+    """Lease and write a temporary file, and then lease the same name again at about the time of its cleanup."""
     file = program.new_name("reruns")
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
     await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def reuse(program: Program) -> None:
-    """Use the name of a temporary file again, for a job whose steps lease it, too. An interruption adds steps."""
+    """Lease a temporary file's name a second time, and take nested leases on it while the outer block runs.
+
+    The nested step is repeated if it fails, or if the outer lease was lost or replaced.
+    """
     file = program.new_name("reused")
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
@@ -58,62 +65,65 @@ async def reuse(program: Program) -> None:
 
 
 async def preview(program: Program) -> None:
-    """Use a temporary file that other jobs may use, too."""
+    """Lease and write a temporary file with a shared name, which other jobs may be using at the same time."""
     file = program.shared_name("previews")
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def upload(program: Program) -> None:
-    """A job from a queue that delivers at least once: it may have succeeded before, or run elsewhere right now."""
+    """Write and keep a file with a shared name, like a job from an at-least-once queue.
+
+    The same upload may have succeeded before, or may be running in another program.
+    """
     file = program.shared_name("uploads")
     async with program.block(file, [file], keep=True) as lease:
         program.write(file, lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def duplicate(program: Program) -> None:
-    """Store a document as a row of its own, and a blob that documents with the same content share."""
+    """Write and keep a document: a new row, plus a blob that is shared by all documents with the same content."""
     row = program.new_name("rows")
     blob = program.shared_name("blobs")
     async with program.block(row, [row, blob], keep=True) as lease:
         program.write(row, lease)
         program.write(blob, lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def photo(program: Program) -> None:
-    """Add a photo to an album."""
+    """Write and keep a new photo in a shared album's folder."""
     file = program.new_name(program.shared_name("albums"))
     async with program.block(file, [file], keep=True) as lease:
         program.write(file, lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def view(program: Program) -> None:
-    """Look at one of an album's photos."""
+    """Lease an existing photo of a shared album, as a reader would."""
     album = program.shared_name("albums")
     if files := [each for each in program.store.objects if each.startswith(f"{album}/")]:
         file = program.chance.choice(files)
         async with program.block(file, [file], existing=True) as lease:
-            await program.work(lease)
+            await program.simulate_work(lease)
 
 
 async def folder(program: Program) -> None:
-    """Take an album's folder for a temporary one, although it may have photos."""
+    """Lease an album's folder as if it were temporary, although it may contain kept photos."""
     album = program.shared_name("albums")
     async with program.block(album, [album]) as lease:
         program.write(program.new_name(album), lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def erase(program: Program) -> None:
-    """Erase an upload, or an album or a blob with all that other names have kept of it."""
+    """Unkeep an upload, or unkeep an album or blob with `all`, which also ends the keeps of other resources."""
     kind, unkeep = program.chance.choice((("uploads", True), ("albums", "all"), ("blobs", "all")))
     thing = program.shared_name(kind)
     async with program.block(thing, [thing], unkeep=unkeep) as lease:
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def retract(program: Program) -> None:
@@ -125,12 +135,16 @@ async def retract(program: Program) -> None:
         program.write(blob, lease)
     await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
     async with program.block(row, [row, blob], unkeep=True) as lease:
-        await program.work(lease)
+        await program.simulate_work(lease)
 
 
 async def record(program: Program) -> None:
-    """Confirm a file by a commit, as with `keep_if`, and read it. A first delivery may fail before its commit."""
-    file = program.chance.choice((program.new_name, program.shared_name))("records")
+    """Write a file and a row, confirm them with a database commit as for `keep_if`, and then read the file.
+
+    The job may run twice, the first time without reaching its commit.
+    """
+    make_name = program.chance.choice((program.new_name, program.shared_name))
+    file = make_name("records")
     row = file + ROW
     for commits in program.chance.choice(([True], [False, True])):
         async with program.block(file, [row, file]) as lease:
@@ -138,7 +152,7 @@ async def record(program: Program) -> None:
             program.write(file, lease)
             if commits:
                 token = program.store.objects[row]
-                await program.work(lease)
+                await program.simulate_work(lease)
                 program.commit(row, token, [row, file])
         await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
     async with program.block(file, [file], existing=True):
@@ -146,33 +160,33 @@ async def record(program: Program) -> None:
 
 
 async def adopt(program: Program) -> None:
-    """Import what is there for a trial period: a file that nobody tracks, and an upload that may be confirmed."""
+    """Import two files with a short TTL: an untracked file, and an upload that may already be kept."""
     found = program.new_name("found")
     program.store.write(found, 0)
     files = [found, program.shared_name("uploads")]
-    requests = [LeaseRequest(resource=each, cleanup=program.cleanups([each]), ttl=TRIAL_S) for each in files]
+    requests = [LeaseRequest(resource=each, cleanup=program.build_cleanups([each]), ttl=TRIAL_S) for each in files]
     lease, _ = await program.truck.acquire_many(requests)
     if not isinstance(lease, GarbageTruckError):
         program.oracle.written[found] = lease.fencing_token
 
 
 async def cache(program: Program) -> None:
-    """Hold a file without a block. Release it, or just drop it once it is lost."""
+    """Lease a file without a `with` block, and release the lease afterwards unless it was lost."""
     file = program.new_name("cache")
     session = program.session
-    lease = await session.acquire(file, cleanup=program.cleanups([file]))
+    lease = await session.acquire(file, cleanup=program.build_cleanups([file]))
     try:
         program.write(file, lease)
-        await program.work(lease)
+        await program.simulate_work(lease)
     finally:
         if not lease.lost.is_set():
             await session.release(lease)
 
 
 async def timer(program: Program) -> None:
-    """Leave a file to a timer. The request may be sent twice, as a library would."""
+    """Write a file under a timer lease. Sometimes send the same acquire again later, as a retrying library would."""
     file = program.new_name("timers")
-    acquire = partial(_acquire, program, [file], ttl=program.chance.choice(TTLS_S), request_id=file)
+    acquire = partial(_acquire_and_write, program, [file], ttl=program.chance.choice(TTLS_S), request_id=file)
     await acquire()
     if program.chance.happens(1 / 3):
         await asyncio.sleep(program.chance.uniform(*WAIT_S))
@@ -180,10 +194,11 @@ async def timer(program: Program) -> None:
 
 
 async def renew(program: Program) -> None:
-    """Hold a file without a session: renew its lease a few times, and release it or let it expire."""
+    """Lease a file without a session, renew the lease a few times, and then release it or let it expire."""
     ttl_s = program.chance.choice(TTLS_S)
-    file = program.chance.choice((program.new_name, program.shared_name))("pages")
-    lease = await _acquire(program, [file], ttl=ttl_s, renewed=True)
+    make_name = program.chance.choice((program.new_name, program.shared_name))
+    file = make_name("pages")
+    lease = await _acquire_and_write(program, [file], ttl=ttl_s, renewed=True)
     for _ in range(program.chance.randrange(6)):
         await asyncio.sleep(ttl_s * program.chance.uniform(0.2, 0.5))
         await program.truck.renew(lease)
@@ -192,21 +207,25 @@ async def renew(program: Program) -> None:
 
 
 async def lists(program: Program) -> None:
-    """Give up files whose cleanups run in order. They have a long grace, or the store puts one of them off."""
+    """Lease several files that must be deleted in order, and later have the operator run `cleanup now`.
+
+    Until then, either a long grace delays the cleanup, or the store postpones one of its steps.
+    """
     chance = program.chance
     folder = program.new_name("lists")
     files = [f"{folder}-{step}" for step in range(chance.randint(2, 4))]
     has_grace = program.application.by_workers or chance.happens(1 / 2)
     wait_s = chance.uniform(*WAIT_S)
     program.application.leases.order.register(files)
-    lease = await _acquire(program, files, ttl=TTL_S, grace=LONG_GRACE_S if has_grace else None)
+    lease = await _acquire_and_write(program, files, ttl=TTL_S, grace=LONG_GRACE_S if has_grace else None)
     if has_grace:
-        program.spare(files[0], "its grace lasted", wait_s)
+        program.forbid_cleanup_for(files[0], "its grace lasted", wait_s)
     else:
-        program.spare(late := chance.choice(files), "its store said not yet", wait_s)
+        late = chance.choice(files)
+        program.forbid_cleanup_for(late, "its store said not yet", wait_s)
         program.store.not_yet.add(late)
         program.application.world.after(int(wait_s * NS_PER_S), partial(program.store.not_yet.remove, late))
-    if chance.happens(2 / 3):  # otherwise it is still in use, and `cleanup now` must not clean it
+    if chance.happens(2 / 3):  # Otherwise the lease stays, and `cleanup now` must not delete the files.
         await program.truck.release(lease)
     await asyncio.sleep(wait_s + 0.01)
     async with program.as_operator() as truck:
@@ -214,22 +233,22 @@ async def lists(program: Program) -> None:
 
 
 async def hold(program: Program) -> None:
-    """Keep a shared file from being cleaned for a while, whatever its leases say."""
+    """Put a hold on a shared file for a while, which must prevent its cleanup even if it has no lease."""
     file = program.shared_name("previews")
     wait_s = program.chance.uniform(*WAIT_S)
     asked_ns = program.now_ns
     resources = program.truck.resources
     hold_id = await resources.hold(file, reason="to be looked at", duration=2 * TTL_S)
     if program.now_ns - asked_ns < TTL_S * NS_PER_S and program.oracle.restored_ns < asked_ns:
-        program.spare(file, f"{hold_id} held it", wait_s)
+        program.forbid_cleanup_for(file, f"{hold_id} held it", wait_s)
     await asyncio.sleep(wait_s + 0.01)
     await resources.unhold(file, hold_id)
 
 
 async def forget(program: Program) -> None:
-    """Have an operator forget a file, whether it is still leased or not."""
+    """Lease and write a file, and then have the operator forget its resource, whether or not the lease has expired."""
     file = program.new_name("left")
-    await _acquire(program, [file], ttl=program.chance.choice(TTLS_S))
+    await _acquire_and_write(program, [file], ttl=program.chance.choice(TTLS_S))
     await asyncio.sleep(program.chance.uniform(*WAIT_S))
     asked_ns = program.now_ns
     token = program.oracle.written.pop(file)
@@ -243,10 +262,10 @@ async def forget(program: Program) -> None:
         program.application.leases.spare(file, "it was forgotten")
 
 
-async def _acquire(program: Program, files: list[str], **terms: Any) -> Lease:
+async def _acquire_and_write(program: Program, files: list[str], **terms: Any) -> Lease:
     """Take a lease without a session, and write the files."""
-    lease = await program.truck.acquire(files[0], holder=program.name, cleanup=program.cleanups(files), **terms)
-    if not program.application.leases.protected(lease.id):
+    lease = await program.truck.acquire(files[0], holder=program.name, cleanup=program.build_cleanups(files), **terms)
+    if not program.application.leases.is_protected(lease.id):
         raise JobFailed("its lease is over already")
     for file in files:
         program.write(file, lease)
@@ -270,7 +289,7 @@ FOLDERS = (
     "lists",
     "left",
 )
-"""How the names begin that these jobs choose."""
+"""The first path components of the resource names that these jobs use."""
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
     each.__name__: each
     for each in (
@@ -300,5 +319,5 @@ JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
         keep_found,
     )
 }
-USUAL = [*JOBS, *("temp", "use") * 2, "temp", "take_over"]
-"""What a run draws from if it names no jobs."""
+DEFAULT_JOBS = [*JOBS, *("temp", "use") * 2, "temp", "take_over"]
+"""The jobs to choose from if a run names none. Some jobs are listed several times to make them more likely."""

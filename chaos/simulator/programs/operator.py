@@ -1,4 +1,7 @@
-"""The cluster's operator, who uses the real client too: sets up, writes the grants, reads, and tidies up at the end."""
+"""The simulated operator, who configures the cluster, writes its grants, reads leases, and tidies up after a run.
+
+Like the programs, the operator uses the real Python client.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -10,7 +13,14 @@ from pathlib import Path
 from garbagetruck.base.waits import Wait
 from garbagetruck.chaos.simulator.fleet import GRACE_S, Fleet
 from garbagetruck.chaos.simulator.programs.jobs import FOLDERS, LONG_GRACE_S
-from garbagetruck.chaos.simulator.programs.program import CONFINED, OPERATOR, TTL_S, Application, connect, token_of
+from garbagetruck.chaos.simulator.programs.program import (
+    CONFINED,
+    OPERATOR,
+    TTL_S,
+    Application,
+    access_token_for,
+    connect,
+)
 from garbagetruck.chaos.simulator.programs.stores import DATABASE
 from garbagetruck.chaos.simulator.programs.workers import WORKERS
 from garbagetruck.chaos.simulator.store import STORE
@@ -27,17 +37,22 @@ LIMITS = {
     "client": 'cleanups = ["*"]',
     "worker": f'handlers = ["{STORE}", "{DATABASE}"]',
 }
-"""The last lines of a grant, by role."""
+"""The role-specific lines of a grant in the grants file, by role."""
 BRAKE = Brake(enabled=True, holders_min=2, share=0.3, window_ms=2_000)
 BRAKE_OF_FLEET = Brake(enabled=True, holders_min=3, share=0.5, window_ms=10_000)
-READ_S, RECENT = (0.05, 0.5), 8
-"""The pause between two reads, each of one of so many latest leases."""
-AGAIN_S = 0.1
+READ_S = (0.05, 0.5)
+"""The range of the random pause between two reads of a lease."""
+RECENT = 8
+"""The number of most recent leases from which each read picks one."""
+RETRY_S = 0.1
 LAST_TTL_S = 1.5
 
 
 class Operator:
-    """`grants` is the file that all nodes read."""
+    """Runs an operator's commands in a simulated process.
+
+    `grants` is the path of the grants file that all nodes read.
+    """
 
     def __init__(self, application: Application, endpoints: Sequence[str], grants: Path) -> None:
         self._application = application
@@ -50,21 +65,23 @@ class Operator:
         self._lines: dict[str, str] = {}
         self._rates: dict[str, str] = {}
         self.named: list[str] = []
-        """The things and folders that `status` named when it last tidied up."""
+        """The objects and folders whose cleanup `status` reported as blocked by a keep, at the last tidy-up."""
         self.is_settled = False
-        """Whether it named every resource that was left then, and had no ticket."""
+        """True if, at the last tidy-up, every remaining resource was either reported by `status` or held by a
+        ticket.
+        """
 
     def write_grants(self, programs: Sequence[str], fleet: Fleet | None) -> None:
         clients = (*programs, *(fleet.namespaces if fleet else ()))
         for role, names in (("admin", [OPERATOR]), ("client", clients), ("worker", WORKERS)):
             for name in names:
-                self.grant(name, role)
+                self.write_grant(name, role)
 
-    def grant(self, name: str, role: str = "client", *, valid: bool = True) -> None:
-        """Write the grant of a program. One that is not valid has the proof of another token."""
-        proof = proof_line(token_of(name if valid else f"another-{name}"))
+    def write_grant(self, name: str, role: str = "client", *, valid: bool = True) -> None:
+        """Write a client's grant to the grants file. If `valid` is False, the grant is for a different access token."""
+        proof = proof_line(access_token_for(name if valid else f"another-{name}"))
         self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\n{LIMITS[role]}\n'
-        if role == "client":  # the client takes the first for its own session, in place of the machine's name
+        if role == "client":  # The client names its implicit session after the first holder, not the machine.
             self._lines[name] += f'holders = ["{name}-temp", "{name}"]\n'
         if name in CONFINED:
             self._lines[name] += f"resources = {[f'{each}/' for each in (name, *FOLDERS)]}\n"
@@ -79,32 +96,37 @@ class Operator:
         self._grants.write_text("".join(grants), encoding="utf-8")
 
     def set_up(self, fleet: Fleet | None, *, has_brakes: bool, then: Callable[[], None]) -> None:
-        """Set the graces and the brakes. With a fleet, only its namespaces have one, so that no other holder counts."""
+        """Configure the namespaces' graces and brakes, and then call `then`.
+
+        In a run with a fleet, only the fleet's namespaces get a brake, so that other holders do not count towards it.
+        """
         brake = replace(BRAKE, enabled=has_brakes and not fleet)
         fleets = dict.fromkeys(fleet.namespaces.values() if fleet else (), (GRACE_S, BRAKE_OF_FLEET))
         namespaces = {DEFAULT_NAMESPACE: (self._application.grace_s, brake), **fleets}
-        of_all = replace(BRAKE_OF_FLEET, enabled=len(fleets) > 1) if fleet else brake
+        fleet_brake = replace(BRAKE_OF_FLEET, enabled=len(fleets) > 1) if fleet else brake
         silence_wait_ms = int(self._application.silence_wait_s * 1_000)
         self._braked = [name for name, (_, each) in namespaces.items() if each.enabled]
 
         async def configure(truck: Truck) -> None:
             while (await truck.status()).feature_level < LEVEL_NEWEST:  # noqa: ASYNC110 - the cluster decides
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
             for name, (grace_s, each) in namespaces.items():
                 cleanup = replace(CLEANUP, grace_ms_min=int(grace_s * 1_000), silence_wait_ms=silence_wait_ms)
                 await truck.namespaces.set(name, cleanup=cleanup, brake=each)
             await truck.cleanups.set_fleet_brake(
-                enabled=of_all.enabled, holders_min=of_all.holders_min, share=of_all.share
+                enabled=fleet_brake.enabled, holders_min=fleet_brake.holders_min, share=fleet_brake.share
             )
             then()
 
-        self.run(lambda truck: insist(partial(configure, truck), despite=Refused))
+        self.run(lambda truck: retry_until_answered(partial(configure, truck), despite=Refused))
 
     def revoke(self, session_id: str) -> None:
         self.run(lambda truck: truck.sessions.close(session_id))
 
     def read_leases(self) -> None:
-        """Read protected leases at any node until the programs quit. The oracle sees an answer that is stale."""
+        """Start reading recent leases at random nodes until the programs quit, so that the oracle can catch stale
+        reads.
+        """
         self.process.loop.start(self._read_leases())
 
     async def _read_leases(self) -> None:
@@ -124,80 +146,98 @@ class Operator:
                     if ids := [each.lease_id for each in latest if not each.key.startswith("fleet/")]:
                         reads.create_task(read(chance.choice(trucks), chance.choice(ids)))
 
-    def leave_timer(self, thing: str) -> None:
-        """Write a thing under a short timer."""
+    def write_object_under_timer(self, thing: str) -> None:
+        """Write an object under a short timer lease, which is left to expire."""
 
-        async def leave(truck: Truck) -> None:
+        async def acquire_and_write(truck: Truck) -> None:
             lease = await truck.acquire(thing, ttl=LAST_TTL_S, cleanup=Cleanup(STORE, path=thing))
-            if self._application.leases.protected(lease.id) and self._application.stores.own.write(
-                thing, lease.fencing_token
-            ):
+            store = self._application.stores.own
+            if self._application.leases.is_protected(lease.id) and store.write(thing, lease.fencing_token):
                 self._application.oracle.written[thing] = lease.fencing_token
 
-        self.run(leave)
+        self.run(acquire_and_write)
 
     def tidy(self) -> None:
-        """Do what `status` advises, end the long graces, and empty the queue of tickets. Call it when no job runs."""
-        if not self._is_tidying:
-            self.run(self._tidy)
+        """Start a tidy-up: follow the advice of `status`, end the long graces, and consume the remaining tickets.
 
-    async def _tidy(self, truck: Truck) -> None:
+        Call this only when no job is running.
+        """
+        if not self._is_tidying:
+            self.run(self._tidy_up)
+
+    async def _tidy_up(self, truck: Truck) -> None:
         self._is_tidying = True
         try:
-            await self._let_go(truck)
-            await self._look(truck)
+            await self._unblock_cleanups(truck)
+            await self._review_remaining_resources(truck)
         finally:
             self._is_tidying = False
 
-    async def _let_go(self, truck: Truck) -> None:
-        for name in [*self._braked, ""] if self._braked else []:
+    async def _unblock_cleanups(self, truck: Truck) -> None:
+        """Release the brakes, consume the remaining tickets, and end the waits after a restore if this run does so."""
+        # The empty name stands for all namespaces.
+        braked = [*self._braked, ""] if self._braked else []
+        for name in braked:
             with suppress(Refused):
                 await truck.in_namespace(name).cleanups.resume(
                     all_namespaces=not name, release_brake=True, reason="all is well"
                 )
-        while self._braked:  # a released brake may still wait a minute for late holders
+        while self._braked:  # The brakes are disabled, because a released brake may wait a minute for late holders.
             await truck.namespaces.set(self._braked[-1], brake=Brake(enabled=False))
             self._braked.pop()
         for ticket in self._application.oracle.waiting_tickets():
             ticket.may_have_ended = True
-            with suppress(Gone, *(PreconditionFailed,) if self._application.oracle.lost_tokens else ()):
+            errors_after_restore = (PreconditionFailed,) if self._application.oracle.lost_tokens else ()
+            with suppress(Gone, *errors_after_restore):
                 async with truck.take_over(ticket.text, ttl=TTL_S):
                     ticket.has_ended = lambda: True
         notices = (await truck.status()).cleanup.held_back if self._application.oracle.ends_waits else ()
         for name in sorted({each.namespace for each in notices if each.kind == Wait.RESTORED} - {""}):
             await truck.in_namespace(name).cleanups.resume(end_wait=True, reason="the run ends")
 
-    async def _look(self, truck: Truck) -> None:
+    async def _review_remaining_resources(self, truck: Truck) -> None:
+        """Update `named` and `is_settled`, remove the holds of refused holders, and end the long graces."""
         kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}
         left = [each async for each in truck.cleanups.preview(within="1h", with_timers=False)]
         named = [each.resource for each in left if each.blocked_by == "contains_kept" and each.blocked_by in kinds]
         ends_waits = self._application.oracle.ends_waits
         resources = [each async for each in truck.resources.list() if ends_waits or not each.in_doubt]
-        self.named = [thing for each in resources if each.name in named for thing in _things_of(each)]
+        self.named = [thing for each in resources if each.name in named for thing in _list_cleanup_paths(each)]
         handed_over = [each.resource async for each in truck.list_leases(holder=TICKET_HOLDER)]
         self.is_settled = all(each.name in (*named, *handed_over) for each in resources)
         for each in resources:
             with suppress(Refused):
-                for hold in each.holds if "holder_refused" in kinds else ():
-                    await truck.resources.unhold(each.name, hold.id)
+                if "holder_refused" in kinds:
+                    for hold in each.holds:
+                        await truck.resources.unhold(each.name, hold.id)
                 if each.grace_ms == LONG_GRACE_S * 1_000:
                     await truck.cleanups.now(each.name, reason="the run ends")
 
     def run(self, command: Callable[[Truck], Awaitable[object]]) -> None:
-        async def run() -> None:
+        """Start a task that runs `command` with a new client.
+
+        If the command fails, the error is only noted in the history.
+        """
+
+        async def connect_and_run() -> None:
             try:
                 async with connect(self.process, self._endpoints) as truck:
                     await command(truck)
             except GarbageTruckError as error:
                 self.process.world.note(f"a command of the operator fails: {error!r}")
 
-        self.process.loop.start(run())
+        self.process.loop.start(connect_and_run())
 
 
-async def insist(command: Callable[[], Awaitable[object]], despite: type[Refused] = RequestTooOld) -> None:
-    """Repeat a command until it is answered. Most refusals count, since an earlier try may have had the effect."""
+async def retry_until_answered(
+    command: Callable[[], Awaitable[object]], despite: type[Refused] = RequestTooOld
+) -> None:
+    """Retry a command until it succeeds, or is refused with another error than `despite`.
+
+    Other refusals end the retries, because an earlier attempt may already have had the desired effect.
+    """
     while True:
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_S)
         try:
             await command()
         except GarbageTruckError as error:
@@ -206,6 +246,7 @@ async def insist(command: Callable[[], Awaitable[object]], despite: type[Refused
         return
 
 
-def _things_of(resource: Resource) -> list[str]:
+def _list_cleanup_paths(resource: Resource) -> list[str]:
+    """Return the keys of the objects that a resource's cleanup steps delete."""
     cleanups = [resource.cleanup, *(step.cleanup for step in resource.steps)]
     return [each.parameters["path"] for each in cleanups if each is not None]

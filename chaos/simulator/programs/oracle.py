@@ -1,13 +1,17 @@
-"""Judges what an application sees: its blocks, its confirmations, and which things exist.
+"""Checks what an application sees: its blocks, its confirmations, and which of its objects exist.
 
-1. A thing exists while a block on it runs. `Program` has the exceptions. No block begins on a thing that was deleted.
+A *thing* is an object in the application's store, identified by its key. A *confirmation* is a keep of things, and an
+*erasure* is an unkeep. The rules are:
+
+1. A thing exists while a block on it runs (`Program` defines the exceptions). No block begins on a deleted thing.
 2. A confirmed thing exists, and can be read, until the name that confirmed it erases it, or an erasure ends all keeps.
 3. Everything else that was written is gone in the end, or `status` names it.
-4. What the cluster calls cleaned is gone. What its own cleanup has deleted, it does not call already gone.
+4. A thing that is reported as cleaned is gone. A thing that its own cleanup deleted is not reported as already gone.
 5. A thing exists, and can be taken over, until its ticket expires, a block with it completes, or a restore loses it.
 
-A confirmation or erasure without an answer may take effect at any later time, or never. One that a backup lacks may be
-undone by the restore, and what was written under a lease that it lacks may be left. A commit survives every restore.
+A confirmation or erasure without a response may take effect at any later time, or never. A restore may undo those that
+its backup lacks, and may leave behind things whose leases the backup lacks. A commit in the application's database
+survives every restore.
 """
 
 import math
@@ -16,46 +20,58 @@ from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field, replace
 
 TEMPORARY = "tmp/"
-"""The folder of `temp_file` and `temp_dir`."""
+"""The key prefix under which `temp_file` and `temp_dir` create their objects."""
 
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """A running block. `is_excused`: whether rule 1 makes an exception for it now."""
+    """A running `with` block, and the objects that it uses.
+
+    `is_excused` returns True while a fault makes it acceptable that these objects are deleted under the block.
+    """
 
     program: str
     things: Sequence[str]
     is_excused: Callable[[], bool]
     session_id: str = ""
-    """Of a temporary thing's lease."""
+    """The id of the session that holds the block's lease. It is set only for blocks on temporary objects."""
     began_ns: int = 0
     is_void: bool = False
-    """Whether a restore made the cluster forget that one of its things was deleted."""
+    """True if one of the block's objects was already deleted at a restore, which the restored cluster may not know."""
 
 
 @dataclass(slots=True, eq=False)
 class Intent:
-    """A confirmation or an erasure of things, and of everything within them, under the name of a resource."""
+    """A program's request to keep (confirm) or unkeep (erase) objects and all keys below them, under a resource
+    name.
+    """
 
     name: str
     things: Sequence[str]
     sent_ns: int
     answered_ns: float = math.inf
     ends_all: bool = False
-    """Whether this erasure may end the keeps of other names."""
+    """True if this erasure may also end the keeps that were made under other resource names."""
     renews: bool = False
-    """Whether this confirmation has no lease. It then renews an earlier keep of its thing, under that one's name."""
+    """True if this keep was made without a lease.
+
+    It then renews an earlier keep, under that keep's resource name.
+    """
     may_be_undone: bool = False
     outlasts_restore: Callable[[], bool] = lambda: False
 
     @property
     def is_in_doubt(self) -> bool:
+        """True if a restore may have undone this request."""
         return self.may_be_undone and not self.outlasts_restore()
 
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """What a program has asked for with `hand_over`. One that `is_lasting` does not expire during the run."""
+    """A ticket that a program has requested with `hand_over`.
+
+    If `is_lasting` is set, it does not expire during the run.
+    """
 
     thing: str
     expires_ns: float
@@ -64,60 +80,79 @@ class Ticket:
     answered_ns: float = math.inf
     may_have_ended: bool = False
     is_lost: bool = False
-    """Whether a backup lacks it."""
+    """True if the cluster was restored from a backup that may lack this ticket."""
     deliveries: int = 0
     has_ended: Callable[[], bool] = field(default=lambda: False, repr=False)
 
 
 @dataclass(slots=True)
 class ApplicationOracle:
-    """`existing` is the store's content. Programs add their blocks and intents, and remove refused intents."""
+    """Checks that the application's objects exist when they must, and are deleted when they should be.
+
+    `existing` is a live view of the keys in the store. Programs add their blocks and intents to the lists themselves,
+    and remove the intents that were refused.
+    """
 
     existing: Container[str]
     fail: Callable[[str], None]
     now_ns: Callable[[], int] = lambda: 0
     ends_waits: bool = False
-    """Whether the operator ends the waits after a restore. Otherwise only new temporary things have to go."""
+    """True if the operator ends the cleanup waits after a restore.
+
+    Otherwise, only the temporary objects that were written after the restore must be deleted in the end.
+    """
     blocks: list[Block] = field(default_factory=list)
     confirmations: list[Intent] = field(default_factory=list)
     erasures: list[Intent] = field(default_factory=list)
     tickets: list[Ticket] = field(default_factory=list)
     committed: set[str] = field(default_factory=set)
-    """The things that the application's own database confirms."""
+    """The keys of the objects that a commit in the application's own database has confirmed."""
     written: dict[str, int] = field(default_factory=dict)
-    """Each with the token of the last lease under which it was written."""
+    """The keys of all written objects, each with the fencing token of the last lease under which it was written."""
     names: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-    """The names under which each thing was asked for."""
+    """The resource names under which programs have requested each object, by the object's key."""
     lost_tokens: range = range(0)
-    """Those of the leases that the backup lacks."""
+    """The fencing tokens of the leases that were lost in a restore, because the backup lacks them."""
     _unknown: Container[str] = ()
-    """What `session.lease` made after the backup. Until its maker is back, `use` takes it for permanent."""
+    """The objects that were written under `session.lease` after the backup, and that the restored cluster lacks.
+
+    Until the program that wrote such an object reconnects, `use` treats the object as permanent.
+    """
     restored_ns: int = -1
     _removed_by: dict[str, int] = field(default_factory=dict)
 
     def removed(self, thing: str, token: int = 0) -> None:
-        """A cleanup has just removed a thing, under the claim with this token."""
+        """Check that an object which a cleanup just deleted was not in use, kept, or protected by a ticket.
+
+        `token` is the fencing token of the cleanup's claim.
+        """
         self._removed_by[thing] = token
         for block in self.blocks:
             if thing in block.things and not block.is_excused():
                 self.fail(f"I15: {thing} was deleted under a running block of {block.program}")
-        if self._must_exist(thing) or self._is_saved_by_doubt(thing):
+        if self._must_exist(thing) or self._must_survive_restore(thing):
             self.fail(f"I14: {thing} was confirmed, and then deleted")
-        if any(_within(thing, [each.thing]) and self._protects(each) for each in self.tickets):
+        if any(_is_at_or_below(thing, [each.thing]) and self._is_ticket_valid(each) for each in self.tickets):
             self.fail(f"I1: {thing} was deleted under a ticket")
 
     def granted(self, block: Block, generation: int) -> None:
-        """A block begins, with a lease on this generation, or with none."""
+        """Check that a block does not begin on a deleted object.
+
+        `generation` is that of its lease, or 0 without one.
+        """
         thing = block.things[0]
         if thing not in self.existing and self._removed_by.get(thing, 0) > generation and not block.is_excused():
             self.fail(f"I15: {thing} was deleted, and then granted to {block.program}")
 
     def called_gone(self, thing: str, ticket: Ticket | None, asked_ns: int, why: str) -> None:
-        """`use` has refused a thing, or `take_over` a ticket."""
-        is_kept = any(each.answered_ns <= asked_ns for each in _about(thing, self.confirmations))
-        is_promised = self._protects(ticket) if ticket else is_kept and not self.may_lose_keep(thing)
-        if ticket and ticket.is_lost:
-            is_promised = self._protects(replace(ticket, is_lost=False)) and not self.was_confirmed([thing])
+        """Check that `use` or `take_over` was right to refuse an object or a ticket as gone."""
+        is_kept = any(each.answered_ns <= asked_ns for each in _intents_covering(thing, self.confirmations))
+        if ticket is None:
+            is_promised = is_kept and not self.may_lose_keep(thing)
+        elif ticket.is_lost:
+            is_promised = self._is_ticket_valid(replace(ticket, is_lost=False)) and not self.was_confirmed([thing])
+        else:
+            is_promised = self._is_ticket_valid(ticket)
         if is_promised and thing in self.existing:
             self.fail(f"I14: {thing} is kept or has a ticket, and is called gone: {why}")
         users = [each for each in self.blocks if thing in each.things and each.began_ns < asked_ns]
@@ -125,55 +160,71 @@ class ApplicationOracle:
             self.fail(f"I17: {thing} is in use, and is called gone: {why}")
 
     def turned_away(self, ticket: Ticket, why: str) -> None:
-        """An alarm or a quota has refused `take_over`. A ticket admits one lease, so only its first try counts."""
-        if ticket.deliveries == 1 and self._protects(ticket):
+        """Fail if an alarm or quota refused the first attempt to take over a valid ticket (I12).
+
+        A ticket is exempt from these limits for only one lease, so later attempts may be refused.
+        """
+        if ticket.deliveries == 1 and self._is_ticket_valid(ticket):
             self.fail(f"I12: {ticket.thing} may be deleted when its ticket expires, and its consumer is refused: {why}")
 
     def waiting_tickets(self) -> list[Ticket]:
-        """The lasting tickets that a queue still has."""
+        """Return the long-lived tickets that were issued and have not been ended yet."""
         return [each for each in self.tickets if each.is_lasting and each.text and not each.has_ended()]
 
     def may_lose_keep(self, thing: str) -> bool:
-        """Whether it seemed permanent, so that its users may have got no lease, and may be temporary again."""
-        keeps = _about(thing, self.confirmations)
-        return thing in self._unknown or any(each.is_in_doubt or _about(thing, self.erasures) for each in keeps)
+        """Return True if an object that seemed permanent may be temporary again, after a restore or an erasure.
 
-    def _protects(self, ticket: Ticket) -> bool:
+        Users of such an object may have been given no lease.
+        """
+        keeps = _intents_covering(thing, self.confirmations)
+        return thing in self._unknown or any(
+            each.is_in_doubt or _intents_covering(thing, self.erasures) for each in keeps
+        )
+
+    def _is_ticket_valid(self, ticket: Ticket) -> bool:
+        """Return True if the ticket is certainly valid now, so that its object must exist."""
         is_live = ticket.answered_ns <= self.now_ns() < ticket.expires_ns and not ticket.may_have_ended
         return is_live and not ticket.is_lost and not self.may_lose_keep(ticket.thing)
 
     def confirmed(self, confirmation: Intent, now_ns: int) -> None:
-        """A program was told that its things are permanent."""
+        """Record that a keep was acknowledged, and check that its objects still exist."""
         confirmation.answered_ns = now_ns
-        self._require(confirmation.things)
+        self._check_still_exist(confirmation.things)
 
     def commit(self, things: Sequence[str]) -> None:
+        """Record that the application's database has confirmed these objects, and check that they still exist."""
         self.committed.update(things)
-        self._require(things)
+        self._check_still_exist(things)
 
-    def _require(self, things: Sequence[str]) -> None:
+    def _check_still_exist(self, things: Sequence[str]) -> None:
         for thing in things:
             if thing not in self.existing and self._must_exist(thing):
                 self.fail(f"I14: {thing} was deleted, and then confirmed")
 
     def reader_refused(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
-        """A reader was told that this name is unknown, or is being cleaned. A lost keep counts once it is repeated."""
+        """Fail if a reader was refused a kept resource as unknown or being cleaned (I14).
+
+        A keep that a restore may have lost counts only if the client repeated it, at `repeated_ns`, before the read.
+        """
         keeps = [each for each in self.confirmations if each.name == name and each.answered_ns <= asked_ns]
         known = (each for each in keeps if not each.may_be_undone or each.answered_ns <= repeated_ns <= asked_ns)
-        if any(_follows(each, _about(name, self.erasures)) for each in known):
+        if any(_certainly_follows(each, _intents_covering(name, self.erasures)) for each in known):
             self.fail(f"I14: {name} is kept, and cannot be read: {why}")
 
     def called_cleaned(self, thing: str) -> None:
+        """Fail if an object that the cluster reports as cleaned still exists (I13)."""
         if thing in self.existing:
             self.fail(f"I13: {thing} was called cleaned, and is still in the application's store")
 
-    def called_already_gone(self, thing: str, generation: int) -> None:
+    def check_reported_already_gone(self, thing: str, generation: int) -> None:
+        """Fail if the cluster reports an object as already gone, although its own cleanup deleted it (I13)."""
         if self._removed_by.get(thing, 0) > generation:
             self.fail(f"I13: {thing} was deleted by its cleanup, and is called already gone")
 
     def restored(self, backup_ns: int, lost_tokens: range) -> None:
-        """The cluster goes on from a backup that was taken at that time."""
-        self.lost_tokens, self.restored_ns = lost_tokens, self.now_ns()
+        """Record that the cluster was restored from a backup that covers the time up to `backup_ns`."""
+        self.lost_tokens = lost_tokens
+        self.restored_ns = self.now_ns()
         lost = (thing for thing, token in self.written.items() if token in lost_tokens)
         self._unknown = {thing for thing in lost if not thing.startswith(TEMPORARY)}
         self._removed_by.clear()
@@ -181,21 +232,28 @@ class ApplicationOracle:
             each.may_be_undone |= each.answered_ns > backup_ns
         for ticket in self.tickets:
             ticket.is_lost = ticket.answered_ns > backup_ns
-            if not ticket.is_lost:  # the backup may lack its end
+            if not ticket.is_lost:  # The backup has the ticket, but may lack the request that ended it.
                 ticket.has_ended = lambda: False
         for block in self.blocks:
             block.is_void = any(thing not in self.existing for thing in block.things)
 
     def was_confirmed(self, things: Sequence[str]) -> bool:
-        return any(_about(thing, self.confirmations) for thing in things)
+        return any(_intents_covering(thing, self.confirmations) for thing in things)
 
     def has_other_names(self, name: str, things: Sequence[str]) -> bool:
-        """Whether another name has asked for one of these things, for a folder around it, or for something in it."""
+        """Return True if a resource other than `name` has requested one of these objects, or a key above or below
+        one.
+        """
         others = [place for place, names in self.names.items() if names != {name}]
-        return any(_within(thing, others) for thing in things) or any(_within(place, things) for place in others)
+        return any(_is_at_or_below(thing, others) for thing in things) or any(
+            _is_at_or_below(place, things) for place in others
+        )
 
     def left_over(self, named: Collection[str]) -> list[str]:
-        """The things that break rule 3 if this is the end. `named`: the things and folders that `status` names."""
+        """Return the objects that still exist but should be deleted by the end of the run (rule 3).
+
+        `named` lists the objects and folders that `status` reports as blocked, which may remain.
+        """
         there = [thing for thing in sorted(self.written) if thing in self.existing]
         tracked = (thing for thing in there if self.written[thing] not in self.lost_tokens)
         held = [
@@ -206,39 +264,52 @@ class ApplicationOracle:
             tracked = (
                 each for each in there if each.startswith(TEMPORARY) and self.written[each] > self.lost_tokens[-1]
             )
-        return [thing for thing in tracked if not self._may_stay(thing) and not _within(thing, held)]
+        return [thing for thing in tracked if not self._may_stay(thing) and not _is_at_or_below(thing, held)]
 
     def _must_exist(self, thing: str) -> bool:
-        erasures = _about(thing, self.erasures)
-        keeps = _about(thing, self.confirmations)
+        """Return True if the object is committed, or has a certain keep that no erasure can have ended."""
+        erasures = _intents_covering(thing, self.erasures)
+        keeps = _intents_covering(thing, self.confirmations)
 
-        def may_end(erasure: Intent, keep: Intent) -> bool:
-            return erasure.ends_all or any(erasure.name == each.name for each in (keeps if keep.renews else [keep]))
+        def may_end_keep(erasure: Intent, keep: Intent) -> bool:
+            owners = keeps if keep.renews else [keep]
+            return erasure.ends_all or any(erasure.name == each.name for each in owners)
 
         return thing in self.committed or any(
-            _follows(keep, [each for each in erasures if may_end(each, keep)]) for keep in keeps
+            _certainly_follows(keep, [each for each in erasures if may_end_keep(each, keep)]) for keep in keeps
         )
 
-    def _is_saved_by_doubt(self, thing: str) -> bool:
-        """No later job leases a drawn name, so a restore that loses its keep deletes it only at the operator's word."""
-        is_kept = any(each.answered_ns < self.restored_ns for each in _about(thing, self.confirmations))
-        return is_kept and thing.startswith(TEMPORARY) and not self.ends_waits and not _about(thing, self.erasures)
+    def _must_survive_restore(self, thing: str) -> bool:
+        """Return True if a temporary object that was kept before a restore must survive, even if the keep was lost.
+
+        Its name is random, so no later job leases it. Only an operator who ends the wait can then cause its deletion.
+        """
+        is_kept = any(each.answered_ns < self.restored_ns for each in _intents_covering(thing, self.confirmations))
+        return (
+            is_kept
+            and thing.startswith(TEMPORARY)
+            and not self.ends_waits
+            and not _intents_covering(thing, self.erasures)
+        )
 
     def _may_stay(self, thing: str) -> bool:
-        confirmations = _about(thing, self.confirmations)
-        is_erased = any(_follows(each, confirmations) for each in _about(thing, self.erasures))
+        """Return True if the object is committed, or may have been kept and was not certainly erased afterwards."""
+        confirmations = _intents_covering(thing, self.confirmations)
+        is_erased = any(_certainly_follows(each, confirmations) for each in _intents_covering(thing, self.erasures))
         return thing in self.committed or (bool(confirmations) and not is_erased)
 
 
-def _follows(intent: Intent, others: Sequence[Intent]) -> bool:
-    """Whether it certainly took effect, and after all the others."""
+def _certainly_follows(intent: Intent, others: Sequence[Intent]) -> bool:
+    """Return True if `intent` certainly took effect, and was sent after all `others` had been answered."""
     is_certain = intent.answered_ns < math.inf and not intent.is_in_doubt
     return is_certain and all(each.answered_ns <= intent.sent_ns for each in others)
 
 
-def _about(thing: str, intents: Sequence[Intent]) -> list[Intent]:
-    return [each for each in intents if _within(thing, each.things)]
+def _intents_covering(thing: str, intents: Sequence[Intent]) -> list[Intent]:
+    """Return the intents that cover an object, directly or through a folder above it."""
+    return [each for each in intents if _is_at_or_below(thing, each.things)]
 
 
-def _within(thing: str, places: Collection[str]) -> bool:
+def _is_at_or_below(thing: str, places: Collection[str]) -> bool:
+    """Return True if the key `thing` equals one of `places`, or lies below one of them."""
     return any(f"{thing}/".startswith(f"{each}/") for each in places)

@@ -1,4 +1,4 @@
-"""One process of an application. Its workers run jobs in one session, and it tells the oracle what it sees."""
+"""A simulated application process, whose concurrent tasks run random jobs in one session and report to the oracles."""
 
 import asyncio
 import itertools
@@ -21,31 +21,51 @@ from garbagetruck.client.errors import ResourceBeingCleaned, ResourceNotFound
 
 OPERATOR = "operator"
 CONFINED = ("p3", "p4")
-"""These programs need a ticket for the temporary things of others."""
+"""The programs whose grants cover only some resource names, so that they need a ticket for others' temporary
+objects.
+"""
 TTL_S = 4.0
-BEAT_S, RETURN_S = TTL_S / 3, 0.9 * TTL_S
-"""How old the last heartbeat may be when a cut begins, and how long a program may need after it to take leases back."""
+BEAT_S = TTL_S / 3
+"""The greatest age that a program's last heartbeat may have when a cut begins."""
+RETURN_S = 0.9 * TTL_S
+"""How long a program may need after a cut to take its leases back."""
 TIMEOUTS_S = (0.5, 5.0)
-"""Of calls. With the shorter one, an outcome can stay unknown in a session that lives on."""
+"""The possible timeouts of a program's calls.
+
+With the shorter timeout, a call's outcome can stay unknown while its session survives.
+"""
 WORKERS = 3
+"""The number of jobs that each program runs concurrently."""
 WORK_S = (0.0, 0.01, 0.1, 0.5, 1.0, 2.0, 4 * TTL_S)
-"""How long a block runs. The longest outlasts an outage, and the cleanups after it."""
+"""The possible durations of a block. The longest outlasts an outage and the cleanups that follow it."""
 PAUSE_S = (0.1, 1.0)
 PATIENCE_S = (0.003, 0.01, 0.3, 2.0)
-"""An impatient job is cancelled within one of these, which may be in its acquire, its block, or its release."""
-FAILS, IMPATIENT, GUARDS = 0.3, 0.25, 0.2
-"""The shares of jobs that fail, that may be cancelled, and that stop when their lease is lost."""
-SHARED_NAMES, NEW_NAME_S = 3, 3
-"""Jobs share so many names of each kind. The oldest is replaced after this time."""
+"""The possible upper bounds of the timeout that cancels an impatient job.
+
+They vary so that the cancellation can hit the job's acquire, its block or its release.
+"""
+FAILURE_SHARE = 0.3
+"""The share of jobs that fail with `JobFailed`."""
+IMPATIENT_SHARE = 0.25
+"""The share of jobs that run under a short timeout, in runs that cancel jobs."""
+GUARD_SHARE = 0.2
+"""The share of jobs that use `lease.guard()`, and so stop when their lease is lost."""
+SHARED_NAMES = 3
+"""The number of names in each folder that jobs share at any one time."""
+NEW_NAME_S = 3
+"""The interval at which the oldest shared name is replaced by a new name."""
 
 
 class JobFailed(Exception):
-    """A job failed for a reason of its own."""
+    """Raised when a simulated job fails in the application's own code, rather than with an error from the client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Application:
-    """What all programs share. `bitten` counts the faults that met a running job."""
+    """The state and settings that all programs of a run share.
+
+    `bitten` counts the faults that had an effect, by kind.
+    """
 
     world: World
     stores: Stores
@@ -61,16 +81,22 @@ class Application:
     bitten: Counter[str]
 
 
-def token_of(name: str) -> str:
+def access_token_for(name: str) -> str:
+    """Return the access token of the client with this name."""
     return f"token-of-{name}"
 
 
 def connect(process: Process, endpoints: Sequence[str], timeout_s: float = TIMEOUTS_S[-1], grant: str = "") -> Truck:
-    """The real client, with the process's clock, and by default the token of its name."""
+    """Create a real client that uses the process's clock and seeded randomness.
+
+    The client uses the access token of `grant`, which defaults to the process's name.
+    """
     chance = process.world.random(f"client-{process.name}-{process.world.now_ns}")
     world = client.World(process.clock.monotonic_ns, chance, lambda: f"{chance.getrandbits(64):016x}")
     world = replace(world, new_secret=chance.randbytes)
-    return client.connect(endpoints, timeout=timeout_s, world=world, token=token_of(grant or process.name), tls=False)
+    return client.connect(
+        endpoints, timeout=timeout_s, world=world, token=access_token_for(grant or process.name), tls=False
+    )
 
 
 class Program:
@@ -90,19 +116,26 @@ class Program:
         self.chance = world.random(f"program-{name}-{world.now_ns}")
         drift_ppm = self.chance.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)
         self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=drift_ppm))
-        self._alone_since_ns = self._alone_until_ns = -math.inf
-        """When it was last cut off alone. Cuts without the time to return between them count as one."""
+        self._alone_since_ns = -math.inf
+        """The start of this program's latest cut. Cuts that are less than `RETURN_S` apart count as one cut."""
+        self._alone_until_ns = -math.inf
+        """The end of this program's latest cut."""
         self._away_until_ns = -math.inf
-        """The end of the last cut that its blocks need not survive, even with `resume`."""
+        """The end of the latest cut that was too long for this program's blocks to be safe, even with `resume`."""
         self._given_up_until_ns = -math.inf
-        """The same for the blocks whose session has had a stream."""
+        """The end of the latest cut that was too long even for blocks whose session has a stream and the silence
+        wait.
+        """
         self._wait_s = 0.0
         self.troubled_until_ns = -math.inf
-        """The end of its last fault of any kind."""
+        """The end of the latest fault of any kind that hit this program."""
         self.stopped_ns = -math.inf
-        """When it was last killed or terminated, or lost a session to an operator. It then drops the calls it owes."""
+        """When this program was last killed or terminated, or may have lost a session to the operator.
+
+        In these cases, the client drops the background calls that it still had to make.
+        """
         self.ended_sessions: list[Session | str] = []
-        """Those that were closed or revoked on purpose. The client's own are known only by their ids."""
+        """The sessions that were closed or revoked on purpose. The client's implicit sessions are listed by id."""
         self.is_idle = False
         self._closing: asyncio.Task[None] | None = None
         self._numbers = itertools.count(world.now_ns // 1_000_000)
@@ -128,14 +161,17 @@ class Program:
         self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
 
     def note_cut(self, last_s: float, *, looks_like_exit: bool) -> None:
-        """It is cut off alone from now on. With `resume`, its blocks are safe if it is back within TTL and grace.
+        """Record that this program is cut off for `last_s` from now, and work out whether its blocks stay safe.
 
-        A stream adds the silence wait to that, unless the cut looks like an exit.
+        With `resume`, its blocks are safe if it is back within the TTL plus the grace. A session with a stream also
+        gets the silence wait, unless the cut looks like an exit.
         """
         now_ns = self._world.now_ns
         if now_ns > self._alone_until_ns + RETURN_S * NS_PER_S:
-            self._alone_since_ns, self._wait_s = now_ns, self.application.silence_wait_s
-        self._wait_s = 0.0 if looks_like_exit else self._wait_s
+            self._alone_since_ns = now_ns
+            self._wait_s = self.application.silence_wait_s
+        if looks_like_exit:
+            self._wait_s = 0.0
         self._alone_until_ns = now_ns + last_s * NS_PER_S
         silent_s = BEAT_S + (self._alone_until_ns - self._alone_since_ns) / NS_PER_S + RETURN_S
         if silent_s > TTL_S + self.application.grace_s:
@@ -144,7 +180,9 @@ class Program:
             self._given_up_until_ns = self._alone_until_ns
 
     def terminate(self) -> None:
-        """What a handler of SIGTERM does: take no more jobs, and close the session under those that run."""
+        """Shut down as a SIGTERM handler would: start no more jobs, and close the session while jobs are still
+        running.
+        """
         self.stopped_ns = self.now_ns
         self._closing = self._closing or self.process.loop.create_task(self._close())
 
@@ -157,13 +195,13 @@ class Program:
         async with connect(self.process, self.endpoints, self.chance.choice(TIMEOUTS_S)) as self.truck:
             while self._closing is None:
                 with suppress(GarbageTruckError):
-                    await self._serve()
+                    await self._run_session()
                 await asyncio.sleep(self.chance.uniform(*PAUSE_S))
             await self._closing
         self.is_idle = True
 
-    async def _serve(self) -> None:
-        """Work in one session. If it is lost, let the running jobs end before the next one is opened."""
+    async def _run_session(self) -> None:
+        """Open a session and run jobs in it. If the session is lost, return after the running jobs have ended."""
         self.session = await self.truck.session(holder=self.name, ttl=TTL_S, resume=self.resume)
         self.is_idle = False
         await asyncio.gather(*(self._work_loop() for _ in range(WORKERS)))
@@ -173,14 +211,16 @@ class Program:
             await self.session.close()
 
     async def _work_loop(self) -> None:
+        """Run random jobs one after another, until the program is terminated, loses its session, or it is time to
+        quit.
+        """
         application = self.application
         while self._closing is None and not self.session.lost.is_set() and self._world.now_ns < application.quit_ns:
             job = self.chance.choice(application.jobs)
-            is_impatient = application.cancels and self.chance.happens(IMPATIENT)
+            is_impatient = application.cancels and self.chance.happens(IMPATIENT_SHARE)
+            timeout_s = self.chance.uniform(0, self.chance.choice(PATIENCE_S)) if is_impatient else None
             try:
-                async with asyncio.timeout(
-                    self.chance.uniform(0, self.chance.choice(PATIENCE_S)) if is_impatient else None
-                ):
+                async with asyncio.timeout(timeout_s):
                     await job(self)
             except client.ServerFault as error:
                 self._world.fail(f"{self.name} {job.__name__} meets a bug: {error.message}")
@@ -191,43 +231,55 @@ class Program:
                 application.bitten["cancel"] += 1
             await asyncio.sleep(self.chance.uniform(*PAUSE_S))
 
-    # -- what jobs are made of -----------------------------------------------------------------------------------------
+    # -- building blocks of jobs --------------------------------------------------------------------------------------
 
     def new_name(self, folder: str) -> str:
+        """Return a name in `folder` that no other job uses."""
         return f"{folder}/{self.name}-{next(self._numbers)}"
 
     def shared_name(self, folder: str) -> str:
-        return f"{folder}/{self._world.now_ns // NS_PER_S // NEW_NAME_S + self.chance.randrange(SHARED_NAMES)}"
+        """Return one of the few names in `folder` that jobs currently share."""
+        oldest = self._world.now_ns // NS_PER_S // NEW_NAME_S
+        return f"{folder}/{oldest + self.chance.randrange(SHARED_NAMES)}"
 
     def write(self, thing: str, lease: Lease) -> None:
-        """Write a thing, unless it exists. The store refuses a write that comes after the thing's cleanup."""
+        """Write an object under a lease, unless it exists. Raise `JobFailed` if the store fences the write off."""
         if thing not in self.store.objects and not self.store.write(thing, lease.fencing_token):
             raise JobFailed("the store refused the write")
         self.oracle.written[thing] = lease.fencing_token
 
-    async def work(self, lease: Lease | None) -> None:
-        """Take some time, and perhaps fail. Most jobs never look at their lease."""
-        async with lease.guard() if lease and self.chance.happens(GUARDS) else nullcontext():
+    async def simulate_work(self, lease: Lease | None) -> None:
+        """Simulate a job's work: sleep for a random time, and sometimes raise `JobFailed`.
+
+        Most jobs do not guard their lease, and so continue when it is lost.
+        """
+        guard = lease.guard() if lease and self.chance.happens(GUARD_SHARE) else nullcontext()
+        async with guard:
             await asyncio.sleep(self.chance.choice(WORK_S))
-        if self.chance.happens(FAILS):
+        if self.chance.happens(FAILURE_SHARE):
             raise JobFailed("bad luck")
 
     def commit(self, row: str, token: int, things: Sequence[str]) -> None:
-        """Confirm things in the application's database, by an update of the row that was written with that token."""
+        """Confirm objects in the application's database, by updating the row that was written with `token`.
+
+        Raise `JobFailed` if that row has been deleted or replaced.
+        """
         if self.store.objects.get(row) != token:
             raise JobFailed("the row was cleaned")
         self._world.note(f"{self.name} commits {row}")
         self.store.confirmed.add(row)
         self.oracle.commit(things)
 
-    def spare(self, thing: str, why: str, last_s: float) -> None:
-        """No cleanup of the thing may begin for that long."""
+    def forbid_cleanup_for(self, thing: str, why: str, last_s: float) -> None:
+        """Tell the lease oracle that no cleanup of the object may begin during the next `last_s`."""
         self.application.leases.spare(thing, why, self.now_ns + int(last_s * NS_PER_S))
 
     def as_operator(self) -> Truck:
+        """Return a new client in this process that has the operator's permissions."""
         return connect(self.process, self.endpoints, grant=OPERATOR)
 
-    def cleanups(self, things: Sequence[str]) -> list[Cleanup]:
+    def build_cleanups(self, things: Sequence[str]) -> list[Cleanup]:
+        """Build one cleanup step for each object. Rows use the database's handler, and files a handler of the store."""
         handler = self.chance.choice(self.application.stores.names)
         return [Cleanup(DATABASE if each.endswith(ROW) else handler, path=each) for each in things]
 
@@ -235,13 +287,13 @@ class Program:
     async def block(
         self, resource: str, things: Sequence[str], *, keep: bool = False, existing: bool = False, unkeep: Any = False
     ) -> AsyncIterator[Lease]:
-        """`session.lease` with a cleanup for each thing, as the oracle sees it."""
+        """Run a `session.lease` block with a cleanup for each object, and report its progress to the oracle."""
         world = self._world
         oracle = self.oracle
         session = self.session
         intent = Intent(resource, things, world.now_ns, ends_all=unkeep == "all")
         asked_ns = world.now_ns
-        cleanup = None if existing else self.cleanups(things)
+        cleanup = None if existing else self.build_cleanups(things)
         world.note(f"{self.name} asks for {' '.join(things)}: {keep=} {existing=} {unkeep=}")
         for thing in things:
             oracle.names[thing].add(resource)
@@ -253,12 +305,17 @@ class Program:
             async with session.lease(resource, cleanup=cleanup, keep_resource=keep, **terms) as lease:
                 if unkeep:
                     intent.answered_ns = world.now_ns
-                block = Block(self.name, things, self.excuse(asked_ns, session, lease, things, reads=existing))
-                with self.running(block, resource):
+                block = Block(
+                    self.name, things, self.make_excuse_check(asked_ns, session, lease, things, reads=existing)
+                )
+                with self.track_block(block, resource):
                     yield lease
                 if keep:
-                    intent.sent_ns, intent.may_be_undone = world.now_ns, block.is_void
-                    intent.outlasts_restore = lambda: self.repeats(intent, asked_ns) and not session.lost.is_set()
+                    intent.sent_ns = world.now_ns
+                    intent.may_be_undone = block.is_void
+                    intent.outlasts_restore = lambda: (
+                        self.must_have_repeated_keep(intent, asked_ns) and not session.lost.is_set()
+                    )
                     oracle.confirmations.append(intent)
         except LeaseLost:
             if intent in oracle.confirmations and not intent.may_be_undone:
@@ -274,15 +331,21 @@ class Program:
             world.note(f"{self.name} has confirmed {resource}")
             oracle.confirmed(intent, world.now_ns)
 
-    def repeats(self, keep: Intent, since_ns: int) -> bool:
-        """Whether it lives on undisturbed, and so repeats a keep after a restore, unless a thing in doubt bars it."""
+    def must_have_repeated_keep(self, keep: Intent, since_ns: int) -> bool:
+        """Return True if this program must have repeated a keep after a restore.
+
+        That is so if it has had no fault since `since_ns`, and its client has logged no legitimate refusal of the
+        repeat.
+        """
         warnings = (line for line in self._world.history if f"may have lost the keep of {keep.name!r}" in line)
         if self.name not in CONFINED and not self.oracle.has_other_names(keep.name, keep.things):
-            warnings = (each for each in warnings if "is being cleaned" in each)  # no other owner can be in its way
+            # No other resource can own the target, so a running cleanup is the only legitimate reason for a refusal.
+            warnings = (each for each in warnings if "is being cleaned" in each)
         return self.troubled_until_ns < since_ns and not any("a restore has lost that" in each for each in warnings)
 
     @contextmanager
-    def running(self, block: Block, name: str) -> Iterator[None]:
+    def track_block(self, block: Block, name: str) -> Iterator[None]:
+        """Register `block` with the oracle as running, for the duration of the `with` statement."""
         block.began_ns = self.now_ns
         self.oracle.blocks.append(block)
         self.note(f"enters {name}")
@@ -292,10 +355,13 @@ class Program:
             self.note(f"leaves {name}")
             self.oracle.blocks.remove(block)
 
-    def excuse(
+    def make_excuse_check(
         self, asked_ns: int, session: Session | None, lease: Lease, things: Sequence[str], *, reads: bool
     ) -> Callable[[], bool]:
-        """Return what says whether a block's things may be deleted under it now. No `session`: the client's own."""
+        """Return a predicate that is True while faults make it acceptable to delete a running block's objects.
+
+        `session` is None for a lease in the client's implicit session, which always resumes.
+        """
         oracle = self.oracle
         token = lease.fencing_token
         resumes = self.resume or session is None
@@ -306,11 +372,12 @@ class Program:
             had_stream = lease.session_id in self.application.leases.attached
             away_until_ns = self._given_up_until_ns if had_stream else self._away_until_ns
             was_away = (away_until_ns if resumes else self._alone_until_ns) >= asked_ns
-            if was_away or ((session or lease.session_id) in self.ended_sessions and (is_lost or lease.in_doubt)):
+            was_closed = (session or lease.session_id) in self.ended_sessions
+            if was_away or (was_closed and (is_lost or lease.in_doubt)):
                 return True
             if is_missing and is_lost and not resumes:
-                return True  # it was told to stop before a restored cluster knew of it
-            # A kept thing has no resource to take back. And after a restore, another name may own the target.
+                return True  # The lease was reported as lost before the restored cluster learned of it.
+            # A kept object has no resource that could be leased again. After a restore, another resource may own it.
             is_permanent = (is_missing or self._alone_until_ns >= asked_ns) and oracle.was_confirmed(things)
             is_taken = is_missing and oracle.has_other_names(lease.resource, things)
             return (is_lost or reads) and (is_permanent or is_taken)

@@ -1,9 +1,12 @@
-"""The loss of all disks, and the restore from the storage: the product's code makes the next incarnation's snapshot."""
+"""Simulates the loss of all disks, and the restore from the backup storage.
+
+The product's code builds the snapshot with which the restored cluster starts.
+"""
 
 from msgspec.structs import replace
 
 from garbagetruck.chaos.simulator.addresses import new_member
-from garbagetruck.chaos.simulator.archive_check import pieces_of, source_of
+from garbagetruck.chaos.simulator.archive_check import build_restored_snapshot, find_restore_source
 from garbagetruck.chaos.simulator.log_check import LogCheck
 from garbagetruck.chaos.simulator.member_operator import MemberOperator
 from garbagetruck.chaos.simulator.raft.host import Cluster, Host
@@ -22,7 +25,10 @@ RESTORED = Incarnation(2, "2" * 32)
 
 
 class Disaster:
-    """A run has at most one. Members do not change after it, except that the machines join again."""
+    """The loss of all disks, followed by a restore. A run has at most one disaster.
+
+    Afterwards, the only membership changes are those with which the machines rejoin the cluster.
+    """
 
     def __init__(self, cluster: Cluster, hosts: list[Host], members: MemberOperator, check: LogCheck) -> None:
         self._cluster = cluster
@@ -36,41 +42,48 @@ class Disaster:
 
     @property
     def restorable_index(self) -> int:
-        """How far a restore would get now."""
-        source = None if self._check.storage is None else source_of(self._check.storage)
+        """The last log index that a restore from the storage would recover now, or 0 if there is no backup."""
+        source = None if self._check.storage is None else find_restore_source(self._check.storage)
         return source.last_index if source else 0
 
-    def strike(self) -> None:
-        """Turn off all machines. Call it outside of any process."""
+    def lose_all_hosts(self) -> None:
+        """Power off all machines until the restore. Call this outside any simulated process."""
         self._members.stop()
         for host in (*self._hosts, *self._cluster.hosts.values()):
             host.retire()
 
     def restore(self) -> None:
         """Restore the first machine as `snapshot restore` does, and let the others join with empty disks."""
-        cluster, storage, (founder, *others) = self._cluster, self._check.storage, self._hosts
+        cluster = self._cluster
+        storage = self._check.storage
+        founder, *others = self._hosts
         assert storage is not None, "a run with a restore has a storage"
         at_once(storage.incarnations.reserve(RESTORED, by="a restore"))
-        source = source_of(storage, before=RESTORED.number)
+        source = find_restore_source(storage, before=RESTORED.number)
         assert source is not None, "the disaster has waited for a backup"
         cluster.world.note(f"{founder.name} is restored at entry {source.last_index} of {self.applied_index}")
         cluster.incarnation = RESTORED.number
         for host in self._hosts:
             host.replace_disk()
-            host.is_retired, host.told = False, tuple(each.name for each in self._hosts)
+            host.is_retired = False
+            host.known_members = tuple(each.name for each in self._hosts)
             cluster.hosts[host.name] = host
-        founder.founders = founder.told
+        founder.founders = founder.known_members
         record = replace(new_member(founder.name, founder.disk_id), feature_level=LEVEL_NEWEST)
-        pieces = pieces_of(storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id))
-        self._check.began_again(read_without_succession(framed(pieces))[0], source.last_index)
-        self._write(founder, pieces, source.last_index + 1, source.term)
+        pieces = build_restored_snapshot(
+            storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id)
+        )
+        state, _ = read_without_succession(framed(pieces))
+        self._check.began_again(state, source.last_index)
+        self._write_snapshot(founder, pieces, source.last_index + 1, source.term)
         for host in self._hosts:
             host.start()
         for host in others:
             self._members.add_again(host)
 
     @staticmethod
-    def _write(founder: Host, pieces: list[bytes], index: int, term: int) -> None:
+    def _write_snapshot(founder: Host, pieces: list[bytes], index: int, term: int) -> None:
+        """Write the restored snapshot to the founder's disk."""
         snapshots = SnapshotStore(founder.disk, Storage(FOLDER, founder.disk).snapshots_folder, cluster_id=CLUSTER_ID)
         snapshots.open()
         voters = {founder.name: founder.disk_id}

@@ -1,6 +1,7 @@
-"""The application's store, the stores that a node may see in its place, and the handlers of each node.
+"""The application's store, the wrong stores that a misconfigured node may find instead, and each node's handlers.
 
-Nothing may ever be deleted in another store (I16). It has the same keys as the application's, as a copy would.
+A *place* is the store location in a handler's configuration. Nothing may ever be deleted in a wrong store (I16). That
+store has the same keys as the application's store, as a copy would.
 """
 
 import asyncio
@@ -21,24 +22,36 @@ from garbagetruck.cluster.handlers.interface import Store, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.machine.model import CleanupSpec
 
-DATABASE, ROW = "database", ".row"
-"""The handler that may keep, and how the keys of its things end. Its store has no faults."""
-OWN, OTHER, NONE = "own", "other", "none"
-"""The ids of stores. The last stands for an empty mount point, and the one before is also a place."""
+DATABASE = "database"
+"""The name of the handler for rows, which may keep a row instead of deleting it. It never finds a wrong store."""
+ROW = ".row"
+"""The suffix of the keys that the database's handler cleans."""
+OWN = "own"
+"""The id of the application's store."""
+OTHER = "other"
+"""The id of a wrong store, and also the configured location that leads to that store."""
+NONE = "none"
+"""The store id that stands for an empty mount point."""
 RELOAD_S = 0.5
 SCHEME = "s3"
 BUCKET = BUCKET_SCHEME + STORE
 ROOTS = (TemporaryRoot(location=BUCKET, parameters={}),)
-"""To `temp_file` and `use`, the application's store is a bucket."""
+"""The roots for `temp_file` and `use`, to which the application's store appears as an S3 bucket."""
 
 
-def thing_at(target: str) -> str:
-    """Each target has a scheme, its handler's name, and the key. That of a bucket has the bucket before the key."""
-    return target.split("/", 3 if target.startswith(f"{SCHEME}:") else 2)[-1]
+def key_of_target(target: str) -> str:
+    """Return the object key in a cleanup target.
+
+    A target consists of a scheme, the handler's name and the key. An S3 target also has the bucket before the key.
+    """
+    slashes_before_key = 3 if target.startswith(f"{SCHEME}:") else 2
+    return target.split("/", slashes_before_key)[-1]
 
 
 class BucketRegistry(HandlerRegistry):
-    """Gives each cleanup in the bucket the `path` by which simulated handlers and workers know a thing."""
+    """A handler registry that adds `path` to S3-style cleanups, since simulated handlers and workers read only
+    `path`.
+    """
 
     @override
     def resolve_cleanup(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
@@ -47,7 +60,10 @@ class BucketRegistry(HandlerRegistry):
 
 
 class Stores:
-    """Faults change `places`, `mistakes` and `mounted`. Running nodes follow."""
+    """The stores of a run, and the handler configuration of each node.
+
+    Faults change `places`, `mistakes` and `mounted`, and running nodes pick up the changes.
+    """
 
     def __init__(self, world: World, network: Network, own: ObjectStore) -> None:
         self.world = world
@@ -57,43 +73,52 @@ class Stores:
         other.objects = own.objects
         self.by_id = {OWN: own, OTHER: other, NONE: ObjectStore(world, lambda *_: None)}
         self.places = {STORE: "first", DATABASE: DATABASE}
-        """The place of each handler, as all nodes should have it."""
+        """The correct store location of each handler, by handler name."""
         self.mistakes: dict[str, dict[str, str]] = {}
-        """The places that single nodes have instead. With an empty one, the node lacks the handler."""
+        """The wrong store locations of individual nodes, by node and handler. An empty location removes the handler."""
         self.mounted: dict[str, str] = {}
-        """The store that single nodes find at the right place."""
+        """The id of the store that a node finds at the correct location instead of the application's, by node name."""
         self.has_lacked_handler = False
         self.names = [STORE]
-        """The names by which programs call the handler of their files."""
+        """The handler names that programs may use in the cleanups of their files."""
 
     def start_handlers(self, node: SimulatedNode) -> HandlerRegistry:
-        """Make the handlers of a node that starts, and have it follow its configuration."""
-        places = self._places_of(node)
-        node.process.loop.start(self._follow(node, places))
-        return self._registry(node, places)
+        """Build the handlers of a starting node, and start the task that reloads them when their configuration
+        changes.
+        """
+        places = self._configured_places(node)
+        node.process.loop.start(self._reload_on_change(node, places))
+        return self._build_registry(node, places)
 
-    def _places_of(self, node: SimulatedNode) -> dict[str, str]:
-        return {name: place for name, place in (self.places | self.mistakes.get(node.name, {})).items() if place}
+    def _configured_places(self, node: SimulatedNode) -> dict[str, str]:
+        """Return the store location of each handler that the node is currently configured with."""
+        configured = self.places | self.mistakes.get(node.name, {})
+        return {name: place for name, place in configured.items() if place}
 
-    def _registry(self, node: SimulatedNode, places: Mapping[str, str]) -> HandlerRegistry:
+    def _build_registry(self, node: SimulatedNode, places: Mapping[str, str]) -> HandlerRegistry:
         settings = [HandlerSettings(name=name, kind=STORE, options={"place": place}) for name, place in places.items()]
         return BucketRegistry([Registered(each, PlacedHandler(self, node, each)) for each in settings])
 
-    async def _follow(self, node: SimulatedNode, places: Mapping[str, str]) -> None:
-        async def check() -> None:
-            """Allow every change, as a restart does."""
+    async def _reload_on_change(self, node: SimulatedNode, places: Mapping[str, str]) -> None:
+        """Poll the node's handler configuration, and reload the handlers whenever it has changed."""
+
+        async def accept_any_change() -> None:
+            """Accept every change of the handlers, as a restart would."""
 
         while True:
             await asyncio.sleep(RELOAD_S)
-            if node.is_listening and (wanted := self._places_of(node)) != places:
+            if node.is_listening and (wanted := self._configured_places(node)) != places:
                 with suppress(HandlerSettingsError):
-                    await node.parts.world.handlers.change_to(self._registry(node, wanted), check)
+                    await node.parts.world.handlers.change_to(self._build_registry(node, wanted), accept_any_change)
                     self.world.note(f"{node.name} has reloaded its handlers: {wanted}")
                     places = wanted
 
 
 class PlacedHandler(StoreHandler):
-    """Cleans in the store that its node finds at its place. Its targets have its name, and not its place."""
+    """A handler that deletes in whichever store its node finds at the configured location.
+
+    Its targets contain the handler's name, but not the location.
+    """
 
     scheme: ClassVar[str] = SCHEME
 
@@ -125,20 +150,23 @@ class PlacedHandler(StoreHandler):
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
-        if (found := self._found()) == NONE:
+        found = self._current_store_id()
+        if found == NONE:
             raise OSError(f"no store is mounted at {self._place}")
         self._identified = found
         return {STORE: DATABASE if self._name == DATABASE else found}
 
     @override
-    def _reach(self) -> ObjectStore:
-        if self._identified not in (None, found := self._found()):
+    def _select_store(self) -> ObjectStore:
+        found = self._current_store_id()
+        if self._identified not in (None, found):
             raise WrongStore(f"the store at {self._place} is not the one that was identified")
         if self._name == STORE and not is_in_call():
-            self._store.on_asked()
+            self._store.on_request()
         return self._stores.by_id[found]
 
-    def _found(self) -> str:
+    def _current_store_id(self) -> str:
+        """Return the id of the store that this node currently finds at the handler's location."""
         if self._name == DATABASE:
             return OWN
         return OTHER if self._place == OTHER else self._stores.mounted.get(self._process.name, OWN)

@@ -1,6 +1,6 @@
-"""The jobs that use `temp_file`, `temp_dir`, `use` and `take_over`, and what they tell the oracle.
+"""The jobs that use `temp_file`, `temp_dir`, `use` and `take_over`, and that report their progress to the oracle.
 
-A temporary folder has two things: one under its own key, and one part.
+A temporary folder is simulated as two objects: one at the folder's own key, and one at that key plus `PART`.
 """
 
 import asyncio
@@ -24,24 +24,31 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.temporary.blocks import AsyncTemporary
 
 PART = "/part"
-SLIPS = ("", "", "", "/")
-"""What programs append to the name of their folder. The store keeps a doubled slash."""
+FOLDER_SUFFIXES = ("", "", "", "/")
+"""The suffixes that programs append to their folder's URL.
+
+Sometimes this doubles the slash, which the store preserves.
+"""
 USED = (TEMPORARY, "previews/", "uploads/", "albums/")
-"""Where `use` finds its things. `session.lease` makes those in the last three."""
+"""The key prefixes of the objects that the `use` job picks. All but the first are written under `session.lease`."""
 LATEST = 6
-"""Jobs choose among so many of the latest things and tickets. So a ticket arrives late, often, or never."""
+"""The number of most recent objects or tickets from which a job picks one.
+
+As a result, a ticket may be delivered late, repeatedly or never.
+"""
 STEP_S = (0.0, 0.0, 0.1, 2.0)
-KEEPS = 0.25
-"""The share of steps that keep. The others hand over."""
+KEEP_SHARE = 0.25
+"""The share of a job's steps that keep the object. The other steps hand it over with a ticket."""
 RETRIES_LATER = 0.3
 
 
 async def temp(program: Program) -> None:
-    """Make a temporary file or folder."""
+    """Create a temporary file or folder, write it, and work on it."""
     truck = program.truck
     asked_ns = program.now_ns
-    folder = f"{BUCKET}/{TEMPORARY}{program.chance.choice(SLIPS)}"
-    async with program.chance.choice((truck.temp_file, truck.temp_dir))(folder, ttl=TTL_S) as held:
+    folder = f"{BUCKET}/{TEMPORARY}{program.chance.choice(FOLDER_SUFFIXES)}"
+    make_temporary = program.chance.choice((truck.temp_file, truck.temp_dir))
+    async with make_temporary(folder, ttl=TTL_S) as held:
         assert held.lease is not None, "a new thing has a lease"
         with _running(program, held, asked_ns) as block:
             for thing in block.things:
@@ -50,42 +57,52 @@ async def temp(program: Program) -> None:
 
 
 async def use(program: Program) -> None:
-    """Use what another job wrote, whether it is a part of a folder, kept or gone, or what it is about to write."""
+    """Call `use` on another job's object, which may be inside a folder, kept, deleted, or not written yet."""
     written = [each for each in program.oracle.written if each.startswith(USED)][-LATEST:]
     thing = program.chance.choice([*written, program.shared_name("previews")])
     asked_ns = program.now_ns
-    url = f"{BUCKET}/{thing}{'/' if thing + PART in program.oracle.written else ''}"
-    with _telling_if_gone(program, thing):
+    is_folder = thing + PART in program.oracle.written
+    url = f"{BUCKET}/{thing}/" if is_folder else f"{BUCKET}/{thing}"
+    with _report_if_gone(program, thing):
         async with program.truck.use(url, ttl=TTL_S) as held:
             with _running(program, held, asked_ns) as block:
                 await _work(program, held, block)
 
 
 async def take_over(program: Program) -> None:
-    """Receive a ticket from a queue. A block that completes ends it."""
-    await _receive(program, is_explicit=False)
+    """Receive a ticket with `take_over`, which ends the ticket if the block completes."""
+    await _receive_ticket(program, is_explicit=False)
 
 
 async def end_ticket(program: Program) -> None:
-    """Receive a ticket with `use`, and end it once the work is recorded. The job may also say "retry later"."""
-    await _receive(program, is_explicit=True)
+    """Receive a ticket with `use`, and end it explicitly after the work.
+
+    Sometimes leave the ticket for a later retry.
+    """
+    await _receive_ticket(program, is_explicit=True)
 
 
-async def _receive(program: Program, *, is_explicit: bool) -> None:
-    if not (queue := [each for each in program.oracle.tickets if each.text][-LATEST:]):
+async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
+    """Work on the object of a random recent ticket, through `use` if `is_explicit`, and otherwise through
+    `take_over`.
+    """
+    queue = [each for each in program.oracle.tickets if each.text][-LATEST:]
+    if not queue:
         return
     ticket = program.chance.choice(queue)
     asked_ns = program.now_ns
     held = None
     ticket.deliveries += 1
+    open_ticket = program.truck.use if is_explicit else program.truck.take_over
     try:
-        with _telling_if_gone(program, ticket.thing, ticket):
-            async with (program.truck.use if is_explicit else program.truck.take_over)(ticket.text, ttl=TTL_S) as held:
+        with _report_if_gone(program, ticket.thing, ticket):
+            async with open_ticket(ticket.text, ttl=TTL_S) as held:
                 with _running(program, held, asked_ns) as block:
                     await _work(program, held, block)
                     if is_explicit and program.chance.happens(RETRIES_LATER):
                         return
-                    ticket.may_have_ended, done_ns = True, program.now_ns
+                    ticket.may_have_ended = True
+                    done_ns = program.now_ns
                     if is_explicit:
                         await held.end_ticket()
                         await asyncio.sleep(program.chance.choice(STEP_S))
@@ -97,18 +114,21 @@ async def _receive(program: Program, *, is_explicit: bool) -> None:
 
 
 async def keep_found(program: Program) -> None:
-    """Keep a photo that nobody tracks, although a job may take its album for a temporary folder."""
+    """Keep an untracked photo, although another job may lease its album as a temporary folder."""
     thing = program.new_name(program.shared_name("albums"))
-    if program.store.under_way and not program.application.by_workers:
-        return  # the nodes' handler relies on fencing in place of an embargo, and this write has no token
+    if program.store.requests_in_flight and not program.application.by_workers:
+        # A delete in flight could remove the photo: the handler relies on fencing, and this write has no token.
+        return
     program.store.write(thing, 0)
     async with program.truck.use(f"{BUCKET}/{thing}", ttl=TTL_S) as held:
-        block = Block(program.name, [thing], lambda: True)  # a lease on the album makes it temporary
+        # The block is always excused, because a lease on the album makes the photo temporary.
+        block = Block(program.name, [thing], lambda: True)
         await _keep(program, held, block, is_maker=False)
 
 
 @contextmanager
-def _telling_if_gone(program: Program, thing: str, ticket: Ticket | None = None) -> Iterator[None]:
+def _report_if_gone(program: Program, thing: str, ticket: Ticket | None = None) -> Iterator[None]:
+    """Report to the oracle if the block fails because the object is not found or is being cleaned."""
     asked_ns = program.now_ns
     program.note(f"asks for {thing}: {ticket=}")
     try:
@@ -120,11 +140,12 @@ def _telling_if_gone(program: Program, thing: str, ticket: Ticket | None = None)
 
 @contextmanager
 def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
+    """Register a block on a temporary object with the oracle, for the duration of the `with` statement."""
     oracle = program.oracle
     lease = held.lease
     thing = held.key.removesuffix("/")
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
-    is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
+    is_lost = program.make_excuse_check(asked_ns, None, lease, things, reads=False) if lease else lambda: False
     session_id = lease.session_id if lease else ""
     # If no node has the handler, `use` of a plain key without an owner only warns that it protects nothing.
     had_no_handler = len(program.endpoints) == 1 and program.application.stores.has_lacked_handler
@@ -135,27 +156,31 @@ def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[
 
     block = Block(program.name, things, is_excused, session_id)
     oracle.granted(block, lease.generation if lease else 0)
-    with program.running(block, f"{thing} with {lease and lease.fencing_token}"):
+    with program.track_block(block, f"{thing} with {lease and lease.fencing_token}"):
         yield block
 
 
 async def _work(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool = False) -> None:
+    """Keep or hand over the object up to twice, at random, and then simulate the job's work."""
     for _ in range(program.chance.randrange(3)):
         await asyncio.sleep(program.chance.choice(STEP_S))
         if block.things[0] not in program.store.objects:
             raise JobFailed("it is not there")
-        if program.chance.happens(KEEPS):
+        if program.chance.happens(KEEP_SHARE):
             await _keep(program, held, block, is_maker=is_maker)
             continue
         try:
             await _hand_over(program, held, block.things[0])
-        except (OutcomeUnknown, Unavailable):  # as the manual says
+        except (OutcomeUnknown, Unavailable):  # The manual advises retrying after these errors.
             await _hand_over(program, held, block.things[0])
-    await program.work(held.lease)
+    await program.simulate_work(held.lease)
 
 
 async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool) -> None:
-    """A restore cannot undo the keep of a program that comes back to repeat it, or of a thing that it does not know."""
+    """Keep a temporary object, and report the keep to the oracle.
+
+    A restore cannot undo the keep if the program stays up to repeat it, or if the backup has no record of the object.
+    """
     oracle = program.oracle
     lease = held.lease
     sent_ns = program.now_ns
@@ -164,7 +189,7 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
     intent = Intent(lease.resource if lease else str(held), block.things, sent_ns, renews=not lease)
     if lease:
         intent.outlasts_restore = lambda: (
-            program.repeats(intent, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
+            program.must_have_repeated_keep(intent, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
         )
     oracle.confirmations.append(intent)
     try:
@@ -177,7 +202,10 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
 
 
 async def _hand_over(program: Program, held: AsyncTemporary, thing: str) -> None:
-    """The client takes back a ticket that it could not return."""
+    """Request a ticket for an object, and record the ticket with the oracle.
+
+    If the call fails, the client must cancel any ticket that the cluster has issued, unless the program stops first.
+    """
     ttl_s = program.chance.choice(program.application.ticket_ttls_s)
     asked_ns = program.now_ns
     ticket = Ticket(thing.removesuffix(PART), asked_ns + ttl_s * NS_PER_S, is_lasting=ttl_s > 2 * TTL_S)

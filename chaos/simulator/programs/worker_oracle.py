@@ -1,9 +1,9 @@
-"""Judges what workers do against the cluster's events and the store's content.
+"""Checks the workers' deletions against the cluster's events and the store's content.
 
-1. No function starts after its claim has ended.
-2. No delete finds a thing that was written under a later lease than its claim.
-3. Nothing is called cleaned whose delete has not arrived.
-4. A claim whose worker never asked to begin uses up no attempt, unless its leader could not report on it.
+1. No worker starts its delete function after its claim has ended.
+2. No delete request finds an object that was written under a lease newer than its claim.
+3. No resource is reported as cleaned before its delete request has reached the store.
+4. A claim that no worker asked to begin does not count as an attempt, unless its leader could not report on it.
 """
 
 from collections import Counter
@@ -20,24 +20,29 @@ DONE = (EventType.CLEANUP_DONE, EventType.CLEANUP_STEP_DONE)
 
 @dataclass(slots=True)
 class WorkerOracle:
-    """`objects` has the token of each thing in the store. Claims are known by their tokens.
+    """Checks the deletions of workers. Claims are identified by their fencing tokens.
 
-    A resource that a worker kept in its only attempt has no delete under way, so it counts as confirmed.
+    `objects` maps each key in the store to the token with which it was written. A resource that a worker kept in its
+    only attempt has no delete request in flight, so it counts as confirmed.
     """
 
     application: ApplicationOracle
     objects: Mapping[str, int]
     asked_to_begin: set[int] = field(default_factory=set)
     _failures_before: dict[int, int] = field(default_factory=dict)
-    """Of the claims that have not ended."""
+    """For each open claim, by token: how many failed attempts its resource had when the claim was made."""
     _arrived: set[int] = field(default_factory=set)
     _claims: Counter[str] = field(default_factory=Counter)
 
-    def function_starts(self, worker: str, token: int, path: str) -> None:
+    def on_delete_started(self, worker: str, token: int, path: str) -> None:
+        """Fail if a worker starts its delete function after its claim has ended (I5)."""
         if token not in self._failures_before:
             self.fail(f"I5: {worker} began to delete {path} after its claim {token} had ended")
 
-    def delete_arrives(self, token: int, path: str) -> None:
+    def on_delete_arrived(self, token: int, path: str) -> None:
+        """Record that a delete request has reached the store, and fail if it hits an object newer than its claim
+        (I1).
+        """
         self._arrived.add(token)
         for thing, written_token in self.objects.items():
             if written_token > token and f"{thing}/".startswith(f"{path}/"):
@@ -45,31 +50,37 @@ class WorkerOracle:
                     f"I1: {thing} was made anew under {written_token}, and the delete of claim {token} removed it"
                 )
 
-    def happened(self, event: Event, machine: Machine) -> None:
+    def on_event(self, event: Event, machine: Machine) -> None:
+        """Track the start and end of claims from one of the cluster's events."""
         if event.type is EventType.CLEANUP_CLAIMED:
-            self._failures_before[event.token] = _failures(machine, event)
+            self._failures_before[event.token] = _count_failures(machine, event)
             self._claims[event.resource] += 1
         elif event.type is EventType.RESOURCE_FORGOTTEN and {*event.outcomes} == {CleanupOutcome.KEPT}:
             if self._claims[event.resource] == 1:
                 now_ns = self.application.now_ns()
                 self.application.confirmations.append(Intent(event.resource, (), now_ns, now_ns))
         elif event.token in self._failures_before:
-            self._ended(event, _failures(machine, event) > self._failures_before.pop(event.token))
+            used_an_attempt = _count_failures(machine, event) > self._failures_before.pop(event.token)
+            self._check_claim_end(event, used_an_attempt)
 
     def began_again(self) -> None:
-        """A restored cluster cannot know whether a worker began a claim, so each counts as an attempt."""
+        """Let every open claim count as an attempt, because a restored cluster cannot know whether a worker began
+        it.
+        """
         self.asked_to_begin.update(self._failures_before)
 
     def fail(self, violation: str) -> None:
         self.application.fail(violation)
 
-    def _ended(self, event: Event, used_an_attempt: bool) -> None:
+    def _check_claim_end(self, event: Event, used_an_attempt: bool) -> None:
+        """Check the event that ends a claim against rules 3 and 4."""
         if event.type in DONE and event.token not in self._arrived:
             self.fail(f"I13: {event.resource} was called cleaned, and no delete of claim {event.token} has arrived")
         if used_an_attempt and event.token not in self.asked_to_begin and LAPSED not in event.detail:
             self.fail(f"I4: {event.resource} lost an attempt that no worker began: {event.detail}")
 
 
-def _failures(machine: Machine, event: Event) -> int:
+def _count_failures(machine: Machine, event: Event) -> int:
+    """Return the number of failed cleanup attempts of the event's resource, or 0 if the resource is gone."""
     resource = machine.resource(event.namespace, event.resource)
     return resource.failures if isinstance(resource, Resource) else 0

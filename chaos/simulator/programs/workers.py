@@ -1,6 +1,6 @@
-"""Runs in which workers delete: the real client's worker, with a function that cannot fence.
+"""Simulated workers, which run the real client's worker loop with a delete function that cannot fence.
 
-A fault meets a worker at a step that was drawn before, and sometimes kills the leader in the same moment.
+Each fault hits a worker at a randomly chosen step of a cleanup, and sometimes kills the leader at the same moment.
 """
 
 import asyncio
@@ -27,20 +27,27 @@ from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 
 WORKERS = {"w1": (STORE, 1), "w2": (STORE, 2), "w3": (DATABASE, 1)}
-"""The handler and the concurrency of each. That is so low that they are sent tasks ahead."""
+"""The handler and concurrency of each worker. The concurrency is so low that the leader sends tasks in advance."""
 EMBARGO_S = 5
 MAY_KEEP = {"may_keep": True}
-LATE, RAISES, KILLS_LEADER = 0.1, 0.05, 0.2
-"""The shares of deletes that arrive late, of functions that raise, and of faults that kill the leader, too."""
+LATE_SHARE = 0.1
+"""The share of delete requests that reach the store late."""
+RAISES = 0.05
+"""The share of calls in which the delete function raises an exception."""
+KILLS_LEADER = 0.2
+"""The share of worker faults that also kill the leader."""
 LAST_S = (0.3, 1.2, 3.0, 2.0 * EMBARGO_S)
-"""A freeze may outlast the embargo, because the function sends its delete in the moment in which it starts."""
+"""The possible durations of a worker's fault.
+
+A freeze may safely outlast the embargo, because the delete function sends its request as soon as it starts.
+"""
 BETWEEN_S = (0.2, 2.0)
 LEADER_DOWN_S = 0.3
 MOMENT_S = 1e-5
 
 
 class BucketOfWorkers(WorkerHandler):
-    """Lets programs have temporary things in the store, although workers delete them."""
+    """A worker handler that also offers a temporary root, so that programs can use `temp_file` in runs with workers."""
 
     def __init__(self, store: ObjectStore) -> None:
         super().__init__({}, STORE)
@@ -66,7 +73,7 @@ def worker_handlers(store: ObjectStore) -> HandlerRegistry:
 
 
 class Workers:
-    """All workers of a run, and their faults."""
+    """Starts all workers of a run, and injects their faults."""
 
     def __init__(
         self, application: Application, oracle: WorkerOracle, transport: Transport, hosts: Sequence[Host]
@@ -83,49 +90,54 @@ class Workers:
 
     def start(self) -> None:
         for name in WORKERS:
-            self._start(name)
-        self._after(self.chance.uniform(*BETWEEN_S), self._draw_step)
+            self._start_worker(name)
+        self._call_later(self.chance.uniform(*BETWEEN_S), self._draw_step)
 
-    def is_hit(self, name: str, step: Step) -> bool:
-        """Whether a fault meets the worker here. It then happens before the worker's next turn."""
+    def schedule_fault_if_due(self, name: str, step: Step) -> bool:
+        """Schedule a fault and return True if the next fault is waiting for a worker to reach this step.
+
+        The fault is injected before the worker's event loop runs again.
+        """
         if step is not self._awaited or name in self._troubled or self._world.now_ns >= self.application.quit_ns:
             return False
         self._awaited = None
         self._troubled.add(name)
-        self._after(0, partial(self._hit, name, step))
+        self._call_later(0, partial(self._inject_fault, name, step))
         return True
 
-    def _start(self, name: str) -> None:
+    def _start_worker(self, name: str) -> None:
         self._latest[name] = Worker(self, name)
         self._latest[name].start()
 
     def _draw_step(self) -> None:
+        """Choose the cleanup step at which the next fault hits a worker."""
         self._awaited = self.chance.choice(list(Step))
         if self._awaited is Step.IDLE:
             idle = [name for name, worker in self._latest.items() if worker.reader.holds_nothing]
-            if not any(self.is_hit(name, Step.IDLE) for name in idle):
-                self._after(BETWEEN_S[0], self._draw_step)
+            if not any(self.schedule_fault_if_due(name, Step.IDLE) for name in idle):
+                self._call_later(BETWEEN_S[0], self._draw_step)
 
-    def _hit(self, name: str, step: Step) -> None:
+    def _inject_fault(self, name: str, step: Step) -> None:
+        """Inject a random fault into a worker, schedule its end, and sometimes kill the leader too."""
         mishap = self.chance.choice(list(Mishap))
         last_s = self.chance.choice(LAST_S)
         self._world.note(f"fault {name} is {mishap} for {last_s} s at the step {step}")
         self.application.bitten[f"{mishap}_{step}"] += 1
-        self._after(last_s, self._begin(mishap, self._latest[name].process, self.transport.network))
-        self._after(last_s, partial(self._troubled.remove, name))
-        self._after(self.chance.uniform(*BETWEEN_S), self._draw_step)
+        self._call_later(last_s, self._begin_fault(mishap, self._latest[name].process, self.transport.network))
+        self._call_later(last_s, partial(self._troubled.remove, name))
+        self._call_later(self.chance.uniform(*BETWEEN_S), self._draw_step)
         if self.chance.happens(KILLS_LEADER):
             for host in [each for each in self._hosts if leads(each)]:
                 self.application.bitten["leader_killed_too"] += 1
                 host.kill()
-                self._after(LEADER_DOWN_S, host.start)
+                self._call_later(LEADER_DOWN_S, host.start)
 
-    def _begin(self, mishap: Mishap, process: Process, network: Network) -> Callable[[], None]:
-        """Begin a fault, and return what ends it."""
+    def _begin_fault(self, mishap: Mishap, process: Process, network: Network) -> Callable[[], None]:
+        """Kill, freeze or cut off a worker's process, and return the callback that ends this fault."""
         match mishap:
             case Mishap.KILLED:
                 process.kill()
-                return partial(self._start, process.name)
+                return partial(self._start_worker, process.name)
             case Mishap.FROZEN:
                 process.pause()
                 return process.resume
@@ -133,12 +145,15 @@ class Workers:
                 network.apart.add(process.name)
                 return partial(network.apart.discard, process.name)
 
-    def _after(self, delay_s: float, action: Callable[[], object]) -> None:
+    def _call_later(self, delay_s: float, action: Callable[[], object]) -> None:
         self._world.after(int(delay_s * NS_PER_S), action)
 
 
 class Worker:
-    """One run of a worker. It sees its own calls, as a `Tap` of the transport."""
+    """One run of a worker process.
+
+    It intercepts its own calls as a `Tap`, to know which cleanup step it has reached.
+    """
 
     def __init__(self, workers: Workers, name: str) -> None:
         self._workers = workers
@@ -156,41 +171,46 @@ class Worker:
         async with connect(self.process, endpoints) as truck:
             await truck.work(handler, self._delete, name=self.process.name, concurrency=concurrency)
 
-    async def sending(self, request: object) -> None:
-        await self._reach_all(self.reader.sending(request))
+    async def before_request(self, request: object) -> None:
+        await self._pass_steps(self.reader.sending(request))
 
-    async def received(self, request: object, response: object) -> None:
-        await self._reach_all(self.reader.received(request, response))
+    async def after_response(self, request: object, response: object) -> None:
+        await self._pass_steps(self.reader.received(request, response))
 
-    async def _reach_all(self, reached: Reached) -> None:
+    async def _pass_steps(self, reached: Reached) -> None:
         for step, task in list(reached):
-            await self._reach(step)
+            await self._allow_fault_at(step)
             if step is Step.OFFERED:
                 self._workers.oracle.asked_to_begin.add(task.fencing_token)
 
-    async def _reach(self, step: Step) -> None:
-        if self._workers.is_hit(self.process.name, step):
+    async def _allow_fault_at(self, step: Step) -> None:
+        """Offer this step for a fault. If a fault is scheduled, sleep briefly so that it hits at exactly this point."""
+        if self._workers.schedule_fault_if_due(self.process.name, step):
             await asyncio.sleep(MOMENT_S)
 
     async def _delete(self, task: Task) -> bool:
-        """Send a delete that arrives before the embargo is over. If the store has to fence it, that is a violation."""
+        """Delete a task's object, with a request that reaches the store before the embargo ends.
+
+        It is a violation if the request finds a newer object, which only fencing would have saved.
+        """
         world = self._world
         chance = self._workers.chance
         store = self._workers.application.stores.own
-        self._workers.oracle.function_starts(self.process.name, task.fencing_token, task.path)
+        self._workers.oracle.on_delete_started(self.process.name, task.fencing_token, task.path)
         answer: asyncio.Future[str] = self.process.loop.create_future()
         asked_ns = world.now_ns
 
-        def arrive() -> None:
-            store.under_way -= 1
-            self._workers.oracle.delete_arrives(task.fencing_token, task.path)
+        def execute_at_store() -> None:
+            store.requests_in_flight -= 1
+            self._workers.oracle.on_delete_arrived(task.fencing_token, task.path)
             found = store.delete(task.path, task.fencing_token, asked_ns)
             self.process.deliver(lambda: None if answer.done() else answer.set_result(found))
 
-        delay_s = chance.uniform(0, task.remaining + EMBARGO_S if chance.happens(LATE) else 0.003)
-        store.under_way += 1
-        world.after(int(delay_s * NS_PER_S), arrive)
-        await self._reach(Step.DELETING)
+        delay_s_max = task.remaining + EMBARGO_S if chance.happens(LATE_SHARE) else 0.003
+        delay_s = chance.uniform(0, delay_s_max)
+        store.requests_in_flight += 1
+        world.after(int(delay_s * NS_PER_S), execute_at_store)
+        await self._allow_fault_at(Step.DELETING)
         if chance.happens(RAISES):
             raise OSError("the store's answer was lost")
         if await answer == KEPT:

@@ -1,1 +1,1 @@
-"""The Raft simulator: pysyncobj and all of `cluster/raft` on simulated disks, clocks and connections."""
+"""The Raft simulator, which runs pysyncobj and all of `cluster/raft` on simulated disks, clocks and connections."""

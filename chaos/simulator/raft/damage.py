@@ -1,8 +1,10 @@
-"""Flips one bit in a stopped node's journal, newest snapshot or small files, and says whether it must refuse to start.
+"""Flips one bit in a stopped node's journal, newest snapshot or metadata files.
 
-A node must refuse a damaged journal. The last group of a segment is never damaged here: a seal is not needed once a
-next segment exists, and in the last segment such damage looks like a torn write (decision 14). A node may do without a
-damaged snapshot if its log goes back far enough. Some bytes have no meaning.
+A node must refuse to start with a damaged journal. The last group of records in a segment is never damaged here: a seal
+is not needed once the next segment exists, and in the last segment such damage looks like a torn write (decision 14).
+
+Other damage may be tolerated. A node can start without a damaged snapshot if its log goes back far enough, and some
+bytes have no meaning.
 """
 
 from dataclasses import dataclass
@@ -14,44 +16,46 @@ from garbagetruck.cluster.raft.journal.format import HEADER_BYTES, decode_header
 from garbagetruck.cluster.raft.journal.recovery import read_records
 from garbagetruck.cluster.raft.journal.writer import SUFFIX
 
-SMALL = ("founding.json", "peers.json", "removed.json")
+METADATA_FILES = ("founding.json", "peers.json", "removed.json")
+"""The names of the replica's small metadata files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """What was done to a disk."""
+    """The location of a bit that was flipped on a disk."""
 
     path: Path
     offset: int
     must_refuse: bool
-    """If False, the node may either refuse or start."""
+    """True if the node must refuse to start with this damage. Otherwise the node may either refuse or start."""
 
 
 def damage(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | None:
-    """Damage the replica's `folder`. Return None if it holds nothing to damage."""
+    """Flip one random bit in a file under the replica's `folder`. Return None if there is no file to damage."""
     places = [
-        *(_in_journal(disk, chance, folder / "journal") for _ in range(2)),
-        _in_snapshot(disk, chance, folder / "snapshots"),
-        _in_small_file(disk, chance, folder),
+        *(_choose_journal_byte(disk, chance, folder / "journal") for _ in range(2)),
+        _choose_snapshot_byte(disk, chance, folder / "snapshots"),
+        _choose_metadata_byte(disk, chance, folder),
     ]
     possible = [each for each in places if each is not None]
     if not possible:
         return None
     chosen = chance.choice(possible)
     (byte,) = disk.open(chosen.path).read(1, chosen.offset)
-    disk.damage(chosen.path, chosen.offset, bytes([byte ^ 1 << chance.randrange(8)]))
+    flipped = byte ^ (1 << chance.randrange(8))
+    disk.damage(chosen.path, chosen.offset, bytes([flipped]))
     return chosen
 
 
-def _names(disk: SimulatedDisk, folder: Path) -> list[str]:
+def _list_files(disk: SimulatedDisk, folder: Path) -> list[str]:
     try:
         return disk.names(folder)
     except FileNotFoundError:
         return []
 
 
-def _in_journal(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | None:
-    segments = [each for each in _names(disk, folder) if each.endswith(SUFFIX)]
+def _choose_journal_byte(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | None:
+    segments = [each for each in _list_files(disk, folder) if each.endswith(SUFFIX)]
     if not segments:
         return None
     name = chance.choice(segments)
@@ -63,8 +67,8 @@ def _in_journal(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Dama
     return Damage(folder / name, chance.randrange(HEADER_BYTES, end.last_group), must_refuse=True)
 
 
-def _in_snapshot(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | None:
-    names = _names(disk, folder)
+def _choose_snapshot_byte(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | None:
+    names = _list_files(disk, folder)
     if not names:
         return None
     path = folder / names[-1]
@@ -72,8 +76,8 @@ def _in_snapshot(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Dam
     return Damage(path, chance.randrange(size), must_refuse=False) if size else None
 
 
-def _in_small_file(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | None:
-    names = [each for each in SMALL if each in _names(disk, folder)]
+def _choose_metadata_byte(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | None:
+    names = [each for each in METADATA_FILES if each in _list_files(disk, folder)]
     if not names:
         return None
     path = folder / chance.choice(names)

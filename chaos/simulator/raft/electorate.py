@@ -1,7 +1,7 @@
-"""Checks that two majorities at the same time are never disjoint.
+"""Checks that two Raft majorities that exist at the same time always overlap.
 
-At one applied index, all nodes have the same voters. Every majority of the configuration that elected the newest leader
-overlaps every majority of the newest applied configuration.
+At the same applied index, all nodes must have the same voters. Every majority of the configuration that elected the
+newest leader must overlap every majority of the newest applied configuration.
 """
 
 from collections.abc import Callable, Mapping
@@ -10,16 +10,16 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class VoterView:
-    """The configuration that a node has applied: since which index, who votes, and with which disks."""
+    """The voter configuration that a node has applied: its log index, and the disk id of each voter by name."""
 
     index: int
     disks: Mapping[str, str]
     is_certain: bool
-    """Whether it comes from the log. A joining node has it only from its configuration."""
+    """True if the voters come from the log. A joining node knows them only from its settings."""
 
 
 class Electorate:
-    """`fail` receives the violations."""
+    """Tracks and checks the voter configurations that the nodes use. `fail` is called with each violation."""
 
     def __init__(self, fail: Callable[[str], None]) -> None:
         self._fail = fail
@@ -27,29 +27,35 @@ class Electorate:
         self.newest = VoterView(-1, {}, is_certain=False)
         self.changes = 0
 
-    def has_applied(self, seen: VoterView) -> None:
-        """Some node counts votes by this."""
+    def record_configuration(self, seen: VoterView) -> None:
+        """Record a configuration that some node uses, and make it `newest` if its index is the highest so far."""
         if seen.is_certain and seen.index > self.newest.index:
-            self.changes += self.newest.index >= 0 and seen.disks.keys() != self.newest.disks.keys()
+            if self.newest.index >= 0 and seen.disks.keys() != self.newest.disks.keys():
+                self.changes += 1
             self.newest = seen
 
-    def applied_up_to(self, name: str, index: int, voters: frozenset[str]) -> None:
-        """`name`, which votes, has applied everything up to `index`."""
+    def check_voters_at(self, name: str, index: int, voters: frozenset[str]) -> None:
+        """Check that the voter `name` has the same voters as the other nodes had after applying the entry at
+        `index`.
+        """
         former = self._at.setdefault(index, voters)
         if former != voters:
-            self._fail(f"I3: by {name} {sorted(voters)} vote behind {index}, by others {sorted(former)}")
+            self._fail(f"I3: at index {index}, {name} has the voters {sorted(voters)}, but others {sorted(former)}")
 
-    def led(self, name: str, term: int, seen: VoterView) -> None:
-        """`name` leads `term`, and nobody is in a later one."""
+    def check_new_leader(self, name: str, term: int, seen: VoterView) -> None:
+        """Check that the majorities of a new leader's configuration overlap those of the newest configuration.
+
+        Call this only while no node is in a later term than `term`.
+        """
         if may_be_disjoint(seen.disks, self.newest.disks):
             self._fail(
-                f"I3: {name} leads {term} by the voters {sorted(seen.disks)}, of which a majority may have nobody in"
-                f" common with one of {sorted(self.newest.disks)}"
+                f"I3: {name} leads term {term} with the voters {sorted(seen.disks)}, whose majority may not overlap"
+                f" a majority of the newest voters {sorted(self.newest.disks)}"
             )
 
 
 def may_be_disjoint(one: Mapping[str, str], other: Mapping[str, str]) -> bool:
-    """Whether a majority of `one` and a majority of `other` can be disjoint."""
+    """Return True if a majority of `one` and a majority of `other` can have no voter in common."""
     same = [name for name in one.keys() & other.keys() if one[name] == other[name] or "" in (one[name], other[name])]
     everybody = len(one) + len(other) - len(same)
     return (len(one) // 2 + 1) + (len(other) // 2 + 1) <= everybody

@@ -20,23 +20,28 @@ DRIFT_PPM_MAX = 500
 RESTART_MS = 100
 """The delay after which a supervisor restarts a node that exited."""
 STEPS_AHEAD_MAX = 12
-"""Power is lost, or a process killed, at one of so many operations of the disk from now on."""
+"""The most disk operations that may pass before a scheduled power loss or kill takes effect."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Cluster(Surroundings):
-    """What all hosts share. `hosts` has the latest one of each name."""
+    """The environment that all hosts share. `hosts` maps each node name to the latest host with that name."""
 
     make_node: "Callable[[Host, Cluster, int], RaftNode]"
     hosts: "dict[str, Host]" = field(default_factory=dict)
 
-    def look(self, name: str) -> tuple[int, VoterView | None]:
+    def get_voter_view(self, name: str) -> tuple[int, VoterView | None]:
+        """Return the generation of the host `name`, and its node's view of the voters, or None if no node runs."""
         host = self.hosts[name]
-        return host.generation, None if host.node is None else host.node.replica.seen
+        voters = None if host.node is None else host.node.replica.seen
+        return host.generation, voters
 
 
 class Host:
-    """One machine. `node` is its running node, if any. `generation` distinguishes machines of one name."""
+    """A simulated machine. `node` is the node that runs on it, or None.
+
+    `generation` counts the machines that have had this name, because a replacement reuses the name.
+    """
 
     def __init__(
         self, cluster: Cluster, name: str, *, generation: int = 1, founders: Sequence[str] | None = None
@@ -46,60 +51,63 @@ class Host:
         self.generation = generation
         self.founders = founders
         self.disk_id = f"disk-{name}" if generation == 1 else f"disk-{name}-{generation}"
-        self.told = tuple(founders or ())
-        """The members as this node knows them. This address book survives restarts."""
-        self.told_index = 0
-        """The log index of `told`. Earlier entries are outdated when they are replayed."""
+        self.known_members = tuple(founders or ())
+        """The names of the members that this host knows. Like a real address book, the list survives restarts."""
+        self.known_members_index = 0
+        """The log index of `known_members`. Member lists in earlier entries are ignored during a replay."""
         self.book: object = None
-        """The address book of a whole node."""
+        """The saved address book, if the host runs a whole node (see `HostBook`)."""
         self.is_retired = False
         self.damage: Damage | None = None
         """Damage to the disk that the node has not read yet."""
         self._damaged: list[Damage] = []
-        """All damage that the disk ever had."""
+        """Every corruption that was ever injected into this host's disk."""
         self.refuses = False
-        """Whether the node exited because of its disk's content, or because peers know it with another disk."""
+        """True if the node exited because it rejected its disk's content, or because peers know it with another
+        disk.
+        """
         world = cluster.world
         self._chance = world.random(f"host-{name}" if generation == 1 else f"host-{name}-{generation}")
-        self.disk = self._empty_disk()
+        self.disk = self._make_empty_disk()
         self.is_low_on_memory = False
         self.speed = DiskSpeed(world.random(f"speed-{self.disk_id.removeprefix('disk-')}"))
         self.station = cluster.wires.station(name)
         self.peer_station = cluster.peer_wires.station(name)
-        self.clock = self._boot()
+        self.clock = self._make_boot_clock()
         self.wall_ahead_ms = 0
-        """By how much this machine's date is wrong."""
+        """The error of this machine's wall clock. It is negative if the clock is behind."""
         self.node: RaftNode | None = None
         self._starts = 0
         self._kill_only = False
         self.power_losses = 0
         self.is_paused = False
-        self._is_mended = False
+        self._is_healed = False
 
-    def _empty_disk(self) -> SimulatedDisk:
+    def _make_empty_disk(self) -> SimulatedDisk:
         world = self._cluster.world
         disk = SimulatedDisk(world.random(self.disk_id))
         disk.make_folder(FOLDER)
-        disk.on_dark = lambda: world.after(0, self._fall_dark)
+        disk.on_power_loss = lambda: world.after(0, self._on_scheduled_crash)
         return disk
 
     def replace_disk(self) -> None:
-        """Give a machine that is off an empty disk, with which it joins a restored cluster."""
+        """Give a powered-off machine an empty disk, so that it can join a restored cluster."""
         self.disk_id = f"disk-{self.name}-of-{self._cluster.incarnation}"
         self.damage = None
         self.refuses = False
-        self.disk = self._empty_disk()
+        self.disk = self._make_empty_disk()
         self.book = None
         self.founders = None
 
-    def _boot(self) -> ProcessClock:
+    def _make_boot_clock(self) -> ProcessClock:
+        """Create the monotonic clock for a new boot, with a random offset and drift."""
         drift_ppm = self._chance.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)
         offset_ns = self._chance.randrange(100_000) * NS_PER_S
         return ProcessClock(self._cluster.world, offset_ns=offset_ns, drift_ppm=drift_ppm)
 
     @property
     def ends(self) -> list[End]:
-        """This machine's ends of all connections."""
+        """This machine's endpoints of all its Raft and peer connections."""
         return [*self.station.ends, *self.peer_station.ends]
 
     @property
@@ -107,85 +115,87 @@ class Host:
         return self.node is not None and not self.is_paused
 
     def is_voter(self, disks: Mapping[str, str]) -> bool:
-        """Whether this machine, and not another of its name, is among these voters."""
+        """Return True if this machine, and not another machine with the same name, is among the voters in `disks`."""
         known = disks.get(self.name)
         is_founder = self.founders is not None and not self.is_founded_again
         return known == self.disk_id or (known == "" and is_founder)
 
     @property
     def is_founded_again(self) -> bool:
-        """Whether it claims to be a founder although another machine founded under its name."""
+        """True if this machine was bootstrapped as a founder, although it replaces an earlier machine of its name."""
         return self.founders is not None and self.generation > 1
 
     def start(self) -> None:
-        """Restore power and start the node, unless it runs."""
+        """Restore power and start the node, unless it is already running or the host is retired."""
         if self.node is not None or self.is_retired:
             return
-        if self.station.is_dark:
-            self.station.is_dark = self.peer_station.is_dark = False
-            self.clock = self._boot()
+        if self.station.is_powered_off:
+            self.station.is_powered_off = self.peer_station.is_powered_off = False
+            self.clock = self._make_boot_clock()
         self._starts += 1
         self._cluster.world.note(f"{self.name} starts run {self._starts}")
         self.node = self._cluster.make_node(self, self._cluster, self._starts)
 
-    def note_members(self, names: tuple[str, ...], index: int) -> None:
-        """The log, up to `index`, says that the members are these."""
-        if index > self.told_index:
-            self.told_index = index
-            self._follow(names)
+    def update_members_from_log(self, names: tuple[str, ...], index: int) -> None:
+        """Adopt the member names from the log at `index`, unless the host already knows a newer list."""
+        if index > self.known_members_index:
+            self.known_members_index = index
+            self._set_known_members(names)
 
-    def hear(self, names: tuple[str, ...]) -> None:
-        """Also connect to these members, which a peer named."""
-        if not set(names) <= set(self.told):
-            self._follow((*self.told, *names))
+    def add_known_members(self, names: tuple[str, ...]) -> None:
+        """Add the member names that a peer knows to this host's members, so that the node connects to them too."""
+        if not set(names) <= set(self.known_members):
+            self._set_known_members((*self.known_members, *names))
 
-    def _follow(self, names: tuple[str, ...]) -> None:
-        self.told = tuple(sorted({*names, self.name}))
+    def _set_known_members(self, names: tuple[str, ...]) -> None:
+        self.known_members = tuple(sorted({*names, self.name}))
         if self.node is not None:
-            self.node.main.post(0, self.node.tell)
+            self.node.main.post(0, self.node.update_replica_members)
 
-    # --- ends -------------------------------------------------------------------------------------------------------
+    # --- crashes -----------------------------------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """End the process now, and what it was writing halfway."""
-        self._end(lambda: self._interrupt(kill_only=True))
+        """Kill the node's process now, possibly in the middle of a write."""
+        self._stop_node(lambda: self._interrupt_writes(kill_only=True))
 
-    def pull_plug(self) -> None:
-        """Lose power now, and of what was being written any part."""
-        self._end(lambda: self._interrupt(kill_only=False))
+    def cut_power(self) -> None:
+        """Cut the power now. A random part of the unsynced writes is lost."""
+        self._stop_node(lambda: self._interrupt_writes(kill_only=False))
 
     def retire(self) -> None:
-        """Turn it off for good."""
+        """Power the machine off permanently."""
         self.is_retired = True
-        self.pull_plug()
+        self.cut_power()
 
-    def end_at_next_step(self, *, kill_only: bool) -> None:
-        """Lose power, or die, at one of the next operations of the disk, whatever that is for."""
+    def crash_at_upcoming_disk_operation(self, *, kill_only: bool) -> None:
+        """Schedule a power loss, or with `kill_only` a kill, at a random one of the next few disk operations."""
         self._kill_only = kill_only
         self.disk.lose_power_at = self.disk.steps + self._chance.randint(1, STEPS_AHEAD_MAX)
 
-    def _interrupt(self, *, kill_only: bool) -> None:
+    def _interrupt_writes(self, *, kill_only: bool) -> None:
+        """Run the node's pending disk writes up to a random operation, and then apply the crash to the disk."""
         node = self.node
-        self.end_at_next_step(kill_only=kill_only)
+        self.crash_at_upcoming_disk_operation(kill_only=kill_only)
         if node is not None and not self.speed.is_stalled:
             if node.writer is not None and node.writer.has_work:
                 node.writer.write()
             if node.executor.has_work:
-                node.executor.work()
-        self._settle_disk()
+                node.executor.run_next_job()
+        self._crash_disk()
 
-    def _fall_dark(self) -> None:
-        """The disk has reached the operation at which it was to fail."""
-        self._end(self._settle_disk)
+    def _on_scheduled_crash(self) -> None:
+        """Stop the node, because its disk has reached the operation at which the crash was scheduled."""
+        self._stop_node(self._crash_disk)
 
-    def _settle_disk(self) -> None:
+    def _crash_disk(self) -> None:
         if self._kill_only:
             self.disk.kill()
         else:
             self.disk.lose_power()
             self.power_losses += 1
 
-    def _end(self, settle: Callable[[], None]) -> None:
+    def _stop_node(self, settle: Callable[[], None]) -> None:
+        """Kill the node's threads, call `settle` to apply the crash to the disk, and drop the node's connections."""
         node = self.node
         if node is None:
             return
@@ -194,50 +204,57 @@ class Host:
         settle()
         self.node = None
         self.is_paused = False
-        self.speed.forget()
+        self.speed.discard_waiting()
         what = "is killed" if self._kill_only else "loses power"
         self._cluster.world.note(f"{self.name} {what}")
         cluster = self._cluster
         for wires, station in ((cluster.wires, self.station), (cluster.peer_wires, self.peer_station)):
             if self._kill_only:
-                wires.killed(station, self._chance)
+                wires.on_process_killed(station, self._chance)
             else:
-                station.is_dark = True
-                wires.went_dark(station)
+                station.is_powered_off = True
+                wires.on_power_lost(station)
 
-    def exited(self, error: BaseException) -> None:
-        """The node ends itself, as it does when its disk fails."""
+    def on_node_exited(self, error: BaseException) -> None:
+        """Handle a node that exits by itself, for example after a disk error.
+
+        If all faults have been healed, the node is restarted as a supervisor would, unless it has refused to run.
+        """
         node = self.node
         self.refuses = self.refuses or isinstance(error, FoundedTwice)
         self._cluster.world.note(f"{self.name} ends: {type(error).__name__}")
 
-        def end() -> None:
+        def stop_and_maybe_restart() -> None:
             if self.node is node and node is not None:
                 self._kill_only = True
-                self._end(self.disk.kill)
-                if self._is_mended and not self.refuses:
+                self._stop_node(self.disk.kill)
+                if self._is_healed and not self.refuses:
                     self._cluster.world.after(RESTART_MS * NS_PER_MS, self.start)
 
-        self._cluster.world.after(0, end)
+        self._cluster.world.after(0, stop_and_maybe_restart)
 
-    def refused(self, error: StorageRefused) -> None:
-        """The node does not start on what it finds on the disk."""
+    def on_start_refused(self, error: StorageRefused) -> None:
+        """Handle a node that refuses to start from its disk. Fail the run if the rejected file was never damaged."""
         if not any(error.path in (each.path, each.path.parent) for each in self._damaged):
-            self._cluster.world.fail(f"I2: {self.name} refuses what nobody damaged: {error}")
+            self._cluster.world.fail(
+                f"I2: {self.name} refuses to start because of a file that was not damaged: {error}"
+            )
         self.refuses = True
-        self.exited(error)
+        self.on_node_exited(error)
 
-    def opened(self) -> None:
-        """The node has read its disk, and goes on."""
+    def on_node_started(self) -> None:
+        """Handle a node that has started from its disk. Fail the run if it should have rejected injected damage."""
         done = self.damage
         self.damage = None
         if done is not None and done.must_refuse:
-            self._cluster.world.fail(f"I2: {self.name} starts, and {done.path} is damaged at {done.offset}")
+            self._cluster.world.fail(
+                f"I2: {self.name} has started, although {done.path} is damaged at offset {done.offset}"
+            )
 
-    # --- troubles ---------------------------------------------------------------------------------------------------
+    # --- faults ------------------------------------------------------------------------------------------------------
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Suspend the node's threads, as SIGSTOP does."""
         if self.node is not None:
             self.is_paused = True
             self.node.main.pause()
@@ -250,12 +267,12 @@ class Host:
         self.is_paused = False
 
     def stall(self, *, stalled: bool) -> None:
-        """The Raft loop hangs; the disk's threads go on."""
+        """Stall or unstall the node's Raft thread. The threads that write to the disk keep running."""
         if self.node is not None:
             self.node.raft.stall(stalled=stalled)
 
     def fail_disk(self, operations: Mapping[str, int]) -> None:
-        """From now on these operations of the disk fail, each with its error number."""
+        """Make disk operations fail from now on. `operations` maps each operation's name to its errno."""
 
         def fault(operation: str, path: Path) -> OSError | None:
             number = operations.get(operation)
@@ -264,20 +281,22 @@ class Host:
         self.disk.fault = fault
 
     def corrupt(self) -> None:
-        """Lose power, and flip one bit on the disk."""
-        self.pull_plug()
+        """Cut the power, and flip one bit on the disk."""
+        self.cut_power()
         self.damage = damage(self.disk, self._chance, FOLDER)
         if self.damage is not None:
             self._damaged.append(self.damage)
-        told = "nothing" if self.damage is None else f"{self.damage.path} at {self.damage.offset}"
-        self._cluster.world.note(f"{self.name} has {told} damaged")
+        place = "nothing" if self.damage is None else f"{self.damage.path} at {self.damage.offset}"
+        self._cluster.world.note(f"{self.name} has {place} damaged")
 
-    def mend(self) -> None:
-        """Heal all faults and start the node, even if it is about to exit because of an earlier fault."""
-        self._is_mended = True
+    def heal(self) -> None:
+        """End all of this host's faults and start its node. If an earlier fault still makes the node exit, it is
+        restarted.
+        """
+        self._is_healed = True
         self.disk.fault = lambda _operation, _path: None
         self.disk.lose_power_at = None
-        self.speed.go_on()
+        self.speed.end_stall()
         self.resume()
         self.stall(stalled=False)
         self.start()

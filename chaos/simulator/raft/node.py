@@ -1,6 +1,7 @@
-"""One node from a start to its exit: the real `Replica` on two simulated loops, the main one and the Raft thread's.
+"""A simulated Raft node: the real `Replica` on two simulated event loops, for the main thread and the Raft thread.
 
-A `RaftNode` is the log alone, and reports to the oracle. `chaos.simulator.nodes` runs a whole node on the same threads.
+A `RaftNode` runs only the replicated log, and reports to the oracle. `chaos.simulator.nodes` extends it to a whole
+node.
 """
 
 import asyncio
@@ -50,7 +51,10 @@ CLUSTER_ID = "simulated"
 
 @dataclass(slots=True)
 class Surroundings:
-    """What all nodes share. A restore begins another log, and so replaces `oracle` and raises `incarnation`."""
+    """The environment that all nodes of a run share.
+
+    A restore from a backup begins a new log, so it replaces `oracle` and increments `incarnation`.
+    """
 
     world: World
     wires: SimulatedTcp
@@ -59,31 +63,34 @@ class Surroundings:
     peer_wires: SimulatedTcp
     """The connections between the nodes' main loops."""
     hand_off_ms: tuple[float, float] = (0.0, 0.0)
-    """What handing something over from the Raft thread to the main loop takes."""
+    """The range of the delay with which a callback from the Raft thread reaches the main loop."""
     incarnation: int = 1
 
 
 class NodeHost(Protocol):
-    """What a node uses of its machine: see `host.Host`."""
+    """The part of `host.Host` that a node uses."""
 
     name: str
     generation: int
     disk_id: str
     founders: Sequence[str] | None
-    told: tuple[str, ...]
+    known_members: tuple[str, ...]
     clock: ProcessClock
     disk: SimulatedDisk
     speed: DiskSpeed
     station: NetworkInterface
 
-    def opened(self) -> None: ...
-    def refused(self, error: StorageRefused) -> None: ...
-    def exited(self, error: BaseException) -> None: ...
-    def note_members(self, names: tuple[str, ...], index: int) -> None: ...
+    def on_node_started(self) -> None: ...
+    def on_start_refused(self, error: StorageRefused) -> None: ...
+    def on_node_exited(self, error: BaseException) -> None: ...
+    def update_members_from_log(self, names: tuple[str, ...], index: int) -> None: ...
 
 
 class SimulatedReplica(Replica):
-    """The real replica, with its Raft thread replaced by the simulated loop `raft`. `tap` wraps its listener."""
+    """The real `Replica`, with its Raft thread replaced by the simulated loop `raft`.
+
+    `tap` wraps the replica's listener, so that the simulator can observe its callbacks.
+    """
 
     def __init__(
         self,
@@ -97,11 +104,11 @@ class SimulatedReplica(Replica):
         self._raft = raft
         self._hand_off = hand_off
         self._on_proposed = on_proposed
-        self._tap = tap
+        self._wrap_listener = tap
 
     @override
     async def start(self, listener: LogListener) -> None:
-        await super().start(self._tap(listener))
+        await super().start(self._wrap_listener(listener))
 
     @override
     def _post(self, callback: Callable[..., None], *arguments: Any) -> None:
@@ -114,35 +121,39 @@ class SimulatedReplica(Replica):
 
     @override
     def _run(self) -> None:
-        self._raft.loop.start(self._live_and_tell())
+        self._raft.loop.start(self._serve_and_report_end())
 
-    async def _live_and_tell(self) -> None:
+    async def _serve_and_report_end(self) -> None:
+        """Run the Raft thread's work, and then report its end, and any exception, to the main loop."""
         error: BaseException | None = None
         try:
             await self._serve()
-        except BaseException as raised:  # noqa: BLE001  # as in production
+        except BaseException as raised:  # noqa: BLE001  # The real Raft thread also catches everything.
             error = raised
         self._post(self._on_ended, error)
 
     @property
     def seen(self) -> VoterView:
-        """Who votes, on the Raft thread."""
+        """The voter configuration as the Raft thread currently sees it."""
         if self._engine is None:
             return VoterView(0, {}, is_certain=False)
         voters = self._engine.membership.voters
         return VoterView(voters.index, voters.disks, voters.is_certain)
 
-    def break_by(self, error: BaseException) -> None:
-        """Fail as if the Raft thread had raised `error`. The loop does not see errors of a connection's owner."""
-        self._post(self._die_once, error)
+    def fail_with(self, error: BaseException) -> None:
+        """Fail the replica as if the Raft thread had raised `error`.
 
-    def _die_once(self, error: BaseException) -> None:
+        This is needed for exceptions in a connection's callbacks, which do not propagate to the Raft thread's task.
+        """
+        self._post(self._die_if_running, error)
+
+    def _die_if_running(self, error: BaseException) -> None:
         if self._running:
             self._die(error)
 
 
 class RaftNode(LogListener):
-    """One node, from a start to its exit."""
+    """One run of a node that has only the replicated log, from its start to its exit."""
 
     def __init__(self, host: NodeHost, cluster: Surroundings, number: int) -> None:
         self.name = host.name
@@ -165,45 +176,46 @@ class RaftNode(LogListener):
         self.main.loop.start(self._run())
 
     def _build(self) -> SimulatedReplica:
-        """Build the node, and return its log."""
+        """Create the node's components, and return its replica."""
         host = self._host
         return self._make_replica(
             identity=Identity(CLUSTER_ID, host.name, host.disk_id),
-            members=self._members(),
+            members=self._list_members(),
             founders=host.founders,
             folder=FOLDER,
             settings=self._cluster.settings,
             thread_factory=self._make_thread,
             monotonic_ns=host.clock.monotonic_ns,
-            random=self._stream("replica"),
+            random=self._make_random_stream("replica"),
             snapshots=Snapshots(self.checksums, self.executor),
             disk=host.disk,
-            network=self._raft_network(),
+            network=self._make_raft_network(),
         )
 
     def _make_replica(self, **options: Any) -> SimulatedReplica:
-        hand_off = HandOffDelay(self.main, self._cluster.hand_off_ms, self._stream("hand-off"))
-        return SimulatedReplica(self.raft, hand_off, self._proposed, self._tap, **options)
+        hand_off = HandOffDelay(self.main, self._cluster.hand_off_ms, self._make_random_stream("hand-off"))
+        return SimulatedReplica(self.raft, hand_off, self._record_proposal, self._wrap_listener, **options)
 
-    def _raft_network(self) -> WireNetwork:
+    def _make_raft_network(self) -> WireNetwork:
         return WireNetwork(
             wires=self._cluster.wires,
             station=self._host.station,
             process=self.raft,
             handshake_s=self._cluster.settings.handshake_ms_max / 1_000,
-            on_bug=lambda error: self.replica.break_by(error),  # noqa: PLW0108 - it is made later
+            on_bug=lambda error: self.replica.fail_with(error),  # noqa: PLW0108 - `replica` is not set yet
         )
 
-    def _tap(self, listener: LogListener) -> LogListener:
-        """The log alone needs no tap: this node is its listener."""
+    def _wrap_listener(self, listener: LogListener) -> LogListener:
+        """Return the listener unchanged. A node that runs only the log is its own listener, and needs no wrapper."""
         return listener
 
-    def _stream(self, what: str) -> RandomStream:
+    def _make_random_stream(self, what: str) -> RandomStream:
+        """Create a random stream that is specific to this purpose, this disk and this run of the node."""
         return self.main.world.random(f"{what}-{self._host.disk_id.removeprefix('disk-')}-{self.number}")
 
-    def _members(self) -> list[RaftMember]:
+    def _list_members(self) -> list[RaftMember]:
         """Return all members that this node knows."""
-        return [RaftMember(each, f"127.0.0.1:{each.removeprefix('n')}") for each in self._host.told]
+        return [RaftMember(each, f"127.0.0.1:{each.removeprefix('n')}") for each in self._host.known_members]
 
     def _make_thread(self, target: Callable[[], None], name: str) -> threading.Thread:
         del name
@@ -219,34 +231,34 @@ class RaftNode(LogListener):
         except PowerLoss:
             return
         except StorageRefused as error:
-            self._host.refused(error)
+            self._host.on_start_refused(error)
         except (DiskFailed, FoundedTwice) as error:
-            self._host.exited(error)
+            self._host.on_node_exited(error)
         else:
-            self._host.opened()
+            self._host.on_node_started()
             await self._serve()
 
     async def _start(self) -> None:
         await self.replica.start(self)
 
     async def _serve(self) -> None:
-        """The log alone has no work of its own."""
+        """Do nothing, because a node that runs only the log has no other work after its start."""
 
-    # --- callbacks of the log -----------------------------------------------------------------------------------------
+    # --- callbacks of the log ----------------------------------------------------------------------------------------
 
     @override
     def on_restored(self, state: object, index: int) -> None:
         self.checksums.restore(state)
-        self._cluster.oracle.restored(self.name, index, self.checksums.index, self.checksums.checksum)
+        self._cluster.oracle.check_restored(self.name, index, self.checksums.index, self.checksums.checksum)
         self.checksums.index = index
-        self._follow_members()
+        self._update_host_members()
 
-    def _follow_members(self) -> None:
-        """What the log says of the members counts, if it is newer than what this node knew when it began."""
+    def _update_host_members(self) -> None:
+        """Pass the log's latest member list to the host if it has changed. The host ignores an outdated list."""
         names = self.checksums.members
         if names and names != self._followed:
             self._followed = names
-            self._host.note_members(names, self.checksums.index)
+            self._host.update_members_from_log(names, self.checksums.index)
 
     @override
     def on_entries(self, entries: Sequence[Entry], applied_index: int) -> None:
@@ -257,17 +269,17 @@ class RaftNode(LogListener):
             term = self._pending.pop(entry.payload, None)
             if term is not None:
                 self.entered_term = max(self.entered_term, term)
-                oracle.acknowledged(entry.index)
-        oracle.applied(self.name, machine.index, entries, applied_index, machine.checksum)
+                oracle.record_acknowledgement(entry.index)
+        oracle.check_applied(self.name, machine.index, entries, applied_index, machine.checksum)
         machine.index = applied_index
-        self._follow_members()
+        self._update_host_members()
 
     @override
     def on_status(self, status: LogStatus) -> None:
         if status.applied_index > self.checksums.index:
             RaftNode.on_entries(self, (), status.applied_index)
         if self.name in status.voters and self.replica.seen.is_certain:
-            self._cluster.oracle.electorate.applied_up_to(self.name, status.applied_index, status.voters)
+            self._cluster.oracle.electorate.check_voters_at(self.name, status.applied_index, status.voters)
         if status.role is not self.role:
             self.role = status.role
             self._cluster.world.note(f"{self.name} is {status.role.value} of term {status.term}")
@@ -278,33 +290,32 @@ class RaftNode(LogListener):
             return
         if not isinstance(error, DiskFailed | FoundedTwice):
             self._cluster.world.fail(f"{self.name} died of a bug: {error!r}")
-        self._host.exited(error)
+        self._host.on_node_exited(error)
 
-    # --- calls of clients ---------------------------------------------------------------------------------------------
+    # --- calls of clients --------------------------------------------------------------------------------------------
 
     def propose(self, size_bytes: int, tail: bytes = b"") -> None:
-        """On the main loop: propose something new, if this node believes to lead."""
+        """Propose a unique payload if this node believes that it is the leader. Call this on the main loop."""
         status = self.replica.status
         if status.role is not Role.LEADER:
             return
         self._serial += 1
-        payload = (
-            f"{self.name}.{self._host.generation}.{self.number}.{self._serial};".encode().ljust(size_bytes, b".") + tail
-        )
+        unique_prefix = f"{self.name}.{self._host.generation}.{self.number}.{self._serial};".encode()
+        payload = unique_prefix.ljust(size_bytes, b".") + tail
         try:
             self.replica.propose(payload, term=status.term)
         except LogStopped:
             return
 
-    def _proposed(self, payload: bytes, term: int) -> None:
+    def _record_proposal(self, payload: bytes, term: int) -> None:
         self._pending[payload] = term
 
     def propose_members(self, names: tuple[str, ...]) -> None:
-        """On the main loop: have the log say who the members are."""
+        """Propose an entry that lists the members. Call this on the main loop."""
         self.propose(0, MEMBERS_MARK + ",".join(names).encode())
 
-    async def confirm(self) -> None:
-        """Have leadership confirmed, and check what that promises."""
+    async def confirm_leadership(self) -> None:
+        """Confirm this node's leadership, and check that the confirmation covers all entries acknowledged before it."""
         oracle = self._cluster.oracle
         entered_term = self.entered_term
         before = oracle.acknowledged_max
@@ -314,14 +325,14 @@ class RaftNode(LogListener):
         except (NotLeader, LogStopped, TimeoutError):
             return
         if confirmation.term == entered_term:
-            oracle.confirmed(self.name, before, confirmation.commit_index)
+            oracle.check_confirmation(self.name, before, confirmation.commit_index)
 
-    def tell(self) -> None:
-        """On the main loop: adopt the members of the host's address book."""
-        self.replica.set_members(self._members())
+    def update_replica_members(self) -> None:
+        """Give the replica the members that the host currently knows. Call this on the main loop."""
+        self.replica.set_members(self._list_members())
 
-    async def change(self, change: Change, on_done: Callable[[], None] = lambda: None) -> None:
-        """`on_done` is called once it is applied here."""
+    async def request_voter_change(self, change: Change, on_done: Callable[[], None] = lambda: None) -> None:
+        """Request a change of the voters, and call `on_done` once this node has applied it. Failures are ignored."""
         try:
             async with asyncio.timeout(2.0):
                 await self.replica.change_voters(change, term=self.replica.status.term)

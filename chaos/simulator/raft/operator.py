@@ -1,10 +1,11 @@
-"""Adds, removes and replaces nodes during other faults, in the roles of operator and membership driver.
+"""Simulates an operator and the membership driver, who add, remove and replace nodes while other faults occur.
 
-To add a node, it starts it empty, announces it in the log, and asks the leader until the node votes. To remove one, it
-asks until the node has no vote, announces that, and may turn it off. To replace one, it drops the disk and starts the
-same name on a new one. Nodes learn the members from the log, or from their peers while they have no leader.
+To add a node, the operator starts it with an empty disk, announces it in the log, and repeats its request to the leader
+until the node is a voter. To remove a node, the operator repeats its request until the node has no vote, announces
+that, and may power it off. To replace a node, the operator discards its disk and starts a node with the same name on a
+new disk. Nodes learn the members from the log, or from their peers while they have no leader.
 
-Every change is finished. A hasty operator begins a second change during the first.
+Every change is driven to completion. A *hasty* operator begins a second change while the first is still pending.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,25 +26,25 @@ FIRST_MS = 1_200
 PAUSE_MS = (1, 1, 200, 1_200)
 ASK_MS = (20, 200)
 REMOVED_MS = 1_500
-"""After this a node that was removed is turned off, if it is at all."""
+"""The delay before a removed node is powered off. Some removed nodes are left running."""
 
 
 @dataclass(slots=True)
 class MemberChange:
-    """`host` is to vote, or not to."""
+    """A pending membership change, which makes `host` a voter if `wanted` is True, and removes its vote otherwise."""
 
     host: Host
     wanted: bool
     number: int
     is_sealed: bool = False
-    """Whether the change is final: no node counts votes by the previous configuration."""
+    """True once the change is final, so that no node counts votes by the previous configuration."""
 
 
 class Operator:
-    """Runs outside all processes. It adds to and removes from `hosts`, the cluster's machines."""
+    """Makes random membership changes, from outside all simulated processes. It updates the list `hosts` in place."""
 
     def __init__(self, cluster: Cluster, hosts: list[Host], *, corrupts: bool = False) -> None:
-        """With `corrupts`, it also damages disks now and then."""
+        """Create the operator. If `corrupts` is set, the operator also corrupts disks from time to time."""
         self._corrupts = corrupts
         self._suspects: list[Host] = []
         """Hosts with damaged disks, which may have to be replaced."""
@@ -56,7 +57,7 @@ class Operator:
         self._is_hasty = self._chance.happens(0.5)
         self._tasks: list[MemberChange] = []
         self._script: list[Callable[[], None]] = []
-        """Steps that are taken one by one, each when no change is running."""
+        """Scripted steps, which run one at a time whenever no membership change is pending."""
         self._resting_until_ns = 0
         self._until_ns = 0
         self._number = 0
@@ -64,7 +65,7 @@ class Operator:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a change is unfinished."""
+        """True if a membership change is pending, or a host with a damaged disk has not been dealt with."""
         return bool(self._tasks or self._suspects)
 
     @property
@@ -72,46 +73,51 @@ class Operator:
         return self._cluster.oracle.electorate
 
     def schedule(self, until_ms: int) -> None:
-        """Begin changes until then; what is begun is ended later."""
+        """Start making random changes until `until_ms`. Changes that are pending by then are still completed."""
         self._until_ns = until_ms * NS_PER_MS
-        self._world.after(FIRST_MS * NS_PER_MS, self._turn)
+        self._world.after(FIRST_MS * NS_PER_MS, self._run_round)
 
-    def _turn(self) -> None:
+    def _run_round(self) -> None:
+        """Advance the pending changes, perhaps begin a new change, and schedule the next round."""
         for host in [*self._suspects]:
-            self._look_after(host)
+            self._handle_suspect(host)
         for task in [*self._tasks]:
-            self._advance(task)
+            self._advance_change(task)
         now_ns = self._world.now_ns
-        under_way = len(self._tasks) + len(self._suspects)
-        if self._script and not under_way and now_ns < self._until_ns:
+        pending = len(self._tasks) + len(self._suspects)
+        concurrent_max = 2 if self._is_hasty else 1
+        if self._script and not pending and now_ns < self._until_ns:
             self._script.pop(0)()
-        elif under_way < (2 if self._is_hasty else 1) and self._resting_until_ns <= now_ns < self._until_ns:
-            self._begin()
+        elif pending < concurrent_max and self._resting_until_ns <= now_ns < self._until_ns:
+            self._begin_random_change()
             self._resting_until_ns = now_ns + self._chance.choice(PAUSE_MS) * NS_PER_MS
-        self._tell()
-        self._world.after(self._chance.randint(*ASK_MS) * NS_PER_MS, self._turn)
+        self._spread_member_list()
+        self._world.after(self._chance.randint(*ASK_MS) * NS_PER_MS, self._run_round)
 
-    # --- what is wanted ---------------------------------------------------------------------------------------------
+    # --- what is wanted ----------------------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _begin_random_change(self) -> None:
+        """Begin a random change among those that are currently safe: add, remove, replace or corrupt a node."""
         busy = {*(task.host.name for task in self._tasks), *(host.name for host in self._suspects)}
         idle = [host for host in self._hosts if host.name not in busy]
-        going = len(self._tasks) + len(self._suspects)  # a suspect may have to go, and one of two cannot do that alone
+        # Suspects count as leaving: a suspect may have to be removed, which one of only two voters cannot do alone.
+        going = len(self._tasks) + len(self._suspects)
         removable = idle if len(self._hosts) - going > VOTERS_MIN else []
         kinds: list[Callable[[], None]] = []
         if len(self._hosts) < MEMBERS_MAX:
-            kinds.append(self._add)
+            kinds.append(self._add_node)
         if removable:
             host = self._chance.choice(removable)
-            kinds.append(partial(self._remove, host))
-            if self._can_lose(host):
-                kinds.append(partial(self._replace, host))
-                kinds += [partial(self._corrupt, host)] * 3 * self._corrupts
+            kinds.append(partial(self._queue_removal, host))
+            if self._can_lose_disk(host):
+                kinds.append(partial(self._replace_host, host))
+                if self._corrupts:
+                    kinds += [partial(self._corrupt_disk, host)] * 3
         if kinds:
             self._chance.choice(kinds)()
 
-    def _can_lose(self, lost: Host) -> bool:
-        """Whether the voters keep a majority without this disk, despite running changes and damaged disks."""
+    def _can_lose_disk(self, lost: Host) -> bool:
+        """Return True if the voters keep a majority without this host's disk, despite pending changes and damage."""
         voters = self._electorate.newest.disks
         sound = [
             host for host in self._hosts if not host.is_retired and host is not lost and host not in self._suspects
@@ -119,105 +125,111 @@ class Operator:
         left = [host for host in sound if host.is_voter(voters)]
         return len(left) * 2 > len(voters) + len(self._tasks)
 
-    def _add(self, name: str | None = None) -> None:
+    def _add_node(self, name: str | None = None) -> None:
         taken = {host.name for host in self._hosts}
-        self._await_vote(self._start(name or self._chance.choice([each for each in NAMES if each not in taken])))
+        name = name or self._chance.choice([each for each in NAMES if each not in taken])
+        self._queue_promotion(self._start_new_host(name))
 
-    def _start(self, name: str) -> Host:
-        """Start a node with an empty folder, replacing any host of that name."""
+    def _start_new_host(self, name: str) -> Host:
+        """Start a node on a new host with an empty disk, and retire any earlier host with that name."""
         former = self._cluster.hosts.get(name)
         if former is not None:
             former.retire()
         host = Host(self._cluster, name, generation=1 if former is None else former.generation + 1)
-        self._put_in_place(host)
+        self._register_and_start(host)
         return host
 
-    def _put_in_place(self, host: Host) -> None:
+    def _register_and_start(self, host: Host) -> None:
+        """Register a new host in place of any other with its name, give it the current members, and start it."""
         name = host.name
         self._hosts[:] = [*(each for each in self._hosts if each.name != name), host]
-        host.told = tuple(each.name for each in self._hosts)
-        host.told_index = self._cluster.oracle.applied_max
+        host.known_members = tuple(each.name for each in self._hosts)
+        host.known_members_index = self._cluster.oracle.applied_max
         self._cluster.hosts[name] = host
         self._world.note(f"operator starts {name} with the disk {host.disk_id}")
         host.start()
 
-    def _await_vote(self, host: Host) -> None:
+    def _queue_promotion(self, host: Host) -> None:
+        """Queue the change that makes `host` a voter."""
         self._tasks.append(MemberChange(host, wanted=True, number=self._next_number()))
 
-    def _remove(self, host: Host) -> None:
+    def _queue_removal(self, host: Host) -> None:
         self._world.note(f"operator removes {host.name}")
         self._tasks.append(MemberChange(host, wanted=False, number=self._next_number()))
 
-    def _replace(self, host: Host) -> None:
-        """Replace a lost disk. Sometimes the new node starts before the old one is removed."""
-        self._lose(host)
+    def _replace_host(self, host: Host) -> None:
+        """Treat the host's disk as lost, and remove its node. Sometimes the replacement starts before the removal."""
+        self._lose_disk(host)
         if self._chance.happens(0.5):
-            self._start(host.name)
+            self._start_new_host(host.name)
 
-    def rest_until(self, at_ms: int) -> None:
-        """Begin no change before that time."""
+    def pause_until(self, at_ms: int) -> None:
+        """Begin no random change before the time `at_ms`."""
         self._resting_until_ns = at_ms * NS_PER_MS
 
     def replace_all_but_last(self) -> None:
-        """While the last host is down, replace all others by nodes with the first names, which it has never heard."""
+        """Replace all other hosts while the last host is down, using node names that the last host has never seen."""
         *others, away = self._hosts
-        added = [partial(self._add, name) for name in NAMES[: len(others)]]
-        self._script = [away.kill, *added, *(partial(self._remove, host) for host in others), away.start]
+        added = [partial(self._add_node, name) for name in NAMES[: len(others)]]
+        self._script = [away.kill, *added, *(partial(self._queue_removal, host) for host in others), away.start]
 
-    def replace_at_once(self, host: Host) -> None:
+    def replace_before_removal(self, host: Host) -> None:
         """Restart a node on a new disk before its removal is requested."""
-        self._lose(host)
-        self._start(host.name)
+        self._lose_disk(host)
+        self._start_new_host(host.name)
 
-    def _corrupt(self, host: Host) -> None:
-        """Damage a host's disk. The node finds that at its next start."""
+    def _corrupt_disk(self, host: Host) -> None:
+        """Corrupt a host's disk, and restart its node so that the node encounters the damage."""
         host.corrupt()
         if host.damage is not None:
             self.corrupted += 1
             self._suspects.append(host)
         host.start()
 
-    def _look_after(self, host: Host) -> None:
+    def _handle_suspect(self, host: Host) -> None:
+        """Replace a suspect host if its node has refused to run, and clear the suspicion if the node has recovered."""
         if host.refuses and host.is_founded_again:
             self._suspects.remove(host)
             assert self._lost_founder is not None
-            self._start(host.name)
+            self._start_new_host(host.name)
             self._tasks.append(MemberChange(self._lost_founder, wanted=False, number=self._next_number()))
         elif host.refuses:
             self._suspects.remove(host)
-            self._replace(host)
+            self._replace_host(host)
         elif host.is_founded_again:
             host.start()
         elif host.damage is None:
-            self._suspects.remove(host)  # it did without what was damaged
+            self._suspects.remove(host)  # The node has started without needing the damaged data.
         elif host.node is None:
             host.start()
 
     def bootstrap_again(self, lost: Host) -> None:
-        """Bootstrap a founder again on a new disk. It is replaced properly once it has exited."""
+        """Bootstrap a founder a second time on a new disk, by mistake. It is replaced properly once it has exited."""
         self._world.note(f"operator bootstraps {lost.name} again: its disk {lost.disk_id} is lost")
         lost.retire()
         host = Host(self._cluster, lost.name, generation=lost.generation + 1, founders=lost.founders)
-        self._put_in_place(host)
+        self._register_and_start(host)
         self._lost_founder = lost
         self._suspects.append(host)
 
-    def _lose(self, host: Host) -> None:
+    def _lose_disk(self, host: Host) -> None:
+        """Retire a host whose disk is lost, and queue the removal of its vote."""
         self._world.note(f"operator replaces {host.name}: its disk {host.disk_id} is lost")
         host.retire()
         self._tasks.append(MemberChange(host, wanted=False, number=self._next_number()))
 
-    # --- driving changes to completion --------------------------------------------------------------------------------
+    # --- driving changes to completion -------------------------------------------------------------------------------
 
     def _next_number(self) -> int:
         self._number += 1
         return self._number
 
-    def _advance(self, task: MemberChange) -> None:
+    def _advance_change(self, task: MemberChange) -> None:
+        """Request a pending change again, or, if it is complete, start whatever must follow it."""
         host = task.host
         votes = host.is_voter(self._electorate.newest.disks)
-        if votes is not task.wanted or not self._is_settled(task):
-            self._ask(task)
+        if votes is not task.wanted or not self._is_change_final(task):
+            self._request_change(task)
             return
         self._world.note(f"operator has {host.name} {'vote' if votes else 'gone'}")
         self._tasks.remove(task)
@@ -226,40 +238,44 @@ class Operator:
             return
         successor = self._cluster.hosts[host.name]
         if successor is not host:
-            self._await_vote(successor)
+            self._queue_promotion(successor)
             return
         self._hosts.remove(host)
         if host.is_retired:
             if self._chance.happens(0.8):
-                self._add(host.name)
+                self._add_node(host.name)
         elif self._chance.happens(0.5):
             self._world.after(REMOVED_MS * NS_PER_MS, host.retire)
 
-    def _is_settled(self, task: MemberChange) -> bool:
-        """Whether the change is final, given that the voters are as wanted."""
+    def _is_change_final(self, task: MemberChange) -> bool:
+        """Return True if the change is final. The caller has already checked that the voters reflect it."""
         return task.is_sealed
 
-    def _ask(self, task: MemberChange) -> None:
-        """Request the change at a node that believes that it leads."""
+    def _request_change(self, task: MemberChange) -> None:
+        """Request the change from every running node that believes that it is the leader."""
         for leader in self._hosts:
             node = leader.node
             if node is None or leader.is_paused or node.role is not Role.LEADER:
                 continue
-            self._ask_at(leader, node, task)
+            self._request_change_at(leader, node, task)
 
-    def _ask_at(self, leader: Host, node: RaftNode, task: MemberChange) -> None:
+    def _request_change_at(self, leader: Host, node: RaftNode, task: MemberChange) -> None:
+        """Ask one leader for the next step of a change.
+
+        A leader that is to be removed first hands over its leadership.
+        """
         host = task.host
         if host.is_voter(self._electorate.newest.disks) is task.wanted:
-            node.main.loop.start(node.change(SealVoters(), partial(setattr, task, "is_sealed", True)))
+            node.main.loop.start(node.request_voter_change(SealVoters(), partial(setattr, task, "is_sealed", True)))
         elif task.wanted:
-            node.main.loop.start(node.change(AddVoter(host.name, host.disk_id)))
+            node.main.loop.start(node.request_voter_change(AddVoter(host.name, host.disk_id)))
         elif leader is host:
             node.main.loop.start(node.hand_over())
         else:
-            node.main.loop.start(node.change(RemoveVoter(host.name)))
+            node.main.loop.start(node.request_voter_change(RemoveVoter(host.name)))
 
-    def _tell(self) -> None:
-        """Propose the members if the leader's list is outdated. Give leaderless nodes the members their peers know."""
+    def _spread_member_list(self) -> None:
+        """Propose the member list if a leader's is outdated, and give leaderless nodes the members that peers know."""
         names = tuple(sorted(host.name for host in self._hosts))
         for host in self._hosts:
             node = host.node
@@ -268,29 +284,34 @@ class Operator:
             if node.role is Role.LEADER and node.checksums.members != names:
                 node.main.post(0, partial(node.main.loop.call_soon, node.propose_members, names))
             elif node.replica.status.leader is None:
-                self._help(host, node.replica.status.connected)
+                self._copy_members_from_peers(host, node.replica.status.connected)
 
-    def _help(self, host: Host, connected: frozenset[str]) -> None:
+    def _copy_members_from_peers(self, host: Host, connected: frozenset[str]) -> None:
+        """Add the members that the host's connected peers know to the host's own list."""
         for other in self._hosts:
             if other.name in connected and other.is_up:
-                host.hear(other.told)
+                host.add_known_members(other.known_members)
 
-
-# A founder starts late, and another loses its disk before the two have met.
-#
-# Two of three founders start and acknowledge entries. One loses its disk while the other is down, and comes back empty
-# to join. Only then does the third start. Just one disk was lost, so the acknowledged entries must survive, and the two
-# empty nodes must not overwrite them.
 
 LOST_MS = (1_300, 2_500)
-"""By then the two have a leader and have acknowledged, as a rule."""
+"""The range of the time at which the disk is lost.
+
+By then the two running founders have usually committed entries.
+"""
 STARTS_AFTER_MS = (20, 600)
 BACK_AFTER_MS = (1_500, 5_000)
-"""How long the node with all entries stays down: long enough for an election without it."""
+"""How long the only node with all entries stays down. This is long enough for an election without that node."""
 
 
 class Latecomer:
-    """Runs outside all processes. Only this class may start the late one of the three `hosts`."""
+    """A scenario in which one of three founders starts late, after another founder has lost its disk.
+
+    Two founders start and acknowledge entries. One of them loses its disk while the other is down, and comes back empty
+    to join. Only then does the third founder start. Just one disk was lost, so the acknowledged entries must survive,
+    and the two empty nodes must not overwrite them.
+
+    The caller must not start the host `late`, because this class does.
+    """
 
     def __init__(self, world: World, hosts: Sequence[Host], operator: Operator) -> None:
         self._world = world
@@ -299,13 +320,13 @@ class Latecomer:
         self.late, self._lost, self._away = self._chance.sample(list(hosts), 3)
 
     def schedule(self) -> None:
-        """The operator loses no disk meanwhile: of three, another would be one too many."""
-        self._operator.rest_until(LOST_MS[1] + STARTS_AFTER_MS[1] + BACK_AFTER_MS[1])
-        self._world.after(self._chance.randint(*LOST_MS) * NS_PER_MS, self._lose)
+        """Schedule the disk loss, and pause the operator meanwhile, since three nodes cannot survive a second loss."""
+        self._operator.pause_until(LOST_MS[1] + STARTS_AFTER_MS[1] + BACK_AFTER_MS[1])
+        self._world.after(self._chance.randint(*LOST_MS) * NS_PER_MS, self._lose_disk)
 
-    def _lose(self) -> None:
+    def _lose_disk(self) -> None:
         self._away.kill()
-        self._operator.replace_at_once(self._lost)
+        self._operator.replace_before_removal(self._lost)
         starts_ms = self._chance.randint(*STARTS_AFTER_MS)
         self._world.after(starts_ms * NS_PER_MS, self.late.start)
         self._world.after((starts_ms + self._chance.randint(*BACK_AFTER_MS)) * NS_PER_MS, self._away.start)

@@ -1,7 +1,8 @@
-"""A founder loses its disk and is bootstrapped again.
+"""A scenario in which a founder loses its disk, and an operator bootstraps it a second time by mistake.
 
-This happens after an entry was acknowledged, and while a second founder is down. The third knows the first disk, and
-does not accept the new one. The node must exit whatever else goes wrong, and no acknowledged entry may be overwritten.
+This happens after an entry was acknowledged, and while a second founder is down. The third founder knows the original
+disk, and does not accept the new one. The bootstrapped node must exit whatever else goes wrong, and no acknowledged
+entry may be overwritten.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,13 +13,13 @@ from garbagetruck.chaos.simulator.raft.operator import Operator
 from garbagetruck.chaos.simulator.world import World
 
 LOST_MS = (1_300, 2_500)
-AGAIN_MS = 100
+RETRY_MS = 100
 BACK_AFTER_MS = (500, 5_000)
-"""How long one of the others stays away: long enough for an election without it."""
+"""How long the second founder stays down. This is long enough for an election without that founder."""
 
 
 class Refounding:
-    """Runs in the world, in no process. `is_founded` says whether something was acknowledged."""
+    """Bootstraps a founder a second time on a new disk. `is_founded` returns True once an entry was acknowledged."""
 
     def __init__(self, world: World, hosts: Sequence[Host], operator: Operator, is_founded: Callable[[], bool]) -> None:
         self._world = world
@@ -28,13 +29,13 @@ class Refounding:
         self._lost, self._away = self._chance.sample(list(hosts), 2)
 
     def schedule(self) -> None:
-        """The operator loses no other disk before the node has ended."""
-        self._operator.rest_until(LOST_MS[1] + BACK_AFTER_MS[1])
-        self._world.after(self._chance.randint(*LOST_MS) * NS_PER_MS, self._lose)
+        """Schedule the disk loss, and pause the operator meanwhile, so that no second disk is lost."""
+        self._operator.pause_until(LOST_MS[1] + BACK_AFTER_MS[1])
+        self._world.after(self._chance.randint(*LOST_MS) * NS_PER_MS, self._lose_disk_and_bootstrap)
 
-    def _lose(self) -> None:
+    def _lose_disk_and_bootstrap(self) -> None:
         if not self._is_founded():
-            self._world.after(AGAIN_MS * NS_PER_MS, self._lose)
+            self._world.after(RETRY_MS * NS_PER_MS, self._lose_disk_and_bootstrap)
             return
         self._away.kill()
         self._operator.bootstrap_again(self._lost)

@@ -1,4 +1,4 @@
-"""One seed of the Raft simulator: propose entries under faults, recover, and judge."""
+"""Runs one seed of the Raft simulator: proposes entries under faults, heals the faults, and checks the result."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -26,14 +26,16 @@ OPERATORS = (MEMBERS, LATECOMER, CORRUPT, REFOUNDED, ABSENTEE)
 """The kinds of faults that an operator causes."""
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
-LATE_SHARE, AGAIN_SHARE = 0.2, 0.2
-"""Among storms with three nodes and membership changes: the shares with a late founder, and with a second bootstrap."""
+LATE_SHARE = 0.2
+"""The probability that a founder starts late, in a run with three nodes and membership changes."""
+AGAIN_SHARE = 0.2
+"""The probability that a founder is bootstrapped twice, in a run with three nodes and membership changes."""
 FAULTS_MS = 12_000
-"""Faults end at this time."""
+"""The simulated time at which all faults end."""
 RECOVERED_MS = 15_000
-"""By this time there is a leader, and later proposals must be acknowledged."""
+"""The simulated time by which the cluster must have recovered. Some later proposal must be acknowledged."""
 QUIT_MS = 16_500
-"""Proposals end at this time."""
+"""The simulated time at which clients stop proposing entries."""
 END_MS = 18_500
 PROPOSALS_MS = (5, 60)
 PAYLOAD_BYTES = (20, 20, 20, 200, 3_000)
@@ -41,11 +43,12 @@ SEGMENT_BYTES = 64 * 1024
 
 
 class RaftSimulation:
-    """One run; call `run` once. `faults` names the kinds of faults to draw from; empty means all.
+    """One simulated run of the replicated log. Call `run` only once.
 
+    `faults` limits the kinds of faults, and allows all kinds if it is empty. Five kinds are caused by an operator.
     `members` adds and removes nodes. `latecomer` starts one of three founders after another has lost its disk.
-    `corrupt` damages disks and replaces their nodes. `refounded` bootstraps a founder again on a new disk. By default,
-    some storms have these. `absentee` replaces all other members while one node is down.
+    `corrupt` damages disks and replaces their nodes. `refounded` bootstraps a founder again on a new disk. These four
+    also occur at random if `faults` is empty. `absentee` replaces all other members while one node is down.
     """
 
     def __init__(self, seed: int, faults: Sequence[str] = ()) -> None:
@@ -53,7 +56,10 @@ class RaftSimulation:
         self._chance = self._world.random("setup")
         network = Network(self._world)
         self._wires = SimulatedTcp(self._world, network)
-        self._oracle = RaftOracle(self._world.fail, lambda name: self._cluster.look(name))  # noqa: PLW0108 - made below
+        self._oracle = RaftOracle(
+            self._world.fail,
+            lambda name: self._cluster.get_voter_view(name),  # noqa: PLW0108 - `_cluster` is not set yet
+        )
         self._wires.tap = self._oracle.said
         heartbeat_ms = self._chance.choice((50, 100, 100))
         self._cluster = Cluster(
@@ -71,7 +77,8 @@ class RaftSimulation:
                 snapshot_entries=self._chance.choice((24, 120, 100_000)),
             ),
         )
-        names = self._chance.choice((THREE,) * 5 + (FIVE,)) if not {LATECOMER, REFOUNDED} & {*faults} else THREE
+        needs_three_nodes = LATECOMER in faults or REFOUNDED in faults
+        names = THREE if needs_three_nodes else self._chance.choice((THREE,) * 5 + (FIVE,))
         if ABSENTEE in faults:
             names = NAMES[-3:]
         self._hosts = [Host(self._cluster, name, founders=names) for name in names]
@@ -90,14 +97,14 @@ class RaftSimulation:
         corrupts = CORRUPT in faults or (by_chance and self._world.random("corrupt").happens(0.5))
         self._operator = Operator(self._cluster, self._hosts, corrupts=corrupts)
         if ABSENTEE in faults:
-            self._operator.rest_until(FAULTS_MS)
+            self._operator.pause_until(FAULTS_MS)
             self._operator.replace_all_but_last()
-        self._latecomer, self._refounding = self._draw_founders_fate(faults)
+        self._latecomer, self._refounding = self._choose_founder_scenario(faults)
         self._clients = self._world.random("clients")
         self._acknowledged_by_recovery = 0
 
-    def _draw_founders_fate(self, faults: Sequence[str]) -> tuple[Latecomer | None, Refounding | None]:
-        """Draw whether one of three founders starts late, is bootstrapped again, or (mostly) neither."""
+    def _choose_founder_scenario(self, faults: Sequence[str]) -> tuple[Latecomer | None, Refounding | None]:
+        """Choose randomly whether one of three founders starts late, is bootstrapped twice, or (usually) neither."""
         world = self._world
         hosts = self._hosts
         operator = self._operator
@@ -111,7 +118,7 @@ class RaftSimulation:
         return None, None
 
     def run(self) -> Result:
-        """Let everything happen, and judge it."""
+        """Run the simulation to its end, and return the result."""
         with virtual_time(self._world.running_s, self._world.random("pysyncobj")):
             try:
                 return self._run()
@@ -128,21 +135,21 @@ class RaftSimulation:
             self._latecomer.schedule()
         if self._refounding is not None:
             self._refounding.schedule()
-        world.after(NS_PER_S, self._propose)
-        world.after(NS_PER_S, self._confirm)
+        world.after(NS_PER_S, self._propose_at_leaders)
+        world.after(NS_PER_S, self._request_confirmation)
         self._faults.schedule(FAULTS_MS)
         if self._members_change:
             self._operator.schedule(FAULTS_MS)
         world.after(RECOVERED_MS * NS_PER_MS, self._on_recovered)
         world.run_until(END_MS * NS_PER_MS)
         if not world.failures:
-            self._judge_end()
-        return self._result()
+            self._check_final_state()
+        return self._build_result()
 
-    # --- clients ----------------------------------------------------------------------------------------------------
+    # --- clients -----------------------------------------------------------------------------------------------------
 
-    def _propose(self) -> None:
-        """Propose at every node that believes that it leads, as uninformed clients would."""
+    def _propose_at_leaders(self) -> None:
+        """Propose an entry at every node that believes that it is the leader, and schedule the next round."""
         world = self._world
         chance = self._clients
         for host in self._hosts:
@@ -151,36 +158,40 @@ class RaftSimulation:
             if node is not None:
                 node.main.post(0, partial(node.main.loop.call_soon, node.propose, size_bytes))
         if world.now_ns < QUIT_MS * NS_PER_MS:
-            world.after(chance.randint(*PROPOSALS_MS) * NS_PER_MS, self._propose)
+            world.after(chance.randint(*PROPOSALS_MS) * NS_PER_MS, self._propose_at_leaders)
 
-    def _confirm(self) -> None:
+    def _request_confirmation(self) -> None:
+        """Ask a random node to confirm its leadership, and schedule the next request."""
         node = self._clients.choice(self._hosts).node
         if node is not None:
-            node.main.post(0, lambda: node.main.loop.start(node.confirm()))
-        self._world.after(self._clients.randint(10, 200) * NS_PER_MS, self._confirm)
+            node.main.post(0, lambda: node.main.loop.start(node.confirm_leadership()))
+        self._world.after(self._clients.randint(10, 200) * NS_PER_MS, self._request_confirmation)
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- the end -----------------------------------------------------------------------------------------------------
 
     def _on_recovered(self) -> None:
         self._acknowledged_by_recovery = self._oracle.acknowledgements
 
-    def _judge_end(self) -> None:
+    def _check_final_state(self) -> None:
         applied = {host.name: host.node.checksums.index for host in self._hosts if host.node is not None}
         if len(applied) < len(self._hosts):
-            self._world.fail(f"I4: only {sorted(applied)} run, long after the last fault")
+            self._world.fail(f"I4: only the nodes {sorted(applied)} are running, long after the last fault")
         self._oracle.judge_end(applied)
         if self._operator.is_busy:
             self._world.fail("I4: a change of the voters has not finished, long after the last fault")
         if self._oracle.acknowledgements == self._acknowledged_by_recovery:
             self._world.fail("I4: nothing is acknowledged, long after the last fault")
 
-    def _result(self) -> Result:
+    def _build_result(self) -> Result:
         oracle = self._oracle
         faults = self._faults
+        mode = "calm" if faults.calm else "storm"
+        power_losses = sum(host.power_losses for host in self._hosts)
         summary = (
-            f"{len(self._hosts)} in {'calm' if faults.calm else 'storm'} acknowledged={oracle.acknowledgements} entries={oracle.applied_max}"
+            f"{len(self._hosts)} in {mode} acknowledged={oracle.acknowledgements} entries={oracle.applied_max}"
             f" terms={oracle.term_max} confirmed={oracle.confirmations} restored={oracle.restored_count}"
-            f" changes={oracle.electorate.changes} corrupted={self._operator.corrupted} dark={sum(host.power_losses for host in self._hosts)} faults={dict(sorted(faults.bitten.items()))}"
+            f" changes={oracle.electorate.changes} corrupted={self._operator.corrupted} dark={power_losses}"
+            f" faults={dict(sorted(faults.bitten.items()))}"
         )
         self._world.note(f"end {summary}")
         if self._world.failures:

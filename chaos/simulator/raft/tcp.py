@@ -1,11 +1,11 @@
-"""Simulated TCP: bytes arrive in order, but may be delayed, held back or lost in a reset.
+"""Simulated TCP, in which bytes arrive in order, but may be delayed, held back, or lost in a reset.
 
-A cut, a lost segment or a machine without power holds bytes back, and they are silently retransmitted. The kernel
-closes or resets the connections of a dead process. A machine that lost power forgets its connections, which stay half
-open until it is back and receives something. A stopped process does not read.
+A cut, a lost segment or a machine without power holds bytes back until they are retransmitted. The kernel closes or
+resets the connections of a dead process. A machine that lost power forgets its connections, which stay half open until
+it is back and receives data on them. A paused process does not read.
 
-Each direction between two machines has its own random stream, so the order in which a node writes to its peers changes
-nothing.
+Each direction between two machines has a separate random stream, so the order in which a node writes to its peers does
+not affect the run.
 """
 
 import asyncio
@@ -26,28 +26,30 @@ from garbagetruck.cluster.raft.settings import RaftMember
 from garbagetruck.cluster.raft.wire import RAFT, WireFormat
 
 RETRY_NS = 100 * NS_PER_MS
-"""What did not get through is sent again after this."""
+"""The delay before data that did not get through is retransmitted."""
 SOCKET_BYTES = 128 * 1024
-"""What the kernels of both ends take before a writer's own buffer fills."""
-HIGH_BYTES, LOW_BYTES = 64 * 1024, 16 * 1024
-"""The watermarks at which a writer is paused and resumed, as in asyncio."""
+"""How many unread bytes the kernels at both ends buffer before the writer's own buffer starts to fill."""
+HIGH_BYTES = 64 * 1024
+"""The size of the write buffer above which a writer is paused, as in asyncio."""
+LOW_BYTES = 16 * 1024
+"""The size of the write buffer below which a paused writer is resumed, as in asyncio."""
 
 Accept = Callable[["End"], None]
 
 
 class NetworkInterface:
-    """A machine's network interface. `accept` is set while a process listens."""
+    """A machine's network interface, also called its station. `accept` is set while a process is listening."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.is_dark = False
+        self.is_powered_off = False
         self.accept: Accept | None = None
         self.listening: Process | None = None
         self.ends: list[End] = []
 
 
 class SimulatedTcp:
-    """All connections of one kind. `tap` receives everything that is sent, with its source and target."""
+    """The simulated TCP connections of one protocol. `tap` is called with (source, target, data) for every write."""
 
     def __init__(self, world: World, network: Network, name: str = "wire") -> None:
         self.world = world
@@ -58,53 +60,54 @@ class SimulatedTcp:
         self._chances: dict[tuple[str, str], RandomStream] = {}
 
     def station(self, name: str) -> NetworkInterface:
-        """Create the station of a new machine, replacing any of that name."""
+        """Create the network interface of a new machine, replacing any earlier interface with that name."""
         self.stations[name] = NetworkInterface(name)
         return self.stations[name]
 
-    def passes(self, source: NetworkInterface, target: NetworkInterface) -> bool:
-        """Whether what is sent now gets through."""
+    def transmits(self, source: NetworkInterface, target: NetworkInterface) -> bool:
+        """Return True if a segment that is sent now gets through, given power losses, cuts and random packet loss."""
         loss = self._network.conditions.loss
         return (
-            not source.is_dark
-            and not target.is_dark
-            and self._network.passes(source.name, target.name)
-            and not (loss and self._chance(source, target).happens(loss))
+            not source.is_powered_off
+            and not target.is_powered_off
+            and self._network.can_reach(source.name, target.name)
+            and not (loss and self._get_random_stream(source, target).happens(loss))
         )
 
     def delay_ns(self, source: NetworkInterface, target: NetworkInterface) -> int:
         low, high = self._network.conditions.delay_ms
         late_ms = self._network.conditions.late_ms.get((source.name, target.name), 0)
-        return int((self._chance(source, target).uniform(low, high) + late_ms) * NS_PER_MS)
+        return int((self._get_random_stream(source, target).uniform(low, high) + late_ms) * NS_PER_MS)
 
-    def _chance(self, source: NetworkInterface, target: NetworkInterface) -> RandomStream:
+    def _get_random_stream(self, source: NetworkInterface, target: NetworkInterface) -> RandomStream:
+        """Return the random stream of one direction between two machines."""
         pair = (source.name, target.name)
         if pair not in self._chances:
             self._chances[pair] = self.world.random(f"{self._name}-{source.name}-{target.name}")
         return self._chances[pair]
 
-    def killed(self, station: NetworkInterface, chance: RandomStream) -> None:
-        """The process is gone: the kernel ends its connections, or resets them."""
-        self._leave(station)
+    def on_process_killed(self, station: NetworkInterface, chance: RandomStream) -> None:
+        """Close or reset each connection of a killed process at random, as its kernel would."""
+        self._stop_listening(station)
         for end in [*station.ends]:
             if chance.happens(0.5):
-                end.reset_other()
+                end.send_reset()
             else:
-                end.finish()
+                end.close_gracefully()
 
-    def went_dark(self, station: NetworkInterface) -> None:
-        """The machine lost power, and sends nothing."""
-        self._leave(station)
+    def on_power_lost(self, station: NetworkInterface) -> None:
+        """Drop the connections of a machine that has lost power, without notifying their other ends."""
+        self._stop_listening(station)
         for end in [*station.ends]:
-            end.vanish()
+            end.drop_silently()
 
     @staticmethod
-    def _leave(station: NetworkInterface) -> None:
+    def _stop_listening(station: NetworkInterface) -> None:
         station.accept = station.listening = None
 
 
 class _Half:
-    """The way from one end to the other."""
+    """One direction of a connection, which delivers data in order and retransmits it when necessary."""
 
     def __init__(self, wires: SimulatedTcp, source: "End", target: "End") -> None:
         self._wires = wires
@@ -116,49 +119,50 @@ class _Half:
         self.dropped = False
         self.unread_bytes = 0
 
-    def put(self, data: bytes | None) -> None:
-        """Send it; None is the end of what is sent."""
+    def enqueue(self, data: bytes | None) -> None:
+        """Queue data for sending. None marks the end of the stream."""
         self._queue.append(data)
         self.unread_bytes += len(data or b"")
         if not self._retrying:
-            self._pump()
+            self._send_queued()
 
     def drop(self) -> None:
         self.dropped = True
         self._queue.clear()
 
-    def _pump(self) -> None:
+    def _send_queued(self) -> None:
+        """Send the queued data. If a segment does not get through, retry after `RETRY_NS`."""
         self._retrying = False
         world = self._wires.world
         while self._queue:
-            if not self._wires.passes(self._source.station, self._target.station):
+            if not self._wires.transmits(self._source.station, self._target.station):
                 self._retrying = True
-                world.after(RETRY_NS, self._pump)
+                world.after(RETRY_NS, self._send_queued)
                 return
             delay_ns = self._wires.delay_ns(self._source.station, self._target.station)
             self._arrived_ns = max(world.now_ns + delay_ns, self._arrived_ns + 1)
-            world.after(self._arrived_ns - world.now_ns, partial(self._arrive, self._queue.popleft()))
+            world.after(self._arrived_ns - world.now_ns, partial(self._on_arrival, self._queue.popleft()))
 
-    def _arrive(self, data: bytes | None) -> None:
+    def _on_arrival(self, data: bytes | None) -> None:
         target = self._target
         if self.dropped:
             return
-        if target.station.is_dark:
-            self._wires.world.after(RETRY_NS, partial(self._arrive, data))
+        if target.station.is_powered_off:
+            self._wires.world.after(RETRY_NS, partial(self._on_arrival, data))
         elif target.is_gone:
             self.drop()
-            target.reset_other()
+            target.send_reset()
         else:
             target.process.deliver(partial(target.process.loop.call_soon, self._read, data))
 
     def _read(self, data: bytes | None) -> None:
         self.unread_bytes -= len(data or b"")
-        self._source.relieve()
+        self._source.resume_writer_if_drained()
         self._target.read(data)
 
 
 class End(asyncio.Transport):
-    """One end of a connection, for the process that has it."""
+    """One endpoint of a simulated TCP connection, which its process uses as an asyncio transport."""
 
     def __init__(self, wires: SimulatedTcp, station: NetworkInterface, process: Process) -> None:
         super().__init__()
@@ -166,7 +170,7 @@ class End(asyncio.Transport):
         self.station = station
         self.process = process
         self.is_gone = False
-        """Whether the machine knows nothing of it any more."""
+        """True once the machine's kernel has forgotten this connection."""
         self._other: End | None = None
         self._out: _Half | None = None
         self._link: Link | None = None
@@ -174,19 +178,19 @@ class End(asyncio.Transport):
         self._is_full = False
         station.ends.append(self)
 
-    def join(self, other: "End") -> None:
+    def pair_with(self, other: "End") -> None:
         self._other = other
         self._out = _Half(self._wires, self, other)
 
     def open(self, link: Link) -> None:
-        """Give it to the process. Raises ConnectionResetError."""
+        """Attach the process's protocol `link`. Raise `ConnectionResetError` if the connection was already reset."""
         if self.is_gone:
-            raise ConnectionResetError("reset while it was being opened")
+            raise ConnectionResetError("the connection was reset while it was being opened")
         self._link = link
         link.connection_made(self)
 
     @property
-    def out(self) -> _Half:
+    def outgoing(self) -> _Half:
         assert self._out is not None
         return self._out
 
@@ -195,7 +199,7 @@ class End(asyncio.Transport):
         assert self._other is not None
         return self._other
 
-    # --- asyncio's transport ----------------------------------------------------------------------------------------
+    # --- asyncio's transport -----------------------------------------------------------------------------------------
 
     @override
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -203,14 +207,14 @@ class End(asyncio.Transport):
             return
         content = bytes(data)
         self._wires.tap(self.station.name, self.other.station.name, content)
-        self.out.put(content)
+        self.outgoing.enqueue(content)
         if not self._is_full and self.get_write_buffer_size() > HIGH_BYTES and self._link is not None:
             self._is_full = True
             self._link.pause_writing()
 
     @override
     def get_write_buffer_size(self) -> int:
-        return max(0, self.out.unread_bytes - SOCKET_BYTES)
+        return max(0, self.outgoing.unread_bytes - SOCKET_BYTES)
 
     @override
     def is_closing(self) -> bool:
@@ -224,19 +228,20 @@ class End(asyncio.Transport):
     def abort(self) -> None:
         if not self._is_closing:
             self._is_closing = True
-            self.reset_other()
-            self.process.loop.call_soon(self._lose)
+            self.send_reset()
+            self.process.loop.call_soon(self._notify_connection_lost)
 
     @override
     def close(self) -> None:
         if not self._is_closing:
             self._is_closing = True
-            self.finish()
-            self.process.loop.call_soon(self._lose)
+            self.close_gracefully()
+            self.process.loop.call_soon(self._notify_connection_lost)
 
-    # --- what happens to it -----------------------------------------------------------------------------------------
+    # --- events of the network ---------------------------------------------------------------------------------------
 
     def read(self, data: bytes | None) -> None:
+        """Pass received data to the protocol, or close the connection if `data` is None."""
         if self.is_gone or self._link is None:
             return
         if data is None:
@@ -244,60 +249,62 @@ class End(asyncio.Transport):
         else:
             self._link.data_received(data)
 
-    def relieve(self) -> None:
-        """What was written has been read, in part."""
+    def resume_writer_if_drained(self) -> None:
+        """Resume a paused writer if the other end has read enough of the buffered data."""
         if self._is_full and self.get_write_buffer_size() < LOW_BYTES:
             self._is_full = False
-            self.process.post(0, lambda: self.process.loop.call_soon(self._go_on))
+            self.process.post(0, lambda: self.process.loop.call_soon(self._resume_writing))
 
-    def _go_on(self) -> None:
+    def _resume_writing(self) -> None:
         if self._link is not None:
             self._link.resume_writing()
 
-    def vanish(self) -> None:
+    def drop_silently(self) -> None:
         """Forget the connection without notifying the other end."""
         self.is_gone = True
-        self.out.drop()
+        self.outgoing.drop()
         if self in self.station.ends:
             self.station.ends.remove(self)
 
-    def finish(self) -> None:
-        """Flush and close. Later input is answered with a reset."""
+    def close_gracefully(self) -> None:
+        """Close the connection after the queued data is sent. Data that arrives later is answered with a reset."""
         if not self.is_gone:
             self.is_gone = True
             self.station.ends.remove(self)
-            self.out.put(None)
+            self.outgoing.enqueue(None)
 
-    def reset_other(self) -> None:
-        """Send a reset. If it is lost, the other end stays half open."""
-        self.vanish()
+    def send_reset(self) -> None:
+        """Drop this endpoint, and send a reset to the other end.
+
+        If the reset is lost, the other end stays half open.
+        """
+        self.drop_silently()
         wires = self._wires
         other = self.other
-        if wires.passes(self.station, other.station):
+        if wires.transmits(self.station, other.station):
             wires.world.after(wires.delay_ns(self.station, other.station), other.reset)
 
     def reset(self) -> None:
-        """The connection is over, as if by itself."""
+        """Drop this endpoint as if it had received a reset, and notify its process that the connection is lost."""
         if not self.is_gone:
-            self.vanish()
+            self.drop_silently()
             self._is_closing = True
-            self.process.post(0, lambda: self.process.loop.call_soon(self._lose))
+            self.process.post(0, lambda: self.process.loop.call_soon(self._notify_connection_lost))
 
-    def _lose(self) -> None:
+    def _notify_connection_lost(self) -> None:
         link = self._link
         self._link = None
         if link is not None:
             link.connection_lost(None)
 
 
-# A simulated node's `Network`: `TcpNetwork` without sockets.
-#
-# A cut delays a connect, a host without a listener refuses it, and the kernel of a stopped process accepts it.
-
-
 @dataclass(frozen=True, kw_only=True)
 class WireNetwork(RaftNetwork):
-    """One process's network. `on_bug` receives the errors that a link's owner raises."""
+    """The Raft `Network` of one simulated process, which behaves like `TcpNetwork` without using sockets.
+
+    A cut delays a connection attempt, a host without a listener refuses it, and the kernel of a paused process accepts
+    it. `on_bug` receives the exceptions that a link's owner raises.
+    """
 
     wires: SimulatedTcp
     station: NetworkInterface
@@ -309,7 +316,7 @@ class WireNetwork(RaftNetwork):
     @override
     async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         self.station.listening = self.process
-        self.station.accept = lambda end: end.open(self._link(owner, None, end))
+        self.station.accept = lambda end: end.open(self._make_link(owner, None, end))
 
     @override
     async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
@@ -319,15 +326,15 @@ class WireNetwork(RaftNetwork):
         async with asyncio.timeout(self.handshake_s):
             end = await answer
         if end is None:
-            raise ConnectionRefusedError("nobody listens there")
-        end.open(self._link(owner, peer.node_id, end))
+            raise ConnectionRefusedError("no process is listening on the peer's host")
+        end.open(self._make_link(owner, peer.node_id, end))
 
     @override
     async def close(self) -> None:
         if self.station.listening is self.process:
             self.station.accept = self.station.listening = None
 
-    def _link(self, owner: LinkOwner, expected: str | None, end: End) -> Link:
+    def _make_link(self, owner: LinkOwner, expected: str | None, end: End) -> Link:
         return Link(
             wire_format=self.wire_format,
             owner=owner,
@@ -340,7 +347,9 @@ class WireNetwork(RaftNetwork):
 
 @dataclass(frozen=True)
 class _Connect:
-    """One attempt to connect."""
+    """One attempt to open a connection, which resolves `answer` with the new endpoint, or with None if it is
+    refused.
+    """
 
     wires: SimulatedTcp
     here: NetworkInterface
@@ -354,15 +363,15 @@ class _Connect:
         there = self.there
         if not self.process.alive or self.answer.done():
             return
-        if wires.passes(here, there) and wires.passes(there, here):
-            wires.world.after(wires.delay_ns(here, there), self._arrive)
+        if wires.transmits(here, there) and wires.transmits(there, here):
+            wires.world.after(wires.delay_ns(here, there), self._on_arrival)
         else:
             wires.world.after(RETRY_NS, self.attempt)
 
-    def _arrive(self) -> None:
+    def _on_arrival(self) -> None:
         wires = self.wires
         there = self.there
-        if there.is_dark:
+        if there.is_powered_off:
             self.attempt()
             return
         mine = None
@@ -371,18 +380,19 @@ class _Connect:
             process = there.listening
             mine = End(wires, self.here, self.process)
             other = End(wires, there, process)
-            mine.join(other)
-            other.join(mine)
+            mine.pair_with(other)
+            other.pair_with(mine)
             process.post(0, lambda: process.loop.call_soon(self._accept, accept, other))
-        self.process.post(wires.delay_ns(there, self.here), lambda: self.process.loop.call_soon(self._settle, mine))
+        self.process.post(wires.delay_ns(there, self.here), lambda: self.process.loop.call_soon(self._resolve, mine))
 
     @staticmethod
     def _accept(accept: Accept, end: End) -> None:
         if not end.is_gone:
             accept(end)
 
-    def _settle(self, end: End | None) -> None:
+    def _resolve(self, end: End | None) -> None:
+        """Give the result to the caller. If the caller has timed out, reset the new connection instead."""
         if not self.answer.done():
             self.answer.set_result(end)
         elif end is not None and not end.is_gone:
-            end.reset_other()
+            end.send_reset()

@@ -1,4 +1,4 @@
-"""A simulated node's threads, run in turn on the world's time: Raft loop, journal writer and snapshot executor."""
+"""Replacements for a node's threads that run in simulated time: the Raft loop, journal writer and snapshot executor."""
 
 import threading
 from collections import deque
@@ -15,14 +15,14 @@ from garbagetruck.cluster.raft.errors import DiskFailed
 from garbagetruck.cluster.raft.journal.writer import JournalWriter
 
 CHORES_NS = 500 * NS_PER_MS
-"""How often the writer does its other work: measuring and deleting."""
+"""How often the journal writer runs without pending records, to measure disk usage and delete old segments."""
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
 
 
 class DiskSpeed:
-    """How long the disk takes. A stalled one does nothing until it goes on."""
+    """Simulates a disk's latency. While the disk is stalled, its operations wait until it is resumed."""
 
     def __init__(self, chance: RandomStream) -> None:
         self._chance = chance
@@ -30,40 +30,44 @@ class DiskSpeed:
         self.is_stalled = False
         self.delay_ms = (0.1, 1.0)
 
-    def after_a_while(self, process: Process, do: Callable[[], object]) -> None:
-        """Call `do`, off the process's loops, when the disk has got to it."""
+    def call_after_latency(self, process: Process, do: Callable[[], object]) -> None:
+        """Call `do` after a random disk latency, outside the event loop.
 
-        def done() -> None:
+        If the disk is stalled, wait until it resumes.
+        """
+
+        def run_unless_stalled() -> None:
             if self.is_stalled:
                 self._waiting.append((process, do))
             else:
                 do()
 
-        process.post(int(self._chance.uniform(*self.delay_ms) * NS_PER_MS), done)
+        process.post(int(self._chance.uniform(*self.delay_ms) * NS_PER_MS), run_unless_stalled)
 
-    def go_on(self) -> None:
+    def end_stall(self) -> None:
+        """End a stall, and run the operations that were waiting."""
         self.is_stalled = False
         waiting = self._waiting
         self._waiting = []
         for process, do in waiting:
             process.post(0, do)
 
-    def forget(self) -> None:
-        """Drop all waiting work."""
+    def discard_waiting(self) -> None:
+        """Discard the operations that are waiting for a stalled disk."""
         self._waiting.clear()
 
 
 class NodeThread(Process):
-    """A thread with a loop: the main one, or the Raft thread. A loss of power is no bug there."""
+    """A node's main thread or Raft thread. A `PowerLoss` exception in its event loop is not reported as a bug."""
 
     @override
-    def _error(self, message: str, error: BaseException | None) -> None:
+    def _report_error(self, message: str, error: BaseException | None) -> None:
         if not isinstance(error, PowerLoss):
-            super()._error(message, error)
+            super()._report_error(message, error)
 
 
 class HandOffDelay:
-    """Delays messages between threads and keeps their order. Long delays are rare."""
+    """Adds a random delay to callbacks between threads, while keeping their order. Long delays are rare."""
 
     def __init__(self, listener: Process, delay_ms: tuple[float, float], chance: RandomStream) -> None:
         self._listener = listener
@@ -71,19 +75,24 @@ class HandOffDelay:
         self._chance = chance
         self._last_ns = 0
 
-    def __call__(self, tell: Callable[[], None]) -> None:
+    def __call__(self, callback: Callable[[], None]) -> None:
         low, high = self._delay_ms
         if not high:
-            tell()
+            callback()
             return
         now_ns = self._listener.world.now_ns
-        at_ns = now_ns + int((low + (high - low) * self._chance.random() ** 4) * NS_PER_MS)
+        # The fourth power keeps most delays near the low end of the range.
+        delay_ms = low + (high - low) * self._chance.random() ** 4
+        at_ns = now_ns + int(delay_ms * NS_PER_MS)
         self._last_ns = max(at_ns, self._last_ns + 1)
-        self._listener.post(self._last_ns - now_ns, tell)
+        self._listener.post(self._last_ns - now_ns, callback)
 
 
 class StartedLoop:
-    """Replaces a thread that runs a loop. The world runs the loop, so the function only starts work on it."""
+    """A stand-in for a thread that runs an event loop.
+
+    The scheduler runs the loop itself, so the thread's function only has to start a task on it.
+    """
 
     def __init__(self, start: Callable[[], None]) -> None:
         self._start = start
@@ -92,7 +101,7 @@ class StartedLoop:
         self._start()
 
     def join(self) -> None:
-        """The loop has ended by then."""
+        """Return immediately, because the loop's work has already ended when the thread is joined."""
 
 
 class WriterThread:
@@ -106,8 +115,8 @@ class WriterThread:
         self._ended = False
 
     def start(self) -> None:
-        self._process.on_turned = self._look
-        self._process.post(0, self._do_chores)
+        self._process.on_turned = self._schedule_write_if_needed
+        self._process.post(0, self._run_periodic_write)
 
     def join(self) -> None:
         self._ended = True
@@ -116,35 +125,35 @@ class WriterThread:
     def has_work(self) -> bool:
         return not self._ended and self._writer.put_count > self._writer.durable
 
-    def _look(self) -> None:
+    def _schedule_write_if_needed(self) -> None:
         if not self._busy and self.has_work:
             self._busy = True
-            self._speed.after_a_while(self._process, self._write)
+            self._speed.call_after_latency(self._process, self._write_and_reschedule)
 
-    def _write(self) -> None:
+    def _write_and_reschedule(self) -> None:
         self._busy = False
         self.write()
-        self._look()
+        self._schedule_write_if_needed()
 
     def write(self) -> None:
-        """What the thread does in one go."""
+        """Run one iteration of the writer thread, which writes the pending journal records."""
         if self._ended:
             return
         try:
             self._writer.write_waiting()
         except (DiskFailed, PowerLoss):
-            self._ended = True  # the writer keeps it as its `failure`, and the Raft thread raises it
+            self._ended = True  # The writer stores the error in `failure`, and the Raft thread raises it.
 
-    def _do_chores(self) -> None:
+    def _run_periodic_write(self) -> None:
         if not self._ended:
             if not self._busy:
                 self._busy = True
-                self._speed.after_a_while(self._process, self._write)
-            self._process.post(CHORES_NS, self._do_chores)
+                self._speed.call_after_latency(self._process, self._write_and_reschedule)
+            self._process.post(CHORES_NS, self._run_periodic_write)
 
 
 def as_thread(stand_in: StartedLoop | WriterThread) -> threading.Thread:
-    """Return this as a thread, of which only `start` and `join` are used."""
+    """Cast a stand-in to `threading.Thread`. This is safe because callers use only `start` and `join`."""
     return cast("threading.Thread", stand_in)
 
 
@@ -161,26 +170,26 @@ class DiskExecutor(Executor):
         future: Future[ResultT] = Future()
         self._jobs.append((lambda: fn(*args, **kwargs), future))
         if len(self._jobs) == 1:
-            self._speed.after_a_while(self._process, self._work)
+            self._speed.call_after_latency(self._process, self._run_and_reschedule)
         return future
 
-    def _work(self) -> None:
-        self.work()
+    def _run_and_reschedule(self) -> None:
+        self.run_next_job()
         if self._jobs:
-            self._speed.after_a_while(self._process, self._work)
+            self._speed.call_after_latency(self._process, self._run_and_reschedule)
 
     @property
     def has_work(self) -> bool:
         return bool(self._jobs)
 
-    def work(self) -> None:
-        """Do the next job."""
+    def run_next_job(self) -> None:
+        """Run the next queued job, and set its future's result or exception."""
         job, future = self._jobs.popleft()
         if not future.set_running_or_notify_cancel():
             return
         try:
             result = job()
-        except BaseException as error:  # noqa: BLE001  # as the executors of the standard library
+        except BaseException as error:  # noqa: BLE001  # Standard executors also catch everything.
             future.set_exception(error)
         else:
             future.set_result(result)
