@@ -1,7 +1,7 @@
 """The base class of all faults.
 
-A fault object is used only once: the stage calls `unavailable`, then `inject`, then `heal`. The fault's `proof` must
-describe an effect that was observed, and not merely that the fault was requested.
+A fault object is used only once: the stage checks that the fault is available, and calls `inject` and then `heal`. The
+fault's `proof` must describe an effect that was observed, and not merely that the fault was requested.
 """
 
 from abc import ABC, abstractmethod

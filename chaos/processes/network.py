@@ -105,5 +105,5 @@ class Network:
             self._process.stdin.write(json.dumps(message).encode() + b"\n")
             answer = await self._process.stdout.readline()
         if not answer:
-            raise NetworkFailed(f"the proxy process between the nodes has exited; see {self._log} for the reason")
+            raise NetworkFailed(f"the proxy process between the nodes has exited; {self._log} says why")
         return json.loads(answer)
