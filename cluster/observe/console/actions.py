@@ -283,7 +283,7 @@ async def plan_timed_hold(visit: Visit) -> Plan:
         if response.timed:
             return Result(f"The resource is held {until}")
         problem = "The leader's version does not support holds that expire. Remove the hold by hand when you are done."
-        return Result("The resource is held indefinitely", [problem])
+        return Result("The resource is held without an end", [problem])
 
     effects = (
         f"Postpones the deletion {until}; the grace of {format_remaining(found.grace_ms)} follows.",
