@@ -133,7 +133,7 @@ class Keeps:
 
     async def _close(self) -> None:
         """Wait up to `CLOSE_S_MAX` for the pending repetitions, and stop the background task."""
-        assert self._watching is not None, "only a watching one is closed"
+        assert self._watching is not None, "the background task must have been started"
         self._caller.connection.closers.discard(self._close)
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):

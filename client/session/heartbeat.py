@@ -72,5 +72,5 @@ async def _renew_with_retries(state: SessionState, registration: Registration, r
             await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), state.ttl * RETRY_SHARE_MAX))
         else:
             if logged_reasons:
-                logger.info("session %s: heartbeats get through again", registration.session_id)
+                logger.info("session %s: heartbeats are succeeding again", registration.session_id)
             return

@@ -96,9 +96,8 @@ class Holdings:
         # The unkeep may have been applied, so raising a refusal would wrongly suggest that nothing has changed.
         if tracked.asked.unkeep and self._state.lost.is_given_back:
             raise OutcomeUnknown(
-                f"the session was closed during the acquire of {tracked.asked.resource!r}, "
-                "so its keep may have been undone and it may be erased; "
-                "if you still need it, acquire it in another session and keep it"
+                f"the session was closed during the acquire of {tracked.asked.resource!r}, so the resource may no "
+                "longer be kept, and may be erased; if you still need it, acquire it in another session and keep it"
             )
         self._require_open_session()
 
@@ -326,7 +325,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
 
     @override
     async def __aenter__(self) -> Lease:
-        assert not self._was_entered, "a block is entered once"
+        assert not self._was_entered, "a block must not be entered twice"
         self._was_entered = True
         lease = await self._holdings.acquire(self._tracked, None)
         if lease.lost.is_set():

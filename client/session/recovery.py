@@ -260,7 +260,10 @@ def describe_generation_mismatch(asked_generation: int, generation: int) -> str:
     """
     if asked_generation in {0, generation}:
         return ""
-    return "it expired, and the node is too old to confirm that the resource was not deleted in the meantime"
+    return (
+        "the lease expired, and the node's version is too old to confirm that the resource was not deleted in the "
+        "meantime"
+    )
 
 
 def decide_after_refusal(

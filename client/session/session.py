@@ -331,7 +331,7 @@ class Session(Openable):
 
         A keep that copies a file needs a session even if the cluster is known to be down.
         """
-        assert self._heartbeat is None, "a session is entered once"
+        assert self._heartbeat is None, "a session must not be entered twice"
         try:
             await self._open()
         except asyncio.CancelledError:

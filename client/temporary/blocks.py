@@ -87,7 +87,10 @@ STILL_OPEN = (
     " has to search all Python objects to flush it, which takes about 0.1 s for each million"
 )
 AVOID_LINK = "replace the link by a copy, or make it relative if it points within the folder"
-NOT_THERE = "is gone, or was never written; a thing is deleted after its block, unless you call hand_over or keep"
+NOT_THERE = (
+    "is gone, or was never written; a temporary file or folder is deleted after its block, unless you call hand_over "
+    "or keep"
+)
 FORKED_IN_BLOCK = (
     "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
     'Start it with multiprocessing.get_context("spawn"). Do so for a pool, too, which may fork at its first job or '
@@ -333,7 +336,7 @@ class Temporary(ShortTracebacks, ABC):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> NoReturn:
-            raise AttributeError(f"a Temporary has no {name!r}; it is no open file, so use its `path`", name=name)
+            raise AttributeError(f"a Temporary has no {name!r}; it is not an open file, so use its `path`", name=name)
 
     @override
     def __reduce__(self) -> NoReturn:
@@ -739,7 +742,7 @@ class Temporary(ShortTracebacks, ABC):
     async def _end_postponed_ticket(self) -> None:
         needs_lease = self._block is not None and (self._is_open or self._session.is_keeping)
         if needs_lease and not await self._confirm_lease(None):
-            raise Unavailable("the ticket may still be all that protects its thing")
+            raise Unavailable("the ticket cannot be ended yet, because it may be the resource's only lease")
         try:
             await self._leasing.end_ticket(self._ticket)
         except Refused:
@@ -1288,4 +1291,4 @@ def _run_without_loop(steps: Coroutine[Any, Any, T]) -> T:
         steps.send(None)
     except StopIteration as end:
         return cast("T", end.value)
-    raise AssertionError("a step of a synchronous block has waited")
+    raise AssertionError("a coroutine of a synchronous block must not suspend")

@@ -130,7 +130,7 @@ class Leasing:
         is_queued = timeout is None and self._call_slots.locked()
         async with self._call_slots if timeout is None else nullcontext():
             if is_queued and loop.time() - max(began_s, self._answered_s) > self.caller.timeout_s / 2:
-                raise Unavailable("the calls ahead of this one got no answer, so it was not sent")
+                raise Unavailable("this call was not sent, because the calls queued before it got no answer")
             try:
                 answer = await call()
             except Refused as error:
@@ -343,7 +343,7 @@ class Leasing:
         if (
             self.caller.connection.outage.is_suspected
         ):  # closing would block during an outage, so the sessions just expire
-            await asyncio.gather(*(each.crash("it was closed during an outage") for each in closing))
+            await asyncio.gather(*(each.crash("the session was closed during an outage") for each in closing))
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):

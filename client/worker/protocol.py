@@ -478,7 +478,7 @@ class _Worker:
 
         In a root that was unmounted or wiped, every target would wrongly be reported as already gone.
         """
-        assert self._root is not None, "only a root is checked"
+        assert self._root is not None, "the worker must have a root to check"
         try:
             if await self._threads.run(partial(host_id, self._root)) != self._host:
                 self._stop_with_error(HostError(f"{self._root} has another host id now; start the worker again"))

@@ -379,7 +379,7 @@ def _reject_lazy_result(result: object) -> None:
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError("the function returned a generator, whose body has not run; use `return` in place of `yield`")
     if isinstance(result, map | filter | starmap):
-        raise TypeError(f"the function returned a {type(result).__name__}, which has not run; use a loop")
+        raise TypeError(f"the function returned a {type(result).__name__}, which is lazy and has not run; use a loop")
 
 
 async def _await_until_deadline(result: Awaitable[object], task: Task) -> object:
@@ -456,7 +456,7 @@ def _describe_returned_failure(result: object) -> str:
     if isinstance(result, Future | asyncio.Future) and result.done() and not result.cancelled():
         return _describe_returned_failure(result.exception() or result.result())
     if isinstance(result, Future) or inspect.isawaitable(result):
-        return "the function returned work that has not ended; wait for it"
+        return "the function returned an unfinished future or awaitable; wait for its result before returning"
     if isinstance(result, CompletedProcess | Popen | Process) and result.returncode != 0:
         ending = "has not ended" if result.returncode is None else f"exited with {result.returncode}"
         return f"the function returned a process that {ending}"

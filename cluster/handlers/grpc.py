@@ -472,16 +472,18 @@ def _response_to_result(answer: wire.CleanUpResponse, secrets: Sequence[str]) ->
         case wire.CLEAN_UP_OUTCOME_ALREADY_GONE:
             return CleanupResult.already_gone()
         case wire.CLEAN_UP_OUTCOME_ACCEPTED:
-            return CleanupResult.accepted(f"the service has yet to carry it out{detail}", again_in_s=again_in_s)
+            return CleanupResult.accepted(
+                f"the service has accepted the cleanup, but has not finished it{detail}", again_in_s=again_in_s
+            )
         case wire.CLEAN_UP_OUTCOME_GOES_ON:
-            return CleanupResult.goes_on(f"the service has removed a part{detail}")
+            return CleanupResult.goes_on(f"the service has removed a part of the target{detail}")
         case wire.CLEAN_UP_OUTCOME_FAILED_PERMANENTLY:
             return CleanupResult.failed(
-                f"the service refuses permanently{detail}", retryable=False, of_target=answer.of_target
+                f"the service has refused the cleanup permanently{detail}", retryable=False, of_target=answer.of_target
             )
         case wire.CLEAN_UP_OUTCOME_RETRY_LATER:
             return CleanupResult.failed(
                 f"the service asks for a later retry{detail}", again_in_s=again_in_s, of_target=answer.of_target
             )
         case unknown:
-            return CleanupResult.failed(f"the service answered with outcome {unknown}{detail}")
+            return CleanupResult.failed(f"the service answered with the unknown outcome {unknown}{detail}")

@@ -125,7 +125,7 @@ class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
     def host_and_port(self) -> tuple[str, int]:
         """The host and port of the service. `base_url` must already have been validated."""
         parts = urlsplit(self.base_url)
-        assert parts.hostname, "`base_url` was validated, so it has a host"
+        assert parts.hostname, "`base_url` must have a host after validation"
         return parts.hostname, parts.port or PORTS[parts.scheme]
 
     @property
@@ -198,9 +198,9 @@ MISDIRECTED = 421
 _MULTI_STATUS = 207
 """HTTP 207 Multi-Status, which means that a part of the `DELETE` failed (RFC 4918 section 9.6.1)."""
 _PUT_OFF = {
-    202: "the service has taken the request, and has yet to carry it out",
+    202: "the service has accepted the cleanup, but has not finished it",
     425: "the service says that the request came too early",
-    429: "the service has too many requests",
+    429: "the service is receiving too many requests",
     503: "the service is temporarily unavailable",
 }
 _UNAVAILABLE = 503
@@ -212,12 +212,12 @@ _REDIRECTS = range(300, 400)
 _REFUSALS = range(400, 500)
 _RETRYABLE_REFUSALS = {
     401: "the service does not accept the credentials; correct `headers` or `signing_secret`",
-    403: "the service does not allow it; correct `headers`, or its permissions",
+    403: "the service does not allow the deletion; correct `headers`, or its permissions",
     408: "the service waited too long for the request",
-    409: "the thing is in a state that does not allow it now",
-    412: "the service has seen a higher token or another condition is not met",
+    409: "the target's current state does not allow its deletion",
+    412: "the service has seen a higher fencing token, or another precondition has failed",
     MISDIRECTED: "the request came to a server that does not answer for this address",
-    423: "the thing is locked",
+    423: "the target is locked",
 }
 _TARGET_SPECIFIC_STATUSES = frozenset({_MULTI_STATUS, 409, 412, 423})
 """The HTTP statuses that indicate a problem with one target, and not with the whole service."""
@@ -254,11 +254,11 @@ def response_to_result(
 
 def _describe_failure_status(status: int) -> str:
     if status == _MULTI_STATUS:
-        return "the service removed a part only"
+        return "the service removed only a part of the target"
     if status in _REDIRECTS:
         return "the service redirects, which is not followed; correct `base_url`, or name the path as the service does"
     if status in _REFUSALS:
-        return _RETRYABLE_REFUSALS.get(status, "the service refuses")
+        return _RETRYABLE_REFUSALS.get(status, "the service refuses the request")
     return "the service failed"
 
 
@@ -361,7 +361,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
                 again_in_s = services.retry_after_s(response.headers, self._clock_s())
             if not self._is_from_service(response):
                 # A load balancer may send 404 or a 200 maintenance page. Neither says anything about the target.
-                error = f"{status}: the answer lacks {self._options.answer_header}, so it is not the service's"
+                error = f"{status}: the answer lacks {self._options.answer_header}, so it did not come from the service"
                 return CleanupResult.failed(
                     f"{error}{format_response_excerpt(text, self._sent_secrets)}", again_in_s=again_in_s
                 )
@@ -387,7 +387,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     async def _request(self, method: str, path: str, call: CleanupCall) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send one request, without retries or redirects. `path` is URL-encoded, and relative to the base URL."""
         session = self._session
-        assert session is not None, "the handler was started"
+        assert session is not None, "the handler must be started first"
         body = json.dumps(_build_json_body(call)).encode() if method == "POST" else b""
         request = session.value.request(
             method,

@@ -122,7 +122,7 @@ class AllowedAddresses:
         inner = _extract_embedded_ipv4(address)
         if address in _METADATA or inner in _METADATA:
             is_listed_individually = any(each.num_addresses == 1 and address in each for each in self._networks)
-            return None if is_listed_individually else "an address from which a cloud hands out credentials"
+            return None if is_listed_individually else "a cloud metadata address, which hands out credentials"
         is_listed = any(address.version == each.version and address in each for each in self._networks)
         if inner is not None:
             kind = self._describe_if_forbidden(inner)
@@ -331,7 +331,7 @@ def check_header_value(handler: str, option: str, value: str) -> None:
     """
     if len(value) > VALUE_BYTES_MAX or not _SENDABLE.fullmatch(value):
         remedy = f"use 1 to {VALUE_BYTES_MAX} printable ASCII characters"
-        raise HandlerSettingsError(handler, option, "its value cannot be sent", remedy)
+        raise HandlerSettingsError(handler, option, "its value cannot be sent as a header", remedy)
 
 
 # -- A client's path ---------------------------------------------------------------------------------------------------

@@ -146,7 +146,7 @@ def read_options(handler: str, options: Mapping[str, object], into: type[Options
         return msgspec.convert(dict(options), into)
     except msgspec.ValidationError as error:
         match = _PATH.fullmatch(str(error))
-        assert match is not None, "the pattern matches any text"
+        assert match is not None, "the pattern must match any error text"
         known = ", ".join(each.encode_name for each in msgspec.structs.fields(into))
         raise HandlerSettingsError(
             handler, match["path"] or "", match["problem"], f"its options are {known}: see docs/operations/handlers.md"

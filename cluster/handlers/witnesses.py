@@ -51,7 +51,10 @@ class Locked(NotYet):
     """Postpones a cleanup because a process still holds the lock that a client's `with` block took on the target."""
 
     def __init__(self) -> None:
-        super().__init__("a program still has its block open, or a child of that program", again_in_s=LOCKED_AGAIN_S)
+        super().__init__(
+            "a program still has its block open, or its child process still holds the block's file lock",
+            again_in_s=LOCKED_AGAIN_S,
+        )
 
 
 class TimedWait(NotYet):

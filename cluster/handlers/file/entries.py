@@ -136,7 +136,7 @@ class RootTrash:
 
     def restore(self, entry: Entry) -> None:
         """Move an entry back to its original path, and create any missing parent folders."""
-        assert self._trash is not None, "an entry comes from a trash"
+        assert self._trash is not None, "the trash must be open if it has an entry"
         note, parents, name = self._resolve_destination(entry)
         with _as_trash_error(), self._trash.shard(entry.key) as shard, shard.locked():
             if shard.lstat(entry.name) is None:
@@ -154,7 +154,7 @@ class RootTrash:
 
     def purge(self, entry: Entry) -> None:
         """Delete an entry permanently."""
-        assert self._trash is not None, "an entry comes from a trash"
+        assert self._trash is not None, "the trash must be open if it has an entry"
         with _as_trash_error(), contextlib.suppress(FileNotFoundError), self._trash.shard(entry.key) as shard:
             was_purged = shard.purge(entry.name) or shard.purge(f"{entry.key}.{PURGING}")
             if not was_purged and shard.lstat(f"{entry.key}.{RESTORED}") is not None:

@@ -57,7 +57,7 @@ IDLE_S_MAX = 3.0
 """The idle time after which the lock file is closed. An open file prevents unmounting or a read-only remount."""
 
 LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
-NOT_OURS = "if a node or worker wrote it, make it a plain file of this user; otherwise remove it"
+NOT_OURS = "if a node or worker wrote this file, make it a regular file that this user owns; otherwise remove it"
 
 _MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
 _FOUNDED = struct.Struct("<q")
@@ -188,7 +188,7 @@ class FenceTable:
 
     def record_fingerprint(self, target: str, fingerprint: bytes) -> None:
         """Record the fingerprint of the file about to be renamed, so that a later attempt can recognize the file."""
-        assert self._target == target, "a target is noted after it was admitted, under the same lock"
+        assert self._target == target, "the target's token must be admitted first, under the same lock"
         self._bucket[self._entry + 2] = fingerprint
         self._changed = True
         self.flush()
@@ -326,7 +326,9 @@ class Fence:
         if found == _MAGIC:
             return
         if found.strip(b"\0"):
-            message = f"{self._path} was not written by this version; stop all nodes, look at it, and move it away"
+            message = (
+                f"{self._path} was not written by this version; stop all nodes, inspect the file, and move it away"
+            )
             raise FenceUnusableError(errno.EINVAL, message)
         # The file is new, or a power loss zeroed it. In both cases no paused process relies on the old table.
         os.ftruncate(self._descriptor, 0)

@@ -88,7 +88,7 @@ WALK_WAIT_S_MAX = 3.0
 
 After that the cleanup is postponed, because letting the observation time out would count as a failure.
 """
-WALKS_BUSY = "other large folders are being checked for writers first"
+WALKS_BUSY = "the cleanup is waiting while other large folders are checked for recent writes"
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
@@ -144,7 +144,7 @@ class RootTable:
                         handler,
                         "roots",
                         f"{path} (handlers.{owner}) lies within {other} (handlers.{other_owner})",
-                        "name the outer one only: a file must not be below two roots",
+                        "list only the outer root, because a file must not be below two roots",
                     )
         self._paths[handler] = tuple(paths)
 
@@ -558,7 +558,7 @@ class FileHandler(BatchHandler):
         state = self._require_usable_root(name)
         if self._ids is not None and state.id != self._ids.get(name, ""):
             raise RootChangedError(f"the root {state.root.configured} has another id now; was another disk mounted?")
-        assert state.identity is not None, "a usable root has an identity"
+        assert state.identity is not None, "a usable root must have an identity"
         return state.identity
 
     def _resolve_root_paths(self) -> list[Root]:
@@ -724,7 +724,7 @@ def _read_trash_ms(handler: str, written: str) -> int:
 def _read_roots(handler: str, given: list[str] | dict[str, str]) -> tuple[Root, ...]:
     pairs = list(given.items()) if isinstance(given, dict) else [(Path(path).name, path) for path in given]
     if not 1 <= len(pairs) <= ROOTS_MAX:
-        raise HandlerSettingsError(handler, "roots", f"has {len(pairs)} entries", f"name 1 to {ROOTS_MAX} folders")
+        raise HandlerSettingsError(handler, "roots", f"has {len(pairs)} entries", f"list 1 to {ROOTS_MAX} folders")
     roots: list[Root] = []
     for name, path in pairs:
         normal = os.path.normpath(path)
@@ -734,7 +734,7 @@ def _read_roots(handler: str, given: list[str] | dict[str, str]) -> tuple[Root, 
                 handler, "roots", f"{path!r} is not an absolute folder below /", "write its path in full, without `..`"
             )
         if any(root.name == name for root in roots):
-            remedy = 'name them: roots = { one = "/srv/one", two = "/mnt/one" }'
+            remedy = 'give each root its own name: roots = { one = "/srv/one", two = "/mnt/one" }'
             raise HandlerSettingsError(handler, "roots", f"two roots are called {name!r}", remedy)
         normal = "/" + normal.lstrip("/")
         roots.append(Root(name, normal, normal))

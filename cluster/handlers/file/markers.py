@@ -112,8 +112,8 @@ def find_cluster_conflict(real: str, own: str, folders: Iterable[Path], owners: 
         cluster, is_running = read_cluster_file(folder, owners)
         if is_running and cluster not in ("", own):
             return (
-                f"another cluster, {cluster!r}, cleans {folder} now, and each could delete in {real} what the other "
-                "protects; use separate folders, or first take that root out of the other cluster"
+                f"another cluster, {cluster!r}, cleans {folder} now, so either cluster could delete files in {real} "
+                "that the other protects; use separate folders, or first take that root out of the other cluster"
             )
     return None
 

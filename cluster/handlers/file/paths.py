@@ -112,7 +112,7 @@ def _normalize_path(relative: str) -> str:
         return relative  # Fast path: no segment is empty, begins with a dot, or is too long.
     segments = [segment for segment in relative.split("/") if segment not in ("", ".")]
     if not segments:
-        raise InvalidParametersError("path", "names the root itself", "name something below it")
+        raise InvalidParametersError("path", "names the root itself", "name a file or folder below the root")
     for segment in segments:
         if segment == "..":
             raise InvalidParametersError("path", "contains `..`", "write the path without `..`")

@@ -117,5 +117,5 @@ class ProgressFile:
         """Open the root, check its id, and yield a path to the progress file through the open descriptor."""
         with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
             if read_id(self.root, folder) != self.root_id:
-                raise RootChangedError(f"the root {self.root} has just changed")
+                raise RootChangedError(f"the root {self.root} has just changed: its id is no longer the expected one")
             yield Path(f"/proc/self/fd/{folder}", self.path.name)

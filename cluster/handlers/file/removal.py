@@ -110,7 +110,7 @@ The time is also limited to a quarter of the attempt's remaining time.
 IN_PLACE_MAX = 100
 """The most entries to remove before releasing the lock, when a full disk prevents renaming their directory first."""
 NOT_TRASHED = "the trash had no room"
-REPLACED = "it was replaced while it was being removed"
+REPLACED = "the target was replaced while it was being removed"
 _TARGET_SPECIFIC_ERRNOS = frozenset(
     {
         errno.EACCES,
@@ -286,7 +286,9 @@ class Removal:
             return self._success_result()
         if self._progressed:
             return self._add_removed_bytes(
-                CleanupResult.goes_on(self._add_leftover_path("a part of the directory is removed"))
+                CleanupResult.goes_on(
+                    self._add_leftover_path("a part of the directory is removed, and the cleanup will continue")
+                )
             )
         return self._failure_result(reason)
 
@@ -541,7 +543,7 @@ class Removal:
                 table.record_fingerprint(
                     self.place.target, self._partial_deletion_mark()
                 )  # It may be a copy of the partly deleted directory.
-            self._undo_rename(parent, "an interrupted attempt had renamed something else")
+            self._undo_rename(parent, "an interrupted attempt had renamed something other than the target")
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         return self._delete_renamed_target(parent, left)
 
@@ -628,7 +630,7 @@ class Removal:
         purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
         free = f"run `{purge}` (or a shorter time)" if self._purger.space.trash_entries else "free some space"
         floor = 'set `free_space_min = "5%"` (for a worker, `--free-space-min 5%`)'
-        return f"{floor}, so that things are deleted for good while there is no room; or {free}"
+        return f"{floor}, so that files bypass the trash while there is no room; or {free}"
 
     def _record_trashed(self, note: Note, status: os.stat_result) -> None:
         self._removed = True
@@ -679,7 +681,9 @@ class Removal:
             if note is not None and (found := shard.lstat(trash_entry_name(key, note))) is not None:
                 self._untouched = False
                 if parent is not None and fingerprint(found) != note.fingerprint:
-                    self._undo_move_to_trash(shard, note, parent, "an interrupted attempt had moved something else")
+                    self._undo_move_to_trash(
+                        shard, note, parent, "an interrupted attempt had moved something other than the target"
+                    )
                 if self.call.erase:
                     self._to_erase = trash_entry_name(key, note)
                 else:
@@ -717,7 +721,7 @@ class Removal:
             raise StoppedError
         with open_trash(root, owner=self._owner) as trash, trash.shard(name) as shard:
             if not shard.purge(name, self._may_continue, self._record_progress):
-                raise AttemptError("it has just been restored from the trash, or purged", of_target=True)
+                raise AttemptError("the target has just been restored from the trash, or purged", of_target=True)
         self._removed = True
 
     def _undo_move_to_trash(self, shard: Shard, note: Note, parent: int, reason: str) -> NoReturn:
@@ -744,14 +748,14 @@ def _check_token_attribute(descriptor: int, token: int) -> None:
     except PermissionError as error:
         if STAMP not in _list_attributes(path):
             return
-        message = f"its attribute {STAMP} cannot be read; give the node's user permission to read it"
+        message = f"the target's attribute {STAMP} cannot be read; give the node's user permission to read it"
         raise AttemptError(message, of_target=True) from error
     except OSError as error:
         if error.errno in _NO_STAMP:
             return
         raise
     if not stamp.isdigit():
-        message = f"its attribute {STAMP} holds no token; correct or remove it, then retry"
+        message = f"the target's attribute {STAMP} is not a fencing token; correct or remove it, then retry"
         raise AttemptError(message, retryable=False, of_target=True)
     if int(stamp) >= token:
         raise AttemptError(f"it bears token {int(stamp)}, which is not lower than the claim's {token}", of_target=True)

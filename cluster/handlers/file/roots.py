@@ -234,7 +234,7 @@ def read_id(real: str, folder: int) -> str:
         remedy = "mount the new volume at this path, and restart the node if it does not see new mounts"
         raise RootChangedError(f"{real} is the old copy of a root that was moved; {remedy}")
     if not _ID_FORM.fullmatch(found):
-        raise RootChangedError(f"{real}/{ID_FILE} holds no id; remove it, and the nodes write it again")
+        raise RootChangedError(f"{real}/{ID_FILE} holds no id; remove the file, and the nodes will write a new one")
     return found
 
 

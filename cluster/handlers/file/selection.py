@@ -74,7 +74,10 @@ class RestorePlan:
         """Restore one entry, or in a dry run only check that it can be restored. Raises `TrashError` in both cases."""
         older = next((each for each in self.rivals[entry.name] if each.name in self.restored), None)
         if older:
-            raise TrashError(f"the folder {older.path} brings an older version of it; move that away, and repeat this")
+            raise TrashError(
+                f"restoring the folder {older.path} brings an older version of this entry; move that version away, "
+                "and run the restore again"
+            )
         if self.dry_run:
             self.trash.check_restorable(entry)
         else:

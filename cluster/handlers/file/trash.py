@@ -347,7 +347,7 @@ class Shard:
                 raise PermissionError(error.errno, problem) from error
             os.rmdir(remains, dir_fd=self.descriptor)
         if self.lstat(remains) or self.lstat(f"{key}.{PURGING}"):
-            raise FenceBusyError("another process is still purging it")
+            raise FenceBusyError("another process is still purging this trash entry")
         with self.locked():
             self.drop_note(key)
         return True

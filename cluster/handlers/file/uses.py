@@ -22,8 +22,8 @@ WALK_S_MAX = 2.0
 """The time limit for scanning a folder for recent changes. After it, the entries seen so far decide the result."""
 NFS_DELAY_MS = 35_000
 """How long an NFS client may buffer writes to an open file before it sends them to the server."""
-STILL_WRITTEN = "its holder has died, but something still writes to it"
-WRITTEN_AFTER_RELEASE = "its last lease has ended, but something still writes to it"
+STILL_WRITTEN = "the holder has died, but something still writes to the target"
+WRITTEN_AFTER_RELEASE = "the last lease has ended, but something still writes to the target"
 PAUSE_S_MIN = 10.0
 PAUSE_S_MAX = 60.0
 PAUSE_SHARE = 0.1

@@ -633,7 +633,7 @@ def _open_to_empty(folder: int) -> int:
 
 def format_mount_error(name: bytes) -> str:
     """Format the error for a path that is a mount point, or is on a different device than its root."""
-    remedy = "those are never entered, so unmount it, or remove it yourself if it is a subvolume"
+    remedy = "a cleanup never enters another file system, so unmount it, or remove it yourself if it is a subvolume"
     return f"{_quote_name(name)} lies on another device than its root, or is a mount point; {remedy}"
 
 

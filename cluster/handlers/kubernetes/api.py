@@ -267,6 +267,6 @@ def _build_api_error(response: ApiResponse) -> ApiError:
     refused = status is not None and HTTPStatus.BAD_REQUEST <= response.status < HTTPStatus.INTERNAL_SERVER_ERROR
     if response.status == HTTPStatus.TOO_MANY_REQUESTS:
         return BusyError(
-            f"the server answered {response.status}, and asks for a delay", response.again_in_s, untouched=refused
+            f"the server answered {response.status}, and asks for a later retry", response.again_in_s, untouched=refused
         )
     return ApiError(message, untouched=refused)

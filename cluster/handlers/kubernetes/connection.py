@@ -98,7 +98,7 @@ class ApiConnection:
     @property
     def server(self) -> str:
         """The normalized address of the API server."""
-        assert self._client is not None, "it was opened"
+        assert self._client is not None, "the connection must be open"
         return normalize_server_url(str(self._client.base_url))
 
     async def close(self) -> None:
@@ -114,7 +114,7 @@ class ApiConnection:
 
         The request is retried only after a 401, once, with a refreshed token.
         """
-        assert self._client is not None, "it was opened"
+        assert self._client is not None, "the connection must be open"
         server = self._client.base_url
         content = bytearray()
         try:
@@ -152,7 +152,7 @@ def _load_service_account(options: KubernetesOptions) -> SingleConfig:
     }
     document = {f"{part}s": [{"name": "own", part: each}] for part, each in parts.items()}
     config = KubeConfig.from_dict(document).get("own")
-    assert config is not None, "it has this context"
+    assert config is not None, "the kubeconfig must contain this context"
     return config
 
 
@@ -167,7 +167,7 @@ def _load_kubeconfig(options: KubernetesOptions) -> tuple[SingleConfig, dict[str
     if options.context not in whole.contexts:
         raise ApiError(f"{path} has no context {options.context!r}; name one of {', '.join(whole.contexts)}")
     config = whole.get(options.context)
-    assert config is not None, "it has this context"
+    assert config is not None, "the kubeconfig must contain this context"
     chosen = {}  # the raw `cluster` and `user` entries that the context refers to
     for part in _UNSUPPORTED:
         entries_by_name = {each["name"]: each[part] for each in written.get(f"{part}s", ())}
@@ -178,7 +178,9 @@ def _load_kubeconfig(options: KubernetesOptions) -> tuple[SingleConfig, dict[str
                 raise ApiError(f"{path} sets `{key}`, which is not supported; use a context without it")
     # The raw value is checked, because lightkube replaces a missing server with localhost.
     if not is_safe_server(chosen["cluster"].get("server", "")):
-        raise ApiError(f"the server in {path} has no TLS, or holds more than an address; write https://HOST[:PORT]")
+        raise ApiError(
+            f"the server in {path} has no TLS, or its URL has more than a host and a port; write https://HOST[:PORT]"
+        )
     plug_in = chosen["user"].get("exec") or {}
     if plug_in.get("provideClusterInfo"):
         return config, {"cluster": _describe_cluster(config, chosen["cluster"])}

@@ -139,7 +139,7 @@ def _check_connection_options(handler: str, options: KubernetesOptions) -> None:
         remedy = "write https://HOST[:PORT], as in https://kubernetes.default.svc"
         split_url(handler, "server", options.server, remedy)
         if not is_safe_server(options.server):
-            raise HandlerSettingsError(handler, "server", "has no TLS, or holds more than an address", remedy)
+            raise HandlerSettingsError(handler, "server", "has no TLS, or has more than a host and a port", remedy)
 
 
 def is_safe_server(url: str) -> bool:

@@ -107,7 +107,7 @@ class Account:
                 source = session.get_credentials() or source
             self._keys = source and source.get_frozen_credentials()
             self._source = source
-            self._problem = "none were found"
+            self._problem = "no credentials were found"
         except Exception as error:  # noqa: BLE001 - credentials may come from any program or service
             # This kind of error quotes the output of the credentials provider, which may contain a secret.
             may_contain_secret = isinstance(error, CredentialRetrievalError)

@@ -107,7 +107,7 @@ class StoreConnection:
 
         No connection is opened yet, so that a node can start while the store is down.
         """
-        assert self._session is None, "a connection is opened once at a time"
+        assert self._session is None, "the connection must not be open already"
         try:
             self._account = await run_in_daemon_thread(self._create_account)
         except Exception as error:  # botocore's errors have no common base class
@@ -153,7 +153,7 @@ class StoreConnection:
         has_empty_value = not key or not all(given.values())
         if method == "DELETE" and has_empty_value:
             raise StoreError(f"{operation}: the store listed an empty key, id or ETag", of_target=True)
-        assert self._session is not None, "it was opened"
+        assert self._session is not None, "the connection must be open"
         base = self._account.urls[bucket]
         query = urlencode({name: each for name, each in given.items() if name not in _HEADERS}, quote_via=quote)
         path = f"{base.raw_path.rstrip('/')}/{quote(key)}" if key else base.raw_path

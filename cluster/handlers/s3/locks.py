@@ -71,9 +71,9 @@ class LockedContents:
         if math.isfinite(lock.until_s):
             text += f" until {format_moment(int(lock.until_s * 1_000))}"
         if lock == UNKNOWN_LOCK:
-            text += "; to see until when, allow s3:GetObjectRetention and s3:GetObjectLegalHold"
+            text += "; to see when the lock ends, allow s3:GetObjectRetention and s3:GetObjectLegalHold"
         if not self.is_complete:
-            text += "; the objects after the first objects_max are not deleted until then either"
+            text += "; objects beyond the first objects_max also stay until the lock ends"
         return f"{text} (key {found.key!r})"
 
 

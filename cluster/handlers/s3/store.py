@@ -540,7 +540,9 @@ class Store:
 
         Return False if the store reports that it was already gone. Raise `StoreError` if the request fails.
         """
-        assert found.version_id or self._fence in ("etag", "none"), "it was listed with its version or generation"
+        assert found.version_id or self._fence in ("etag", "none"), (
+            "this fence must have the object's version or generation"
+        )
         condition = {
             "version": {"versionId": found.version_id},
             "gcs": {"x-goog-if-generation-match": found.version_id},
@@ -576,7 +578,7 @@ class Store:
         Call this only after a probe has shown that the store enforces deletion conditions in batches. Raise
         `StoreError` if the whole request fails.
         """
-        assert self._fence != "gcs", "a batch cannot name generations"
+        assert self._fence != "gcs", "the gcs fence must not use batches, which cannot specify generations"
         answer = await self.send_batch_delete_request(
             bucket, [{"Key": each.key} | self._build_batch_condition(each) for each in batch]
         )
@@ -657,7 +659,8 @@ def _check_keys_have_prefix(prefix: str, operation: str, found: list[Any]) -> li
     for each in found:
         if not each.key.startswith(prefix):
             raise StoreError(
-                f"{operation}: asked for {prefix!r}, and the store listed {each.key!r}; nothing is removed there"
+                f"{operation}: asked for the prefix {prefix!r}, but the store listed {each.key!r}, which is outside "
+                "it; nothing is removed there"
             )
     return found
 

@@ -1,11 +1,13 @@
 """The advice that the `sql` handler appends to its errors and warnings. Tests check that each piece of advice works."""
 
-COUNT_IS_NO_IDENTITY = "selects only a count, which can be the same for new rows"
+COUNT_IS_NO_IDENTITY = "selects only a count, which cannot tell the original rows from re-created ones"
 OBSERVE_ONE_ROW = "select the token or xmin of the parent's row, or of the last row with ORDER BY … DESC LIMIT 1"
 REPEAT_IT = "give it `batches_max`, so that it repeats until no row is left"
 LIMIT_THE_BATCH = "give the step a LIMIT, and a `rows_max` that is at least as high"
-ALLOW_MORE_ROWS = "if so many rows are right, raise `rows_max`, or give the step a LIMIT and `batches_max`"
-ALLOW_MORE_BATCHES = "if the statement is right, `garbagetruck cleanup retry` allows as many batches again"
+ALLOW_MORE_ROWS = "if that many rows are expected, raise `rows_max`, or give the step a LIMIT and `batches_max`"
+ALLOW_MORE_BATCHES = (
+    "if the statement is correct, run `garbagetruck cleanup retry` to allow the same number of batches again"
+)
 SELECT_WHAT_GOES = "put every condition before the LIMIT, and write a soft delete as an UPDATE"
 RUN_IT_ONCE = (
     "if it copies or counts the deleted rows, join it to their step: WITH gone AS (DELETE … RETURNING *) INSERT …;"

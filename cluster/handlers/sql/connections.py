@@ -199,7 +199,10 @@ class Transaction:
         accepted = BUILT_IN[name] if kind is None else ACCEPTED[kind]
         if inferred not in accepted:
             cast = "bigint" if "int8" in accepted else next(iter(accepted))
-            message = f":{name} would be of type {inferred}, which it cannot be bound to; write CAST(:{name} AS {cast})"
+            message = (
+                f":{name} would be of type {inferred}, which does not match the parameter's type; write CAST(:{name} "
+                f"AS {cast})"
+            )
             raise AttemptError(f"{message}, or see Types in `garbagetruck docs handlers/sql`", retryable=False)
         return accepted[inferred]
 

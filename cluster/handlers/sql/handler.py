@@ -101,7 +101,7 @@ class SqlHandler(Handler):
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
-        assert self._connections is not None, "the handler was started"
+        assert self._connections is not None, "the handler must be started first"
         database_id = await self._connections.identify()
         return {"": database_id} if database_id else {}
 
@@ -117,7 +117,7 @@ class SqlHandler(Handler):
 
         One valid statement is enough, because an invalid statement fails only its own cleanups, and changes nothing.
         """
-        assert self._connections is not None, "the handler was started"
+        assert self._connections is not None, "the handler must be started first"
         problems: list[str] = []
         for statement in self._catalogue.statements.values():
             found = await _find_statement_problems(self._connections, statement)
@@ -138,7 +138,7 @@ class SqlHandler(Handler):
         statement = self._catalogue.find_statement(parameters)
         identity = NOT_OBSERVED
         if statement.queries:
-            assert self._connections is not None, "the handler was started"
+            assert self._connections is not None, "the handler must be started first"
             work = partial(queries.observe_target, statement, statement.normalize_values(parameters))
             identity = await run_transaction_with_retries(self._connections, statement, work)
         return BatchedIdentity(identity, statement.batches_max) if statement.batches_max else identity
@@ -160,13 +160,13 @@ class SqlHandler(Handler):
             return _add_limit_advice(statement, error).result(untouched=not may_have_committed)
 
     async def _run_statement(self, statement: Statement, call: CleanupCall) -> CleanupResult:
-        assert self._connections is not None, "the handler was started"
+        assert self._connections is not None, "the handler must be started first"
         if statement.batches_max:
             return await BatchedAttempt(self._connections, statement, call).run()
         result = await run_transaction_with_retries(
             self._connections, statement, partial(run_steps, statement, call), call
         )
-        assert isinstance(result, CleanupResult), "only a batched step is left unfinished"
+        assert isinstance(result, CleanupResult), "a statement without batches must finish in one transaction"
         return result
 
     def _create_connections(self) -> Connections:

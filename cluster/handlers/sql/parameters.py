@@ -105,7 +105,7 @@ def normalize_value(kind: ParameterKind, name: str, given: str) -> str:
             return str(uuid.UUID(given))
         case ParameterKind.BOOLEAN:
             if given not in ("true", "false"):
-                raise InvalidParametersError(name, "is neither true nor false", "write one of the two")
+                raise InvalidParametersError(name, "is neither true nor false", "write true or false")
             return given
         case ParameterKind.DATE:
             try:
@@ -213,7 +213,7 @@ def read_sql(written: str) -> SqlText:
         code.append(part if is_code else _mask_non_code(part))
     statement, semicolon, rest = "".join(code).partition(";")
     if semicolon and rest.strip(" \t\r\n;"):
-        raise SqlTextError("holds more than one statement", "write each as a step of its own")
+        raise SqlTextError("contains more than one statement", "write each as a step of its own")
     if not statement.strip():
         raise SqlTextError("holds no statement", "write one")
     first = _FIRST_WORD.match(statement)

@@ -98,7 +98,7 @@ def _check_row_bounds(statement: Statement, step: Step, touched: Touched) -> Non
 
 def _build_leftover_error(statement: Statement, call: CleanupCall) -> AttemptError:
     """Build the error for a statement whose `observe` query still finds rows after all steps have run."""
-    assert statement.observe is not None, "it has found rows"
+    assert statement.observe is not None, "the statement must have an `observe` query"
     if syntax.always_finds_a_row(statement.observe):
         message = f"`observe` of {statement.name} is an aggregate, which finds a row even if nothing is left"
         return AttemptError(f"{message}; {_describe_rollback(statement)}; {advice.OBSERVE_ONE_ROW}", of_target=True)
