@@ -128,11 +128,11 @@ class ClusterFolder:
 
         return await asyncio.get_running_loop().run_in_executor(self._executor, run_job)
 
-    def archive_folder(self, incarnation: int) -> Path:
+    def archive(self, incarnation: int) -> Path:
         return self.folder / "archive" / f"{incarnation:020d}"
 
     def read_head(self, incarnation: int) -> "Head":
-        return read_record(self.archive_folder(incarnation) / "head", Head) or Head()
+        return read_record(self.archive(incarnation) / "head", Head) or Head()
 
     def read_all_heads(self) -> dict[int, "Head"]:
         numbers = sorted(int(path.name) for path in list_folder(self.folder / "archive", "[0-9]*"))
@@ -524,7 +524,7 @@ class DirectoryArchive(ArchiveStorage):
     @_run_on_executor("resuming the archive in", lock=True)
     def resume(self, writer: Writer) -> Span | None:
         head = self._require_writer(writer)
-        for left_by_a_crash in self.cluster.archive_folder(writer.incarnation.number).glob(f"*{UNFINISHED}"):
+        for left_by_a_crash in self.cluster.archive(writer.incarnation.number).glob(f"*{UNFINISHED}"):
             left_by_a_crash.unlink(missing_ok=True)
         self._save_head(writer, head)
         return head.spans[-1] if head.spans else None
@@ -550,7 +550,7 @@ class DirectoryArchive(ArchiveStorage):
         head = self._require_writer(writer)
         last_span = head.spans[-1] if head.spans else None
         rules.require_entries_follow_span(writer, last_span, entries)
-        grown = _append_to_segments(self.cluster.archive_folder(number), number, head, entries)
+        grown = _append_to_segments(self.cluster.archive(number), number, head, entries)
         span = Span(head.spans[-1].first_index, last.index, last.term)
         spans = (*head.spans[:-1], span)
         self._save_head(writer, replace(head, spans=spans, segments=grown, written_at_ms=last.archived_at_ms))
@@ -567,7 +567,7 @@ class DirectoryArchive(ArchiveStorage):
     ) -> AsyncIterator[ArchivedEntry]:
         head = await self.cluster.run("reading the archive in", lambda: self.cluster.read_head(incarnation))
         last = rules.find_last_index_to_read(head.spans, incarnation, from_index, to_index)
-        entries = _read_segments(self.cluster.archive_folder(incarnation), incarnation, head.segments, from_index, last)
+        entries = _read_segments(self.cluster.archive(incarnation), incarnation, head.segments, from_index, last)
         while page := await self.cluster.run("reading the archive in", lambda: list(islice(entries, PAGE_ENTRIES_MAX))):
             for entry in page:
                 yield entry
@@ -585,7 +585,7 @@ class DirectoryArchive(ArchiveStorage):
 
     def _delete_below(self, number: int, needed_index: int, *, keep_last: bool) -> None:
         """Delete the segment files that lie entirely below `needed_index`, after removing them from the head."""
-        folder = self.cluster.archive_folder(number)
+        folder = self.cluster.archive(number)
         head = self.cluster.read_head(number)
         spans = rules.trimmed(head.spans, needed_index, keep_last=keep_last)
         kept = tuple(each for each in head.segments if any(each.overlaps(span) for span in spans))
@@ -607,7 +607,7 @@ class DirectoryArchive(ArchiveStorage):
         Raise Fenced if a later incarnation or term has replaced `writer`.
         """
         self.cluster.require_current(writer.incarnation)
-        folder = self.cluster.archive_folder(writer.incarnation.number)
+        folder = self.cluster.archive(writer.incarnation.number)
         make_folder(folder)
         head = self.cluster.read_head(writer.incarnation.number)
         rules.require_current_term(writer, head.term)
@@ -616,7 +616,7 @@ class DirectoryArchive(ArchiveStorage):
     def _save_head(self, writer: Writer, head: Head) -> None:
         """Store `head` with the writer's term, and count the write for `activity`."""
         head = replace(head, term=writer.term, writes=head.writes + 1)
-        write_record(self.cluster.archive_folder(writer.incarnation.number) / "head", head)
+        write_record(self.cluster.archive(writer.incarnation.number) / "head", head)
 
 
 class DirectoryStorage(Storage):
