@@ -149,7 +149,7 @@ def restart_trusts_unsynced_entries(patch: Patch) -> None:
         found.file.truncate(end.offset)
         found.file.sync_all()
 
-    patch.setattr(recovery, "_cut", cut)
+    patch.setattr(recovery, "_truncate_torn_tail", cut)
 
 
 @mutant(
@@ -174,13 +174,13 @@ def returning_node_never_dials(patch: Patch) -> None:
 )
 def empty_node_counts_as_founder(patch: Patch) -> None:
     """A node that joined with an empty disk counts as a founder, and forms a majority with a late-starting founder."""
-    original = VoterDisks.is_known_or_new
+    original = VoterDisks.accepts_disk
 
-    def is_known_or_new(self: VoterDisks, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
+    def accepts_disk(self: VoterDisks, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         del is_founder
         return original(self, node_id, disk_id)
 
-    patch.setattr(VoterDisks, "is_known_or_new", is_known_or_new)
+    patch.setattr(VoterDisks, "accepts_disk", accepts_disk)
 
 
 @mutant(
@@ -190,7 +190,7 @@ def empty_node_counts_as_founder(patch: Patch) -> None:
 )
 def founder_bootstraps_twice(patch: Patch) -> None:
     """A founder that was bootstrapped again on a new disk keeps running, although a peer knows its old disk."""
-    patch.setattr(Origin, "refute", lambda self, by: None)
+    patch.setattr(Origin, "on_duplicate_bootstrap", lambda self, by: None)
 
 
 @mutant(

@@ -167,7 +167,7 @@ class SimulatedDisk:
         self._folders[path] = _Folder()
         return True
 
-    def names(self, folder: Path) -> list[str]:
+    def list_names(self, folder: Path) -> list[str]:
         self._raise_if_faulty("names", folder)
         return sorted(self._get_folder(folder).seen)
 

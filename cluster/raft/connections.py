@@ -63,13 +63,13 @@ An operator must decide which log is valid.
 class Disks(Protocol):
     """The interface for checking a peer's disk id, which is the random id of its data folder."""
 
-    def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
+    def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         """Return True if `node_id` is on record with `disk_id`, or may use that disk because none is on record.
 
         `is_founder` is the peer's own claim to be one of the initial voters.
         """
 
-    def has_another(self, node_id: str, disk_id: str) -> bool:
+    def has_different_disk(self, node_id: str, disk_id: str) -> bool:
         """Return True if a disk other than `disk_id` is on record for `node_id`. This never changes the record."""
 
 
@@ -124,7 +124,7 @@ class Admission:
             to=to,
             format=self._entry_format,
             voting_since=since,
-            founding=None if self._origin is None else self._origin.mark,
+            founding=None if self._origin is None else self._origin.founders_digest,
             origin="" if self._origin is None else self._origin.name,
             answers_checks=True,
         )
@@ -143,7 +143,7 @@ class Admission:
         """
         if hello.node_id not in self._peer_ids and not self._is_voter(hello):
             return False
-        return self._disks.is_known_or_new(hello.node_id, hello.disk_id, is_founder=hello.founding != "")
+        return self._disks.accepts_disk(hello.node_id, hello.disk_id, is_founder=hello.founding != "")
 
     def listens_to(self, hello: Hello) -> bool:
         """Return True if the sender is a peer or a voter, or claims a promotion that this node has not applied yet."""
@@ -181,7 +181,7 @@ class Admission:
         """Return the refusal reason if the sender has an unexpected disk id or a different log, and otherwise None."""
         origin = self._origin
         is_different_log = origin is not None and origin.is_different_log(hello.origin)
-        if is_different_log and not self._disks.has_another(hello.node_id, hello.disk_id):
+        if is_different_log and not self._disks.has_different_disk(hello.node_id, hello.disk_id):
             return FOUNDED_APART
         if not is_different_log and (self._claims_unapplied_promotion(hello) or self.counts(hello)):
             return None
@@ -194,7 +194,7 @@ class Admission:
         """Handle the peer `by` refusing this node. Raises FoundedTwice if the reason means that this node must exit."""
         is_authenticated = names is None or names.speak_for(cluster_id=self._identity.cluster_id, node_id=by)
         if reason == FOUNDED_ANEW and self._origin is not None and is_authenticated:
-            self._origin.refute(by)
+            self._origin.on_duplicate_bootstrap(by)
 
     def _cluster_mismatch(self, hello: Hello) -> str | None:
         """Return the refusal reason if the `Hello` is for another protocol, cluster or node, and otherwise None."""
@@ -207,7 +207,7 @@ class Admission:
             return "another incarnation of the cluster"
         if hello.to != own.node_id:
             return "meant for another node"
-        founded_with = None if self._origin is None else self._origin.mark
+        founded_with = None if self._origin is None else self._origin.founders_digest
         if founded_with and hello.founding and hello.founding != founded_with:
             return "founded with other nodes"
         return None

@@ -63,7 +63,7 @@ class LogCursor(Protocol):
         """The newest snapshot that is durable on this node."""
 
 
-def read_run(journal: Journal, from_index: int, applied_index: int) -> Run:
+def read_applied_entries(journal: Journal, from_index: int, applied_index: int) -> Run:
     """Read a batch of applied entries, starting at `from_index`.
 
     This implements `LogCursor.read` on the Raft thread.

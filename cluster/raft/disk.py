@@ -70,7 +70,7 @@ class Disk(Protocol):
         Raises FileExistsError if `path` is a file.
         """
 
-    def names(self, folder: Path) -> list[str]:
+    def list_names(self, folder: Path) -> list[str]:
         """Return the sorted names of the entries in `folder`."""
 
     def create(self, path: Path) -> DiskFile:
@@ -161,7 +161,7 @@ class RealDisk:
         path.mkdir(mode=0o700, parents=True)
         return True
 
-    def names(self, folder: Path) -> list[str]:
+    def list_names(self, folder: Path) -> list[str]:
         return sorted(entry.name for entry in folder.iterdir())
 
     def create(self, path: Path) -> DiskFile:
@@ -196,8 +196,8 @@ class ReadOnlyDisk:
             return False
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 
-    def names(self, folder: Path) -> list[str]:
-        return REAL_DISK.names(folder)
+    def list_names(self, folder: Path) -> list[str]:
+        return REAL_DISK.list_names(folder)
 
     def create(self, path: Path) -> DiskFile:
         raise _read_only_error(path)

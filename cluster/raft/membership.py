@@ -38,7 +38,7 @@ class Membership:
             disk.sync_folder(folder.parent)
         self.met = PeerDisks(folder / "peers.json", disk)
         self.met.load()
-        has_log = JOURNAL in disk.names(folder)
+        has_log = JOURNAL in disk.list_names(folder)
         founding = open_founding(
             disk, folder, node_id=identity.node_id, members=member_ids, founders=founders, has_log=has_log
         )
@@ -250,7 +250,7 @@ def _has_applied_its_own(consensus: Consensus) -> bool:
 
 def _is_under_way(consensus: Consensus) -> bool:
     """Return True if this node's log contains a voter change, from any leader, that has not been applied yet."""
-    return bool(consensus.journal.changes_after(consensus.applied_index))
+    return bool(consensus.journal.voter_changes_after(consensus.applied_index))
 
 
 def _check_promotion(

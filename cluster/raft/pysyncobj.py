@@ -411,7 +411,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         """True while pysyncobj's voters differ from the log's. `load_snapshot` at the applied index corrects them."""
         self._between = between
         self.transport = make_transport(self)
-        voting = committed_voters(journal.changes_after(voters.index), journal.getRaftCommitIndex())
+        voting = committed_voters(journal.voter_changes_after(voters.index), journal.getRaftCommitIndex())
         super().__init__(
             Node(node_id),
             [Node(each) for each in sorted((voting or voters.others) - {node_id})],
@@ -450,7 +450,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         self.applied.append(Entry(self.raftLastApplied + 1, payload))
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802  # pysyncobj's name
-        for index, command in self.journal.changes_after(self.voters.index):
+        for index, command in self.journal.voter_changes_after(self.voters.index):
             if index <= self.applied_index:
                 self.on_change(index, decode_change(command[1:]))
                 self.journal.store_commit_index()

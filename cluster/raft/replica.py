@@ -23,7 +23,7 @@ import structlog
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.raft.connections import Peering
-from garbagetruck.cluster.raft.cursor import LogCursor, Run, read_run
+from garbagetruck.cluster.raft.cursor import LogCursor, Run, read_applied_entries
 from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
 from garbagetruck.cluster.raft.election import Election
 from garbagetruck.cluster.raft.errors import LogStopped, NotLeader, ProposalTooLarge
@@ -47,7 +47,7 @@ from garbagetruck.cluster.raft.pysyncobj import Consensus
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, check_members
 from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, placeholder_entries
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
-from garbagetruck.cluster.raft.snapshots.taking import SnapshotSchedule, write_capture
+from garbagetruck.cluster.raft.snapshots.taking import SnapshotSchedule, capture_and_write_snapshot
 from garbagetruck.cluster.raft.snapshots.transfer import SnapshotTransfer
 from garbagetruck.cluster.raft.storage import Storage, open_log
 from garbagetruck.cluster.raft.transport import GuardedTransport
@@ -254,12 +254,12 @@ class Replica:
 
     async def read(self, from_index: int) -> Run:
         return await self._query_raft_thread(
-            lambda engine: read_run(engine.journal, from_index, engine.consensus.applied_index)
+            lambda engine: read_applied_entries(engine.journal, from_index, engine.consensus.applied_index)
         )
 
     async def take_snapshot(self) -> SnapshotHeader | None:
         answer: Future[SnapshotHeader | None] = Future()
-        self._call_on_raft_thread(lambda engine: engine.schedule.want(answer))
+        self._call_on_raft_thread(lambda engine: engine.schedule.request_snapshot(answer))
         return await asyncio.wrap_future(answer)
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
@@ -403,10 +403,12 @@ class Replica:
         schedule = self._running_engine.schedule
         assert self._snapshots is not None
         try:
-            header = await write_capture(
-                self._snapshots, store, lambda at: self._query_raft_thread(lambda _: schedule.describe(at))
+            header = await capture_and_write_snapshot(
+                self._snapshots, store, lambda at: self._query_raft_thread(lambda _: schedule.build_header(at))
             )
-            self._call_on_raft_thread(lambda _: schedule.dropped() if header is None else schedule.taken(header))
+            self._call_on_raft_thread(
+                lambda _: schedule.end_attempt() if header is None else schedule.on_snapshot_taken(header)
+            )
         except Exception as error:  # noqa: BLE001  # the disk failed, or the machine has a bug
             if self._running:
                 self._die(error)
@@ -553,7 +555,7 @@ class Engine:
         restored = open_log(self.store, self.journal, self._decode_snapshot)
         if restored is not None:
             voters.restore(restored.header.index, restored.header.voters)
-        self.membership.origin.begin(at_first=restored is None)
+        self.membership.origin.prepare_for_replay(at_first=restored is None)
         self._build_consensus(members, random)
         self._build_snapshots(restored, random)
 
@@ -619,7 +621,7 @@ class Engine:
             offer_interval_ns=self._settings.heartbeat_ms * NS_PER_MS,
             monotonic_ns=self._monotonic_ns,
             on_restored=self.exchange.restore,
-            on_unfit=self.schedule.want,
+            on_unfit=self.schedule.request_snapshot,
         )
 
     async def run(self, thread_factory: ThreadFactory, network: Network | None, on_open: Callable[[], None]) -> None:
@@ -652,7 +654,7 @@ class Engine:
             self._checked = number
             self.journal.writer.measure_space()
             self.journal.store_commit_index(even_if_same=True)
-            self.journal.when_durable(partial(setattr, self.vitals, "synced", number))
+            self.journal.call_when_durable(partial(setattr, self.vitals, "synced", number))
         self.vitals.answered = self.peering.check_links(number)
         followers: set[str] = set()
         if self.consensus.role is Role.LEADER:
@@ -693,7 +695,7 @@ class Engine:
             # With only one voter, pysyncobj commits the whole log in its next tick, so the log must be synced first.
             self.journal.wait_durable()
         if self._snapshots is not None:
-            self.schedule.turn(self.consensus.applied_index)
+            self.schedule.on_tick(self.consensus.applied_index)
         self.transport.tick()
 
     def _run_between_apply_and_send(self) -> None:
@@ -711,7 +713,7 @@ class Engine:
     def _process_completed_writes(self) -> None:
         # The flag is cleared before the writer's progress is read, so that later progress schedules another call.
         self._advance_due = False
-        self.journal.advance()
+        self.journal.process_completed_writes()
         if self.consensus.role is Role.LEADER and self.consensus.voters.is_alone:
             self._schedule_turn()  # without followers, no acknowledgement would trigger the tick that commits
 

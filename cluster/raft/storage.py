@@ -63,7 +63,7 @@ def _write_json(disk: Disk, path: Path, content: object) -> None:
     """Replace the file's content atomically and durably. Raises DiskFailed."""
     temporary = path.with_name(path.name + ".tmp")
     with convert_disk_errors("writing", path):
-        if temporary.name in disk.names(path.parent):
+        if temporary.name in disk.list_names(path.parent):
             disk.unlink(temporary)
         file = disk.create(temporary)
         try:
@@ -114,7 +114,7 @@ class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The checksum of the other fields. It is set only in the stored file, and is empty in memory."""
 
     @property
-    def mark(self) -> str:
+    def founders_digest(self) -> str:
         """A hash of the initial voters' names, or "" if this node joined the cluster later."""
         names = msgspec.json.encode(sorted(self.voters))
         return hashlib.blake2b(names, digest_size=8).hexdigest() if self.is_founder else ""
@@ -177,7 +177,7 @@ class PeerDisks:
         self._disk_ids: dict[str, str] | None = None
         self._removed: list[tuple[str, str]] = []
 
-    def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
+    def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         """Return True if `disk_id` is the disk on record for `node_id`, or if that node has no disk on record yet.
 
         A new node's disk is recorded, unless it belonged to a removed voter. The result is always False for a node that
@@ -193,7 +193,7 @@ class PeerDisks:
             return True
         return known == disk_id
 
-    def has_another(self, node_id: str, disk_id: str) -> bool:
+    def has_different_disk(self, node_id: str, disk_id: str) -> bool:
         """Return True if a disk other than `disk_id` is on record for `node_id`.
 
         Raises JournalDamaged and DiskFailed.
@@ -269,7 +269,7 @@ class VoterDisks:
         self._met = met
         self._record_of = record_of
 
-    def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
+    def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         """Return True if `disk_id` is acceptable for `node_id`. Raises JournalDamaged and DiskFailed.
 
         A joining node that does not know the real voters yet counts no votes. It can therefore accept a non-founder
@@ -282,16 +282,16 @@ class VoterDisks:
             return known == disk_id
         if not is_founder:
             return not self._voters.is_certain
-        return self._met.is_known_or_new(node_id, disk_id)
+        return self._met.accepts_disk(node_id, disk_id)
 
-    def has_another(self, node_id: str, disk_id: str) -> bool:
+    def has_different_disk(self, node_id: str, disk_id: str) -> bool:
         """Return True if `node_id` is a voter with a different disk on record. Raises JournalDamaged and DiskFailed."""
         known = self._voters.disks.get(node_id)
         if known is None:
             return False
         if known:
             return known != disk_id
-        return self._met.has_another(node_id, disk_id)
+        return self._met.has_different_disk(node_id, disk_id)
 
 
 # -- The folder --------------------------------------------------------------------------------------------------------
@@ -346,7 +346,7 @@ def open_log(store: SnapshotStore, journal: Journal, decode: Callable[[Iterator[
     store.set_newest_and_clean_up(header)
     if header is None:
         return None
-    journal.align(*placeholder_entries(header), keep_from=store.keep_from)
+    journal.align_to_snapshot(*placeholder_entries(header), keep_from=store.keep_from)
     return Restored(header, state)
 
 
@@ -375,7 +375,7 @@ class Origin:
         if founding.refuted_by:
             raise self._founded_twice_error(founding.refuted_by)
 
-    def begin(self, *, at_first: bool) -> None:
+    def prepare_for_replay(self, *, at_first: bool) -> None:
         """Prepare to compute the origin from the first applied entry.
 
         `at_first` is True if the node will apply the log from its start, rather than from a snapshot.
@@ -388,9 +388,9 @@ class Origin:
         return self._founding.origin
 
     @property
-    def mark(self) -> str:
+    def founders_digest(self) -> str:
         """A hash of the initial voters' names, or "" if this node joined the cluster later."""
-        return self._founding.mark
+        return self._founding.founders_digest
 
     def on_applied(self, entries: Sequence[Entry]) -> None:
         """Compute and store the origin if `entries` starts with the log's first payload. Raises DiskFailed."""
@@ -415,7 +415,7 @@ class Origin:
         """
         return bool(self.name and name) and name != self.name
 
-    def refute(self, by: str) -> None:
+    def on_duplicate_bootstrap(self, by: str) -> None:
         """Handle a report from the peer `by`, which has a log, that it has another disk on record for this node.
 
         If this node is a founder, raise FoundedTwice. If it also has no origin yet, first record the report, so that
@@ -525,4 +525,4 @@ def _log_continues_snapshot(replay: Replay, header: SnapshotHeader) -> bool:
 
 
 def _folder_exists(disk: Disk, parent: Path, folder: Path) -> bool:
-    return folder.name in disk.names(parent)
+    return folder.name in disk.list_names(parent)

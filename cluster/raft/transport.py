@@ -200,16 +200,16 @@ def in_parts(message: AppendEntries, entries_max: int) -> Iterator[AppendEntries
 class SnapshotListener(Protocol):
     """The callbacks through which the transport drives snapshot transfers. `snapshots.transfer` implements them."""
 
-    def begin(self, peer_id: str) -> None:
+    def start_transfer(self, peer_id: str) -> None:
         """Start sending a snapshot to a peer that needs entries which have been compacted."""
 
-    def acknowledged(self, peer_id: str, message: NextIndex) -> bool:
+    def on_acknowledgement(self, peer_id: str, message: NextIndex) -> bool:
         """If this acknowledgement shows that the peer has installed its snapshot, end the transfer and return True."""
 
-    def ended(self, peer_id: str) -> None:
+    def on_peer_disconnected(self, peer_id: str) -> None:
         """Cancel any snapshot transfer to a peer that has disconnected."""
 
-    def turn(self) -> None:
+    def on_tick(self) -> None:
         """Do the periodic work of the snapshot transfers. The transport calls this before every tick of pysyncobj."""
 
     def on_message(self, peer_id: str, message: wire.SnapshotMessage) -> None:
@@ -270,7 +270,7 @@ class GuardedTransport(StockTransport):
         """Check the timeouts, start an election if one is due, and run one tick of pysyncobj."""
         consensus = self._consensus
         self.connections.check()
-        self.snapshots.turn()
+        self.snapshots.on_tick()
         for peer_id in sorted(self._paused):
             connection = self.connections.get(peer_id)
             if connection is not None and connection.link.waiting_bytes <= self._settings.outgoing_bytes_max // 4:
@@ -361,7 +361,7 @@ class GuardedTransport(StockTransport):
 
     @override
     def on_snapshot_needed(self, node_id: str) -> None:
-        self.snapshots.begin(node_id)
+        self.snapshots.start_transfer(node_id)
 
     def say(self, node_id: str, message: wire.Message) -> None:
         """Send `message` immediately, without waiting for the disk. It is dropped if the peer is not connected."""
@@ -375,7 +375,7 @@ class GuardedTransport(StockTransport):
         for that node's vote.
         """
         consensus = self._consensus
-        pending = consensus.journal.changes_after(consensus.voters.index)
+        pending = consensus.journal.voter_changes_after(consensus.voters.index)
         if not pending and self._durability.metadata_durable:
             return message
         index = pending[0][0] if pending else consensus.voters.index
@@ -398,7 +398,7 @@ class GuardedTransport(StockTransport):
         if self._durability.term_and_vote_durable:
             self.say(node_id, message)
         else:
-            self._durability.when_durable(partial(self._send_if_still_current, node_id, message))
+            self._durability.call_when_durable(partial(self._send_if_still_current, node_id, message))
 
     def _send_if_still_current(self, node_id: str, message: NeedsDurableTerm) -> None:
         if message.term == self._consensus.term and self._durability.term_and_vote_durable:
@@ -419,7 +419,7 @@ class GuardedTransport(StockTransport):
             if node_id in self._awaiting_disk:
                 self.say(node_id, self._limit_to_durable_index(message))
         self._awaiting_disk.add(node_id)
-        self._durability.when_durable(partial(self._send_deferred_acknowledgement, node_id, message))
+        self._durability.call_when_durable(partial(self._send_deferred_acknowledgement, node_id, message))
 
     def _send_deferred_acknowledgement(self, node_id: str, message: NextIndex) -> None:
         self._awaiting_disk.discard(node_id)
@@ -436,7 +436,7 @@ class GuardedTransport(StockTransport):
         if durable.next_index > self._consensus.commit_index + 1:
             self._on_work()
         if durable is not message:
-            self._durability.when_durable(partial(self._count_deferred_acknowledgement, peer_id, message))
+            self._durability.call_when_durable(partial(self._count_deferred_acknowledgement, peer_id, message))
 
     def _count_deferred_acknowledgement(self, peer_id: str, message: NextIndex) -> None:
         if self._consensus.leads(message.term):
@@ -483,7 +483,7 @@ class GuardedTransport(StockTransport):
         self.election.disconnected(connection.peer_id)
         self._sent.pop(connection.peer_id, None)
         self._notices.pop(connection.peer_id, None)
-        self.snapshots.ended(connection.peer_id)
+        self.snapshots.on_peer_disconnected(connection.peer_id)
         self._on_work()
 
     def on_peer_message(self, connection: PeerConnection, message: Frame) -> None:
@@ -543,7 +543,7 @@ class GuardedTransport(StockTransport):
             self.deliver(peer_id, message)
             return
         self._count_acknowledgement(peer_id, message)
-        if self.snapshots.acknowledged(peer_id, message):
+        if self.snapshots.on_acknowledgement(peer_id, message):
             self._sent.pop(peer_id, None)
 
     # -- Elections -----------------------------------------------------------------------------------------------------

@@ -87,7 +87,7 @@ class Disaster:
         snapshots = SnapshotStore(founder.disk, Storage(FOLDER, founder.disk).snapshots_folder, cluster_id=CLUSTER_ID)
         snapshots.open()
         voters = {founder.name: founder.disk_id}
-        writer = snapshots.begin(
+        writer = snapshots.create_writer(
             SnapshotHeader(CLUSTER_ID, RESTORED.number, "0" * 32, index, term, term, voters=voters)
         )
         for piece in pieces:

@@ -49,7 +49,7 @@ def damage(disk: SimulatedDisk, chance: RandomStream, folder: Path) -> Damage | 
 
 def _list_files(disk: SimulatedDisk, folder: Path) -> list[str]:
     try:
-        return disk.names(folder)
+        return disk.list_names(folder)
     except FileNotFoundError:
         return []
 

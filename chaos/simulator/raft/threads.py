@@ -140,7 +140,7 @@ class WriterThread:
         if self._ended:
             return
         try:
-            self._writer.write_waiting()
+            self._writer.write_pending()
         except (DiskFailed, PowerLoss):
             self._ended = True  # The writer stores the error in `failure`, and the Raft thread raises it.
 

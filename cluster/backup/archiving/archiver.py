@@ -35,7 +35,7 @@ from garbagetruck.cluster.machine.snapshot import Header
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
 from garbagetruck.cluster.raft.disk import Disk, DiskFile
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header, read_chunks
-from garbagetruck.cluster.raft.snapshots.store import name_of
+from garbagetruck.cluster.raft.snapshots.store import snapshot_file_name
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import LeadershipObserver
 from garbagetruck.cluster.replication.machine_snapshots import header_in
@@ -339,7 +339,7 @@ class SnapshotCopier:
         return header
 
     async def _upload_snapshot(self, incarnation: Incarnation, header: SnapshotHeader) -> StoredSnapshot:
-        file = await self._run_on_executor(lambda: self.disk.open(self.folder / name_of(header)))
+        file = await self._run_on_executor(lambda: self.disk.open(self.folder / snapshot_file_name(header)))
         try:
             pieces = self._read_verified_chunks(file, header)
             first = await anext(pieces)
@@ -372,7 +372,7 @@ class SnapshotCopier:
             await self._run_on_executor(file.close)
 
     def _read_state_header(self, header: SnapshotHeader) -> Header:
-        file = self.disk.open(self.folder / name_of(header))
+        file = self.disk.open(self.folder / snapshot_file_name(header))
         try:
             _, chain = decode_header(file.path, file.read(HEADER_BYTES, 0))
             first_chunk = next(read_chunks(file, chain))

@@ -30,7 +30,7 @@ from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.raft.cursor import LogCursor
 from garbagetruck.cluster.raft.errors import RaftError
-from garbagetruck.cluster.raft.snapshots.store import name_of
+from garbagetruck.cluster.raft.snapshots.store import snapshot_file_name
 from garbagetruck.cluster.status import ArchiveFacts
 from garbagetruck.storage.errors import (
     SnapshotDamaged,
@@ -317,7 +317,7 @@ class SnapshotFiles:
                 header = await self.cursor.take_snapshot()
             if header is None:
                 raise errors.SnapshotNotTaken("this node has no snapshot yet; ask again later")
-            with await self.run_blocking(lambda: (self.folder / name_of(header)).open("rb")) as file:
+            with await self.run_blocking(lambda: (self.folder / snapshot_file_name(header)).open("rb")) as file:
                 while chunk := await self.run_blocking(lambda: file.read(SAVED_CHUNK_BYTES)):
                     yield chunk
         except (OSError, RaftError) as error:

@@ -64,7 +64,7 @@ from garbagetruck.cluster.members.identity import (
 from garbagetruck.cluster.raft.disk import REAL_DISK
 from garbagetruck.cluster.raft.errors import DiskFailed, StorageRefused
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
-from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, name_of
+from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, snapshot_file_name
 from garbagetruck.cluster.raft.storage import Storage as RaftFolder
 from garbagetruck.cluster.replication.machine_snapshots import cut, pieces
 from garbagetruck.cluster.secret import Secret
@@ -124,12 +124,12 @@ def _write_first_snapshot(raft: Path, identity: NodeIdentity, beginning: Beginni
     store = SnapshotStore(REAL_DISK, RaftFolder(raft, REAL_DISK).snapshots_folder, cluster_id=identity.cluster_id)
     store.open()  # opening the store creates its folder
     header = _build_snapshot_header(identity, beginning)
-    writer = store.begin(header)
+    writer = store.create_writer(header)
     for piece in beginning.pieces:
         writer.write(piece)
     writer.finish()
     # Verify the checksums only. Rebuilding the state would take as long as the node's start, which does it anyway.
-    store.load(RaftFolder(raft, REAL_DISK).snapshots_folder / name_of(header), lambda _: None)
+    store.load(RaftFolder(raft, REAL_DISK).snapshots_folder / snapshot_file_name(header), lambda _: None)
 
 
 def _build_snapshot_header(identity: NodeIdentity, beginning: Beginning) -> SnapshotHeader:

@@ -92,7 +92,7 @@ class Journal:
         self.writer = JournalWriter(segments, on_progress=self._on_progress)
         self._is_open = True
 
-    def align(self, previous: LogTuple, last: LogTuple, *, keep_from: int | None = None) -> None:
+    def align_to_snapshot(self, previous: LogTuple, last: LogTuple, *, keep_from: int | None = None) -> None:
         """Make the log start with the last two entries of a durable snapshot, or at `keep_from` if that is earlier.
 
         Entries after `last` are kept, because they may have been acknowledged (hazard 2). A log that does not contain
@@ -159,7 +159,7 @@ class Journal:
         position = index - first_index
         return self._entries[position][2] if 0 <= position < len(self._entries) else None
 
-    def changes_after(self, index: int) -> list[tuple[int, bytes]]:
+    def voter_changes_after(self, index: int) -> list[tuple[int, bytes]]:
         """Return the entries after `index` that add or remove a voter, as (index, command)."""
         changes = self._changes
         if not changes or changes[-1] <= index:
@@ -204,7 +204,7 @@ class Journal:
         """
         return self._metadata_number <= self._seen_durable
 
-    def when_durable(self, callback: Callable[[], None]) -> None:
+    def call_when_durable(self, callback: Callable[[], None]) -> None:
         """Call `callback` once all earlier writes are durable, or immediately if they already are.
 
         Deferred callbacks run in order and outside pysyncobj. They do not run if the node stops first. A callback that
@@ -215,7 +215,7 @@ class Journal:
         else:
             self._callbacks.append((self.writer.put_count, callback))
 
-    def advance(self) -> None:
+    def process_completed_writes(self) -> None:
         """Update `durable_index` from the writer's progress, and run the callbacks whose writes are now durable.
 
         Call this between pysyncobj's ticks, soon after each `on_progress`. Raises DiskFailed.
@@ -230,7 +230,7 @@ class Journal:
     def wait_durable(self) -> None:
         """Block until all pending writes are synced, which a cluster's only voter must do. Raises DiskFailed."""
         self.writer.wait_durable(self.writer.put_count)
-        self.advance()
+        self.process_completed_writes()
 
     # -- pysyncobj's journal -------------------------------------------------------------------------------------------
 

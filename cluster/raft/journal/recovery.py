@@ -51,7 +51,7 @@ from garbagetruck.cluster.raft.journal.writer import (
     Site,
     begin_segment,
     convert_disk_errors,
-    name_of,
+    segment_file_name,
 )
 
 _log = structlog.get_logger(__name__)
@@ -220,7 +220,7 @@ def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
                 site.disk.sync_folder(site.folder.parent)
         except FileExistsError as error:
             raise JournalDamaged(site.folder, "it is a file, and should be a folder of segments") from error
-        names = site.disk.names(site.folder)
+        names = site.disk.list_names(site.folder)
         found = _open_segments(site, names, opened)
         replay, sealed, end = _replay_all_segments(found, keep_from)
         # Nothing is changed until everything has been verified.
@@ -231,7 +231,7 @@ def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
         if end is None:
             header = SegmentHeader(site.owner.cluster_id, site.owner.disk_id, 1, 1, 0, 0, 0, site.make_nonce())
             return replay, Segments(site, tip=replay.tip, sealed=sealed, active=begin_segment(site, header, replay.tip))
-        _cut(found[-1], end, replay, site.owner)
+        _truncate_torn_tail(found[-1], end, replay, site.owner)
     last = found[-1]
     with convert_disk_errors("opening", last.path):
         file = site.disk.open(last.path)
@@ -246,7 +246,7 @@ def read(site: Site, *, keep_from: int) -> Replay:
     `keep_from` and the exceptions are the same as for `recover`.
     """
     with ExitStack() as opened, convert_disk_errors("reading", site.folder):
-        return _replay_all_segments(_open_segments(site, site.disk.names(site.folder), opened), keep_from)[0]
+        return _replay_all_segments(_open_segments(site, site.disk.list_names(site.folder), opened), keep_from)[0]
 
 
 def missing_entries_error(folder: Path, first_index: int, snapshot_index: int) -> JournalDamaged:
@@ -295,8 +295,10 @@ def _read_header(file: DiskFile, owner: Owner) -> _OpenSegment:
         raise JournalDamaged(path, str(error), 0) from error
     except ForeignFormat as error:
         raise JournalTooNew(path, found=error.found, known=FORMAT) from error
-    if path.name != name_of(header.sequence, header.first_index):
-        raise JournalDamaged(path, f"by its header its name is {name_of(header.sequence, header.first_index)}", 0)
+    if path.name != segment_file_name(header.sequence, header.first_index):
+        raise JournalDamaged(
+            path, f"by its header its name is {segment_file_name(header.sequence, header.first_index)}", 0
+        )
     if (header.cluster_id, header.disk_id) != (owner.cluster_id, owner.disk_id):
         raise JournalForeign(
             path,
@@ -348,7 +350,7 @@ def _replay_last_segment(found: _OpenSegment, replay: Replay) -> SegmentEnd:
     return end
 
 
-def _cut(found: _OpenSegment, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
+def _truncate_torn_tail(found: _OpenSegment, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
     """Truncate an incomplete write at the end of the last segment, then rewrite the last group and sync the file."""
     if not scan_remainder(found.file, end, found.seed).is_empty:
         _log.warning(

@@ -91,7 +91,7 @@ class Active:
     """The number of bytes that have been preallocated for the file."""
 
 
-def name_of(sequence: int, first_index: int) -> str:
+def segment_file_name(sequence: int, first_index: int) -> str:
     """Return a segment's file name. The sequence number comes first, because a truncation can lower `first_index`."""
     return f"{sequence:010d}-{first_index:020d}{SUFFIX}"
 
@@ -130,7 +130,7 @@ class Segments:
     def append(self, records: Sequence[Record]) -> None:
         """Write and sync `records` as one group. If this raises DiskFailed, none of the records counts as durable."""
         if self._active.segment.end >= self._site.segment_bytes:
-            self._roll()
+            self._start_next_segment()
         active = self._active
         segment = active.segment
         data, chain = encode_group(
@@ -166,7 +166,7 @@ class Segments:
     def close(self) -> None:
         self._active.file.close()
 
-    def _roll(self) -> None:
+    def _start_next_segment(self) -> None:
         """Create the next segment durably, and only then seal the current one."""
         former = self._active
         header = SegmentHeader(
@@ -199,7 +199,7 @@ def begin_segment(site: Site, header: SegmentHeader, tip: Tip) -> Active:
     """
     page, seed = encode_header(header)
     group, chain = encode_group([first_record(tip.metadata)], number=0, offset=HEADER_BYTES, chain=seed, seed=seed)
-    path = site.folder / name_of(header.sequence, header.first_index)
+    path = site.folder / segment_file_name(header.sequence, header.first_index)
     unfinished = path.with_name(path.name + UNFINISHED)
     end = HEADER_BYTES + len(group)
     allocated = max(site.segment_bytes, end)
@@ -275,7 +275,7 @@ class JournalWriter:
         if self._thread is not None:
             self._thread.join()
         try:
-            while self.write_waiting():
+            while self.write_pending():
                 pass
         finally:
             self._segments.close()
@@ -311,7 +311,7 @@ class JournalWriter:
     def wait_durable(self, number: int) -> None:
         """Write pending records on the calling thread until record `number` is durable. Re-raises any write error."""
         while self.durable < number:
-            self.write_waiting()
+            self.write_pending()
 
     def _wake_writer(self) -> None:
         """Wake the writer's thread, unless a wake-up is already pending.
@@ -327,11 +327,11 @@ class JournalWriter:
         """Write queued records until `stop` is called or a write fails. The error is left in `failure`."""
         with suppress(BaseException):
             while not self._stopping:
-                self.write_waiting()
+                self.write_pending()
                 if not self._waiting:
                     self._wake.get()
 
-    def write_waiting(self) -> bool:
+    def write_pending(self) -> bool:
         """Write at most one group of queued records, then do any pending deletions and measurement of free space.
 
         Returns False if there was nothing to do. An error is stored in `failure`, and raised by this and every later

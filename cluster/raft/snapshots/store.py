@@ -65,17 +65,17 @@ class SnapshotStore:
 
     def open(self) -> SnapshotHeader | None:
         """Verify the newest snapshot, and delete unfinished files. Raises StorageRefused before changing anything."""
-        found = self.find()
+        found = self.list_files()
         newest = self.load(found[0], lambda _: None)[0] if found else None
         self.set_newest_and_clean_up(newest)
         return newest
 
-    def find(self) -> list[Path]:
+    def list_files(self) -> list[Path]:
         """Return the paths of the snapshot files, newest first. Creates the folder if it is missing."""
         with convert_disk_errors("reading", self._folder):
             if self._disk.make_folder(self._folder):
                 self._disk.sync_folder(self._folder.parent)
-            names = self._disk.names(self._folder)
+            names = self._disk.list_names(self._folder)
         return [self._folder / name for name in reversed(names) if _NAME.fullmatch(name)]
 
     def load(self, path: Path, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:
@@ -86,7 +86,7 @@ class SnapshotStore:
         """
         with convert_disk_errors("reading", path), closing(self._disk.open(path)) as file:
             header, _ = self._read_header(file)
-            name = name_of(header)
+            name = snapshot_file_name(header)
             if path.name != name:
                 raise SnapshotDamaged(path, f"by its header its name is {name}")
             return self.verify(file, decode)
@@ -99,7 +99,7 @@ class SnapshotStore:
         The header and the state are None if there is no undamaged snapshot.
         """
         damaged: list[SnapshotDamaged] = []
-        for path in self.find():
+        for path in self.list_files():
             try:
                 return *self.load(path, decode), damaged
             except SnapshotDamaged as error:
@@ -113,18 +113,18 @@ class SnapshotStore:
         older snapshots except one.
         """
         with convert_disk_errors("clearing", self._folder):
-            found = self.find()
+            found = self.list_files()
             self._disk.sync_folder(self._folder)  # the newest file's name may not be durable yet
-            older = [path for path in found if newest is not None and path.name < name_of(newest)]
+            older = [path for path in found if newest is not None and path.name < snapshot_file_name(newest)]
             previous = self._read_first_header(older)
             self.newest = newest
             self._previous = previous
             for path in found:
-                if newest is None or path.name > name_of(newest):
+                if newest is None or path.name > snapshot_file_name(newest):
                     self._disk.rename(path, path.with_name(path.name + SET_ASIDE))
             for path in older[1:]:
                 self._disk.unlink(path)
-            for name in self._disk.names(self._folder):
+            for name in self._disk.list_names(self._folder):
                 if name.endswith(UNFINISHED):
                     self._disk.unlink(self._folder / name)
 
@@ -134,21 +134,21 @@ class SnapshotStore:
         """
         if self.newest is not None and header.index <= self.newest.index:
             return None
-        return self.begin(header)
+        return self.create_writer(header)
 
     def open_newest(self) -> tuple[SnapshotHeader, DiskFile]:
         """Open the newest snapshot's file, which the caller must close. It stays readable even if it is deleted."""
         newest = self.newest
         assert newest is not None
-        path = self._folder / name_of(newest)
+        path = self._folder / snapshot_file_name(newest)
         with convert_disk_errors("opening", path):
             return newest, self._disk.open(path)
 
-    def begin(self, header: SnapshotHeader) -> "SnapshotWriter":
+    def create_writer(self, header: SnapshotHeader) -> "SnapshotWriter":
         """Start writing a snapshot file. Its index must be higher than that of the newest stored snapshot."""
         assert header.cluster_id == self._cluster_id
         assert self.newest is None or header.index > self.newest.index, "an older snapshot in the place of a newer"
-        path = self._folder / (name_of(header) + UNFINISHED)
+        path = self._folder / (snapshot_file_name(header) + UNFINISHED)
         with convert_disk_errors("beginning", path):
             return SnapshotWriter(self, header, self._disk.create(path))
 
@@ -178,7 +178,7 @@ class SnapshotStore:
             pass
         return header, state
 
-    def adopt(self, header: SnapshotHeader, unfinished: Path) -> bool:
+    def rename_to_newest(self, header: SnapshotHeader, unfinished: Path) -> bool:
         """Rename a synced temporary file to become the newest snapshot, and delete all others except the previous one.
 
         Returns False, and changes nothing, if the store already has a snapshot at this or a later index.
@@ -187,12 +187,12 @@ class SnapshotStore:
         if former is not None and header.index <= former.index:
             return False
         with convert_disk_errors("finishing", unfinished):
-            self._disk.rename(unfinished, self._folder / name_of(header))
+            self._disk.rename(unfinished, self._folder / snapshot_file_name(header))
             self._disk.sync_folder(self._folder)
             self.newest = header
             self._previous = former
-            kept = {name_of(each) for each in (header, former) if each is not None}
-            for name in self._disk.names(self._folder):
+            kept = {snapshot_file_name(each) for each in (header, former) if each is not None}
+            for name in self._disk.list_names(self._folder):
                 if name.endswith((SUFFIX, SET_ASIDE)) and name not in kept:
                     self._disk.unlink(self._folder / name)
         return True
@@ -205,7 +205,7 @@ class SnapshotStore:
         with convert_disk_errors("finishing", file.path):
             file.sync_all()
             file.close()
-            adopted = self.adopt(header, file.path)
+            adopted = self.rename_to_newest(header, file.path)
             if not adopted:
                 self._disk.unlink(file.path)
         return adopted
@@ -272,7 +272,7 @@ class SnapshotWriter:
         self._end += len(data)
 
 
-def name_of(header: SnapshotHeader) -> str:
+def snapshot_file_name(header: SnapshotHeader) -> str:
     return f"{header.index:020d}{SUFFIX}"
 
 

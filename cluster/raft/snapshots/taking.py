@@ -10,7 +10,7 @@ Invariants:
   that lags a little needs no snapshot.
 - Entries that are not archived yet are kept, too, until the journal is too large.
 
-`write_capture` runs on the main loop, and everything else runs on the Raft thread.
+`capture_and_write_snapshot` runs on the main loop, and everything else runs on the Raft thread.
 """
 
 import asyncio
@@ -88,7 +88,7 @@ class SnapshotSchedule:
         self._compact_before_index: int | None = None
         """The index before which the log may be compacted, or None if no compaction is pending."""
 
-    def want(self, answer: "Future[SnapshotHeader | None] | None" = None) -> None:
+    def request_snapshot(self, answer: "Future[SnapshotHeader | None] | None" = None) -> None:
         """Request a snapshot regardless of log growth, because the newest one is damaged or a caller needs one.
 
         The optional future `answer` receives the newest snapshot's header afterwards.
@@ -104,7 +104,7 @@ class SnapshotSchedule:
         self._unarchived_from = index
         self._journal_bytes_max = journal_bytes_max
 
-    def turn(self, applied_index: int) -> None:
+    def on_tick(self, applied_index: int) -> None:
         """Compact the log if that is allowed, and start a snapshot if one is due. Call this before every Raft tick."""
         self._compact_if_allowed()
         if self._waiting and not self._under_way and self._is_snapshot_up_to_date(applied_index):
@@ -155,7 +155,7 @@ class SnapshotSchedule:
     def _last_snapshot_age_ms(self) -> int:
         return (self._monotonic_ns() - self._taken_ns) // NS_PER_MS
 
-    def describe(self, index: int) -> SnapshotHeader | None:
+    def build_header(self, index: int) -> SnapshotHeader | None:
         """Build the header for a new snapshot at `index`.
 
         Returns None if the snapshot is obsolete, for example because a newer one from the leader was installed.
@@ -177,9 +177,9 @@ class SnapshotSchedule:
             self._voters.to_store(index),
         )
 
-    def taken(self, header: SnapshotHeader) -> None:
+    def on_snapshot_taken(self, header: SnapshotHeader) -> None:
         """Record that a snapshot is durable, and allow the log to be compacted up to the previous snapshot."""
-        self.dropped()
+        self.end_attempt()
         self._growth_threshold = self._random_growth_threshold()
         self._interval_ms = self._random_interval_ms()
         self._compact_before_index = self._store.keep_from
@@ -187,7 +187,7 @@ class SnapshotSchedule:
         self._voters.forget_before(header.index)
         _log.info("snapshot_taken", index=header.index, log_kept_from=self._store.keep_from)
 
-    def dropped(self) -> None:
+    def end_attempt(self) -> None:
         """End the current snapshot attempt, successful or not, and notify the callers that are waiting for it."""
         self._under_way = False
         self._resolve_futures(self._asked)
@@ -200,7 +200,7 @@ class SnapshotSchedule:
         return int(self._settings.snapshot_interval_ms * (1.0 + INTERVAL_SPREAD * self._random.random()))
 
 
-async def write_capture(
+async def capture_and_write_snapshot(
     snapshots: Snapshots, store: SnapshotStore, describe: Callable[[int], Awaitable[SnapshotHeader | None]]
 ) -> SnapshotHeader | None:
     """Capture the state machine's state on the main loop, and write it to a snapshot file. Raises DiskFailed.

@@ -227,14 +227,14 @@ class Sender:
         """The ids of the peers to which a snapshot is being sent."""
         return frozenset(self._sendings)
 
-    def index_for(self, peer_id: str) -> int | None:
+    def get_snapshot_index(self, peer_id: str) -> int | None:
         """Return the log index of the snapshot that is being sent to a peer, or None if no file is open for that
         peer.
         """
         sending = self._sendings.get(peer_id)
         return None if sending is None or sending.header is None else sending.header.index
 
-    def begin(self, peer_id: str) -> None:
+    def start_transfer(self, peer_id: str) -> None:
         """Start offering the newest snapshot to a peer, unless a transfer to that peer is already in progress."""
         if peer_id not in self._sendings:
             sending = self._sendings[peer_id] = _Sending()
@@ -255,7 +255,7 @@ class Sender:
         if sending is not None and sending.file is not None:
             self._background(sending.file.close, lambda _: None)
 
-    def turn(self, term: int) -> None:
+    def on_tick(self, term: int) -> None:
         """Resend each snapshot offer once per heartbeat interval. Call this before every Raft tick.
 
         A transfer restarts with the newest snapshot if its snapshot was reported as damaged, or is too old for the log.
@@ -270,12 +270,12 @@ class Sender:
             has_newer = newest is not None and newest.snapshot_id != header.snapshot_id
             if has_newer and (is_compacted or sending.is_unfit):
                 self.stop(peer_id)
-                self.begin(peer_id)
+                self.start_transfer(peer_id)
                 continue
             sending.offered_ns = now_ns
             self._say(peer_id, SnapshotOffer(term, header.snapshot_id, header.index, sending.size_bytes))
 
-    def wanted(self, peer_id: str, message: SnapshotWanted, term: int) -> None:
+    def on_chunk_requested(self, peer_id: str, message: SnapshotWanted, term: int) -> None:
         """Send the chunk that a follower requested, unless the same chunk was sent within `RESEND_NS`."""
         sending = self._sendings.get(peer_id)
         if sending is None or sending.header is None or sending.header.snapshot_id != message.snapshot_id:
@@ -300,7 +300,7 @@ class Sender:
 
         self._background(read, send)
 
-    def unfit(self, peer_id: str, snapshot_id: str) -> bool:
+    def on_damage_reported(self, peer_id: str, snapshot_id: str) -> bool:
         """Record that a peer reported a snapshot as damaged.
 
         Returns True if that snapshot is the newest, in which case a new one must be taken.
@@ -365,14 +365,14 @@ class SnapshotTransfer(SnapshotListener):
     # -- The leader ----------------------------------------------------------------------------------------------------
 
     @override
-    def begin(self, peer_id: str) -> None:
+    def start_transfer(self, peer_id: str) -> None:
         assert self._store.newest is not None, "the log's beginning is gone, and no snapshot is there"
         self._transport.withdraw(peer_id)
-        self._sender.begin(peer_id)
+        self._sender.start_transfer(peer_id)
 
     @override
-    def acknowledged(self, peer_id: str, message: wire.NextIndex) -> bool:
-        index = self._sender.index_for(peer_id)
+    def on_acknowledgement(self, peer_id: str, message: wire.NextIndex) -> bool:
+        index = self._sender.get_snapshot_index(peer_id)
         if index is None or not message.success or message.next_index <= index:
             return False
         self._sender.stop(peer_id)
@@ -380,13 +380,13 @@ class SnapshotTransfer(SnapshotListener):
         return True
 
     @override
-    def ended(self, peer_id: str) -> None:
+    def on_peer_disconnected(self, peer_id: str) -> None:
         self._sender.stop(peer_id)
 
     @override
-    def turn(self) -> None:
+    def on_tick(self) -> None:
         if self._consensus.role is Role.LEADER:
-            self._sender.turn(self._consensus.term)
+            self._sender.on_tick(self._consensus.term)
         else:
             for peer_id in sorted(self._sender.peers):
                 self._sender.stop(peer_id)
@@ -438,10 +438,10 @@ class SnapshotTransfer(SnapshotListener):
         # This dummy response makes pysyncobj count the peer as alive, so that the leader does not step down.
         self._transport.deliver(peer_id, wire.NextIndex(message.term, 0, False, False))
         if isinstance(message, wire.SnapshotWanted):
-            self._sender.wanted(peer_id, message, consensus.term)
+            self._sender.on_chunk_requested(peer_id, message, consensus.term)
         else:
             self._refusals.refuse("snapshot found damaged", peer_id, why=message.reason)
-            if self._sender.unfit(peer_id, message.snapshot_id):
+            if self._sender.on_damage_reported(peer_id, message.snapshot_id):
                 self._on_unfit()
 
     # -- The follower's log --------------------------------------------------------------------------------------------
@@ -460,6 +460,6 @@ class SnapshotTransfer(SnapshotListener):
         if leader is None or consensus.role is not Role.FOLLOWER:
             return
         self._ready = None
-        consensus.journal.align(*placeholder_entries(header), keep_from=self._store.keep_from)
+        consensus.journal.align_to_snapshot(*placeholder_entries(header), keep_from=self._store.keep_from)
         self._on_restored(restored)
         self._transport.install_verified_snapshot(leader, header)

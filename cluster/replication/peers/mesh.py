@@ -97,13 +97,13 @@ class MemberDisks(Disks):
         self._members = members
 
     @override
-    def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
+    def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         known = next((each.disk_id for each in self._members() if each.id == node_id), "")
         return known in ("", disk_id)
 
     @override
-    def has_another(self, node_id: str, disk_id: str) -> bool:
-        return not self.is_known_or_new(node_id, disk_id)
+    def has_different_disk(self, node_id: str, disk_id: str) -> bool:
+        return not self.accepts_disk(node_id, disk_id)
 
 
 class PeerMesh(ConnectionListener):

@@ -68,10 +68,10 @@ class EchoHandler:
 
 
 class AnyDisk(Disks):
-    def is_known_or_new(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
+    def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         return True
 
-    def has_another(self, node_id: str, disk_id: str) -> bool:
+    def has_different_disk(self, node_id: str, disk_id: str) -> bool:
         return False
 
 

@@ -96,7 +96,7 @@ async def test_peer_without_certificate_is_refused(tmp_path: Path) -> None:
 
 def test_peer_disk_is_checked_against_member_record() -> None:
     disks = MemberDisks(lambda: (record("n1", "disk-1"), record("n2", "")))
-    assert disks.is_known_or_new("n1", "disk-1")
-    assert not disks.is_known_or_new("n1", "disk-2")
-    assert disks.is_known_or_new("n2", "any"), "it was never met"
-    assert disks.is_known_or_new("n3", "any"), "the log is not applied so far yet"
+    assert disks.accepts_disk("n1", "disk-1")
+    assert not disks.accepts_disk("n1", "disk-2")
+    assert disks.accepts_disk("n2", "any"), "it was never met"
+    assert disks.accepts_disk("n3", "any"), "the log is not applied so far yet"

@@ -31,7 +31,7 @@ def a_folder() -> SimulatedDisk:
     journal.setCurrentTerm(1, None)
     for index in range(1, 120):
         journal.add(bytes(2_000), index, 1)
-        journal.writer.write_waiting()
+        journal.writer.write_pending()
     journal.close()
     disk.lose_power()
     return disk

@@ -43,7 +43,7 @@ class AlreadyDurable:
     def durable_index(self) -> int:
         return self._journal.last_index
 
-    def when_durable(self, callback: Callable[[], None]) -> None:
+    def call_when_durable(self, callback: Callable[[], None]) -> None:
         callback()
 
 
@@ -243,17 +243,17 @@ class SnapshotsToSend:
         self._node = node
         self.begun: list[str] = []
 
-    def begin(self, peer_id: str) -> None:
+    def start_transfer(self, peer_id: str) -> None:
         self.begun.append(peer_id)
         self._node.guard.withdraw(peer_id)
 
-    def acknowledged(self, _peer_id: str, _message: wire.NextIndex) -> bool:
+    def on_acknowledgement(self, _peer_id: str, _message: wire.NextIndex) -> bool:
         return False
 
-    def turn(self) -> None:
+    def on_tick(self) -> None:
         """Nothing is sent here."""
 
-    def ended(self, peer_id: str) -> None: ...
+    def on_peer_disconnected(self, peer_id: str) -> None: ...
 
 
 class Stage:

@@ -176,6 +176,6 @@ def test_single_voter_commits_right_after_sync(stage):
     engine.submit(Propose(b"a", 1))
     loop.run()
     assert applied == []
-    engine.journal.writer.write_waiting()
+    engine.journal.writer.write_pending()
     loop.run()
     assert applied == [b"a"]

@@ -20,7 +20,7 @@ class SlowDisk:
         self.term_and_vote_durable = self.metadata_durable = True
         self._waiting: list[Callable[[], None]] = []
 
-    def when_durable(self, callback: Callable[[], None]) -> None:
+    def call_when_durable(self, callback: Callable[[], None]) -> None:
         self._waiting.append(callback)
 
     def come_to(self, index: int) -> None:

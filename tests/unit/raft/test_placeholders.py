@@ -13,7 +13,7 @@ from tests.unit.raft.stage import SnapshotsToSend, Stage, StageNode, appending, 
 def leading_from_a_snapshot(stage: Stage, tmp_path: Path) -> tuple[StageNode, SnapshotsToSend]:
     """n1 went on from a snapshot up to entry 2 of term 1, and leads term 2."""
     journal = opened(tmp_path / "n1", "n1")
-    journal.align((COMMAND, 1, 1), (COMMAND, 2, 1))
+    journal.align_to_snapshot((COMMAND, 1, 1), (COMMAND, 2, 1))
     journal.close()
     node = stage.node("n1", folder="n1")
     node.elect("n2")

@@ -14,7 +14,7 @@ from garbagetruck.cluster.raft.journal.log import Journal
 from garbagetruck.cluster.raft.journal.writer import NONCE_BYTES, Owner, Site
 from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
-from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, name_of
+from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, snapshot_file_name
 from garbagetruck.cluster.raft.storage import SavedLog, open_log, read_log
 
 OWNER = Owner("c", "disk-1")
@@ -43,17 +43,17 @@ class Folder:
         for index in range(since, upto + 1):
             journal.add(b"\1" if index == 1 else b"\0%d " % index + bytes(100), index, term_of(index))
             if index % 5 == 0:
-                journal.writer.write_waiting()  # in groups, so that there are several segments
+                journal.writer.write_pending()  # in groups, so that there are several segments
         journal.setRaftCommitIndex(commit_index)
         journal.close()
 
     def snapshot(self, index: int, *, term: int = TERM) -> Path:
         self.store.open()
         header = SnapshotHeader("c", 1, f"id-{index}", index, term, term_of(index - 1))
-        writer = self.store.begin(header)
+        writer = self.store.create_writer(header)
         writer.write(b"state at %d" % index)
         writer.finish()
-        return self.path / "snapshots" / name_of(header)
+        return self.path / "snapshots" / snapshot_file_name(header)
 
     def read(self) -> SavedLog[bytes]:
         """And prove that reading changed nothing."""

@@ -16,7 +16,7 @@ def test_seal_commits_without_changing_voters(stage: Stage) -> None:
     node, changer = leader(stage), VoterChanger("n1", Unmet())
     others, voters, last_index = {*node.consensus.otherNodes}, node.voters.ids, node.journal.last_index
     assert ask(node, SealVoters(), changer) is None
-    assert node.journal.changes_after(last_index), "it is an entry like every change"
+    assert node.journal.voter_changes_after(last_index), "it is an entry like every change"
     acknowledge(node, "n2")
     write(node)
     assert changer.advance(node.consensus) == Changed(1)

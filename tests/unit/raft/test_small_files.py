@@ -29,7 +29,7 @@ def read_peers(folder: Path) -> object:
 def write_peers(folder: Path) -> None:
     disks = PeerDisks(folder / "peers.json")
     for node_id, disk_id in (("n2", "d2"), ("n3", "d3")):
-        assert disks.is_known_or_new(node_id, disk_id)
+        assert disks.accepts_disk(node_id, disk_id)
     disks.record_removal("n2", "d2")
     disks.record_removal("n2", "d4")
 

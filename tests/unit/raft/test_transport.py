@@ -69,13 +69,13 @@ class TestAdmission:
     def test_a_peer_with_another_disk_than_before_is_refused(self, tmp_path: Path) -> None:
         """A majority of wiped disks would otherwise elect itself and write a new history."""
         disks = PeerDisks(tmp_path / "peers.json")
-        assert disks.is_known_or_new("n1", "first")
-        assert disks.is_known_or_new("n1", "first")
-        assert not disks.is_known_or_new("n1", "second")
+        assert disks.accepts_disk("n1", "first")
+        assert disks.accepts_disk("n1", "first")
+        assert not disks.accepts_disk("n1", "second")
         again = PeerDisks(tmp_path / "peers.json")
-        assert not again.is_known_or_new("n1", "second")
-        assert again.is_known_or_new("n1", "first")
-        assert again.is_known_or_new("n3", "third")
+        assert not again.accepts_disk("n1", "second")
+        assert again.accepts_disk("n1", "first")
+        assert again.accepts_disk("n3", "third")
 
     def test_damaged_peers_file_is_refused(self, tmp_path: Path) -> None:
         (tmp_path / "peers.json").write_text("{")

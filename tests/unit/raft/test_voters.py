@@ -156,11 +156,11 @@ class TestTheEntry:
 
 class TestTheFounding:
     def test_founding_mark_is_shared_only_by_cofounders(self) -> None:
-        mark = Founding(["n1", "n2"], is_founder=True).mark
-        assert mark == Founding(["n2", "n1"], is_founder=True).mark
-        assert mark != Founding(["n1", "n2", "n3"], is_founder=True).mark
-        assert mark != Founding(["n1,n2"], is_founder=True).mark
-        assert Founding(["n1", "n2"], is_founder=False).mark == ""
+        mark = Founding(["n1", "n2"], is_founder=True).founders_digest
+        assert mark == Founding(["n2", "n1"], is_founder=True).founders_digest
+        assert mark != Founding(["n1", "n2", "n3"], is_founder=True).founders_digest
+        assert mark != Founding(["n1,n2"], is_founder=True).founders_digest
+        assert Founding(["n1", "n2"], is_founder=False).founders_digest == ""
 
     def test_founding_record_is_written_once(self, tmp_path: Path) -> None:
         first = open_founding(
@@ -204,66 +204,66 @@ class TestDisks:
     def test_configured_disk_overrides_first_seen_disk(self, tmp_path: Path) -> None:
         voters, met = voting("n1", "n2", "n3"), PeerDisks(tmp_path / "peers.json")
         disks = VoterDisks(voters, met, NO_RECORD.__getitem__)
-        assert disks.is_known_or_new("n2", "met first")
+        assert disks.accepts_disk("n2", "met first")
         voters.apply(5, adding("n4", FOUR))
-        assert not disks.is_known_or_new("n2", "met first")
-        assert disks.is_known_or_new("n2", "disk-n2")
+        assert not disks.accepts_disk("n2", "met first")
+        assert disks.accepts_disk("n2", "disk-n2")
 
     def test_learner_disk_is_pinned_only_by_its_record(self, tmp_path: Path) -> None:
         """A folder that connects and is never registered would keep the name from the one that is."""
         met, records = PeerDisks(tmp_path / "peers.json"), {"n5": ""}
         disks = VoterDisks(voting("n1", "n2", "n3"), met, records.__getitem__)
-        assert disks.is_known_or_new("n5", "never registered")
-        assert disks.is_known_or_new("n5", "registered")
+        assert disks.accepts_disk("n5", "never registered")
+        assert disks.accepts_disk("n5", "registered")
         assert met.load() == {}
         records["n5"] = "registered"
-        assert not disks.is_known_or_new("n5", "never registered")
-        assert disks.is_known_or_new("n5", "registered")
+        assert not disks.accepts_disk("n5", "never registered")
+        assert disks.accepts_disk("n5", "registered")
 
     def test_i2_joiner_cannot_take_founder_name(self, tmp_path: Path) -> None:
         """It may be that founder after its disk was lost: it forgot what it acknowledged, and whom it voted for."""
         met = PeerDisks(tmp_path / "peers.json")
         disks = VoterDisks(voting("n1", "n2", "n3"), met, NO_RECORD.__getitem__)
-        assert not disks.is_known_or_new("n3", "second", is_founder=False)
+        assert not disks.accepts_disk("n3", "second", is_founder=False)
         assert met.load() == {}, "nor is it noted as who it says it is"
-        assert disks.is_known_or_new("n3", "first")
-        assert not disks.is_known_or_new("n3", "first", is_founder=False)
+        assert disks.accepts_disk("n3", "first")
+        assert not disks.accepts_disk("n3", "first", is_founder=False)
 
     def test_learner_pins_no_disks_of_unverified_voters(self, tmp_path: Path) -> None:
         """Whom it was told of may have joined as well; when the log says who founded it, they count no more."""
         met, learner = PeerDisks(tmp_path / "peers.json"), Voters("n5", "disk-n5")
         learner.begin(TRIO, is_founder=False)
         disks = VoterDisks(learner, met, NO_RECORD.__getitem__)
-        assert disks.is_known_or_new("n3", "second", is_founder=False)
+        assert disks.accepts_disk("n3", "second", is_founder=False)
         assert met.load() == {}
         learner.apply(5, adding("n5", {**TRIO, "n5": "disk-n5"}))
-        assert not disks.is_known_or_new("n3", "second", is_founder=False)
+        assert not disks.accepts_disk("n3", "second", is_founder=False)
 
     def test_removed_voter_name_is_free_for_new_disk(self, tmp_path: Path) -> None:
         met = PeerDisks(tmp_path / "peers.json")
-        assert met.is_known_or_new("n2", "first")
+        assert met.accepts_disk("n2", "first")
         met.record_removal("n2", "first")
-        assert met.is_known_or_new("n2", "first"), "it is to hear that it was removed"
-        assert met.is_known_or_new("n2", "second"), "it is not taken for the name's disk by that"
-        assert not met.is_known_or_new("n2", "first"), "somebody else bears the name now"
+        assert met.accepts_disk("n2", "first"), "it is to hear that it was removed"
+        assert met.accepts_disk("n2", "second"), "it is not taken for the name's disk by that"
+        assert not met.accepts_disk("n2", "first"), "somebody else bears the name now"
 
     def test_removal_without_disk_id_spares_successor(self, tmp_path: Path) -> None:
         """A joining node replays an old removal after the successor of that name has already connected."""
         met = PeerDisks(tmp_path / "peers.json")
-        met.is_known_or_new("n2", "second")
+        met.accepts_disk("n2", "second")
         met.record_removal("n2", "")
         assert not met.was_removed("n2", "second")
 
     def test_replayed_removal_does_not_free_name_again(self, tmp_path: Path) -> None:
         met = PeerDisks(tmp_path / "peers.json")
-        met.is_known_or_new("n2", "first")
+        met.accepts_disk("n2", "first")
         met.record_removal("n2", "first")
-        met.is_known_or_new("n2", "second")
+        met.accepts_disk("n2", "second")
         again = PeerDisks(tmp_path / "peers.json")
         again.record_removal("n2", "first")
         assert again.was_removed("n2", "first")
-        assert not again.is_known_or_new("n2", "third")
-        assert again.is_known_or_new("n2", "second")
+        assert not again.accepts_disk("n2", "third")
+        assert again.accepts_disk("n2", "second")
 
 
 class TestADiskThatDoesNotCountYet:

@@ -37,9 +37,9 @@ def acknowledge(node: StageNode, *peer_ids: str) -> None:
 
 def write(node: StageNode) -> None:
     """Write the pending records."""
-    while node.journal.writer.write_waiting():
+    while node.journal.writer.write_pending():
         pass
-    node.journal.advance()
+    node.journal.process_completed_writes()
 
 
 def leader(stage: Stage) -> StageNode:

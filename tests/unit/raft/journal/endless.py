@@ -38,7 +38,7 @@ def main() -> None:
             journal.add(payload(journal.last_index + 1, term), journal.last_index + 1, term)
         progress.wait()
         progress.clear()
-        journal.advance()
+        journal.process_completed_writes()
         if journal.metadata_durable:
             os.write(1, b"%d %d\n" % (journal.durable_index, term))
 

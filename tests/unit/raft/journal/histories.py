@@ -92,7 +92,7 @@ class History:
         snapshot = self.judge.snapshot
         self.journal.open(snapshot_index=len(snapshot.entries) if snapshot else self.judge.compacted_to)
         if snapshot is not None:
-            self.journal.align(*snapshot.entries[-2:])
+            self.journal.align_to_snapshot(*snapshot.entries[-2:])
             self.judge.expect_alignment(snapshot)
         self.judge.check(self.journal)
 
@@ -172,15 +172,15 @@ class History:
         snapshot = State((*now.entries, *((b"", index, term) for index in missing)), now.term, now.vote)
         judge.snapshot, judge.compacted_to = snapshot, len(snapshot.entries) - 2
         before = journal.writer.put_count
-        journal.align(*snapshot.entries[-2:])
+        journal.align_to_snapshot(*snapshot.entries[-2:])
         judge.states += [snapshot] * (journal.writer.put_count - before)
 
     def _write(self) -> None:
-        self.journal.writer.write_waiting()
+        self.journal.writer.write_pending()
         self._report()
 
     def _report(self) -> None:
-        self.journal.advance()
+        self.journal.process_completed_writes()
         self.judge.durable = self.journal.writer.durable
         assert self.journal.durable_index <= self.journal.last_index
         snapshot_index = len(self.judge.snapshot.entries) if self.judge.snapshot else 0

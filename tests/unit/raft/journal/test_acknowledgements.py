@@ -15,9 +15,9 @@ def itself(journal: Journal) -> Journal:
 
 def write(node: StageNode) -> None:
     """Write the pending records."""
-    while node.journal.writer.write_waiting():
+    while node.journal.writer.write_pending():
         pass
-    node.journal.advance()
+    node.journal.process_completed_writes()
 
 
 def written(stage: Stage, *, guarded: bool = True) -> StageNode:

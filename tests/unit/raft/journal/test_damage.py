@@ -68,13 +68,13 @@ def flip_bits(seed: int) -> None:
         history.live(25)
         history.sync()
         states = list(history.judge.states)
-        name = chance.choice(disk.names(FOLDER))
+        name = chance.choice(disk.list_names(FOLDER))
         before = content(disk, name)
         offset = chance.randrange(len(before))
         length = chance.choice((1, 1, 8, 600))
         disk.damage(FOLDER / name, offset, bytes(each ^ chance.randint(1, 255) for each in before[offset:][:length]))
         disk.kill()
-        is_last = name == disk.names(FOLDER)[-1]
+        is_last = name == disk.list_names(FOLDER)[-1]
         last_mark = before.rindex(GROUP_MAGIC)
         # What is accepted is the log as it was; or, only if the last write was hit, as it was before some of that.
         history.judge.durable = 0 if is_last and offset + length > last_mark else len(states) - 1
@@ -89,7 +89,7 @@ def flip_bits(seed: int) -> None:
 def test_damage_error_names_file_and_offset(at: int) -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk, groups=30, payload_bytes=100)
-    name = disk.names(FOLDER)[-1]
+    name = disk.list_names(FOLDER)[-1]
     offset = HEADER_BYTES + at
     original = content(disk, name)
     later_mark = original.find(GROUP_MAGIC, offset + 1)
@@ -109,20 +109,20 @@ def test_damage_error_names_file_and_offset(at: int) -> None:
 def test_a_refusal_changes_nothing() -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk)
-    disk.damage(FOLDER / disk.names(FOLDER)[0], HEADER_BYTES + 100, b"????")
-    before = {name: content(disk, name) for name in disk.names(FOLDER)}
+    disk.damage(FOLDER / disk.list_names(FOLDER)[0], HEADER_BYTES + 100, b"????")
+    before = {name: content(disk, name) for name in disk.list_names(FOLDER)}
     steps = disk.steps
     with pytest.raises(JournalDamaged):
         reopened(disk)
     assert disk.steps == steps
-    assert {name: content(disk, name) for name in disk.names(FOLDER)} == before
+    assert {name: content(disk, name) for name in disk.list_names(FOLDER)} == before
 
 
 @pytest.mark.parametrize("which", [0, 1, -2, -1])
 def test_a_missing_segment_is_refused(which: int) -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk)
-    names = disk.names(FOLDER)
+    names = disk.list_names(FOLDER)
     assert len(names) > 4
     disk.unlink(FOLDER / names[which])
     with pytest.raises(JournalDamaged, match=r"missing|in no snapshot"):
@@ -132,7 +132,7 @@ def test_a_missing_segment_is_refused(which: int) -> None:
 def test_a_journal_that_begins_after_its_snapshot_is_refused() -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk)
-    disk.unlink(FOLDER / disk.names(FOLDER)[0])
+    disk.unlink(FOLDER / disk.list_names(FOLDER)[0])
     with pytest.raises(JournalDamaged, match="in no snapshot after entry 3"):
         reopened(disk, snapshot_index=3)
 
@@ -141,7 +141,7 @@ def test_i2_journal_must_overlap_snapshot() -> None:
     """It lacks the snapshot's last entries, so it has lost a segment. Aligning it would discard the rest."""
     disk = SimulatedDisk(random.Random(0))
     filled(disk)
-    first, second, *_ = disk.names(FOLDER)
+    first, second, *_ = disk.list_names(FOLDER)
     disk.unlink(FOLDER / first)
     first_index = int(second.removesuffix(".seg").split("-")[1])
     with pytest.raises(JournalDamaged, match=f"it begins with entry {first_index}, and should have the last"):
@@ -159,8 +159,8 @@ def test_files_of_another_node_are_refused(owner: Owner) -> None:
 def test_a_segment_under_another_name_is_refused() -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk)
-    names = disk.names(FOLDER)
-    disk.rename(FOLDER / names[-1], FOLDER / writer.name_of(9, 1))
+    names = disk.list_names(FOLDER)
+    disk.rename(FOLDER / names[-1], FOLDER / writer.segment_file_name(9, 1))
     with pytest.raises(JournalDamaged, match="by its header"):
         reopened(disk)
 
@@ -180,7 +180,7 @@ def write_segment(disk: SimulatedDisk, *records: Record) -> None:
     group, _ = encode_group(records, number=0, offset=HEADER_BYTES, chain=seed, seed=seed)
     site_on(disk)
     disk.make_folder(FOLDER)
-    file = disk.create(FOLDER / writer.name_of(1, 1))
+    file = disk.create(FOLDER / writer.segment_file_name(1, 1))
     file.write(page + group, 0)
 
 
@@ -217,7 +217,7 @@ def test_records_that_contradict_each_other_are_refused(records: list[Record], r
 def test_a_bad_header_is_refused(page: Callable[[bytes], bytes], reason: str) -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk, groups=3)
-    path = FOLDER / disk.names(FOLDER)[0]
+    path = FOLDER / disk.list_names(FOLDER)[0]
     whole = content(disk, path.name)
     disk.unlink(path)
     disk.create(path).write(page(whole), 0)

@@ -44,7 +44,7 @@ def test_disk_error_stops_journal_without_data_loss(seed: int, number: int) -> N
     with pytest.raises(DiskFailed):
         history.journal.setCurrentTerm(99, None)
     with pytest.raises(DiskFailed):
-        history.journal.advance()
+        history.journal.process_completed_writes()
     with pytest.raises(DiskFailed):
         history.journal.close()
     assert disk.steps == before, "nothing is tried again"
@@ -147,7 +147,7 @@ def test_writer_error_is_raised_on_raft_thread(tmp_path: Path) -> None:
     journal.writer.start(lambda run, name: threading.Thread(target=run, name=name), "journal")
     assert woken.wait(20)
     with pytest.raises(DiskFailed):
-        journal.advance()
+        journal.process_completed_writes()
     with pytest.raises(DiskFailed):
         journal.wait_durable()
     with pytest.raises(DiskFailed):

@@ -36,8 +36,8 @@ def journal(disk: SimulatedDisk) -> Iterator[Journal]:
 
 
 def write(journal: Journal) -> None:
-    journal.writer.write_waiting()
-    journal.advance()
+    journal.writer.write_pending()
+    journal.process_completed_writes()
 
 
 def test_entries_and_metadata_survive_reopen(journal: Journal, disk: SimulatedDisk) -> None:
@@ -89,11 +89,11 @@ def test_a_term_and_a_vote_are_not_taken_back(journal: Journal, term: int, vote:
 
 def test_entry_is_durable_only_after_sync(journal: Journal) -> None:
     journal.add(b"\0", 4, 2)
-    journal.advance()
+    journal.process_completed_writes()
     assert journal.durable_index == 3
-    journal.writer.write_waiting()
+    journal.writer.write_pending()
     assert journal.durable_index == 3, "nothing changes but between ticks"
-    journal.advance()
+    journal.process_completed_writes()
     assert journal.durable_index == 4
 
 
@@ -104,7 +104,7 @@ def test_truncation_lowers_durable_index(journal: Journal) -> None:
     assert journal.durable_index == 2
     journal.setCurrentTerm(3, None)
     journal.add(b"\0new", 3, 3)
-    journal.advance()
+    journal.process_completed_writes()
     assert (journal.last_index, journal.durable_index) == (3, 2)
     write(journal)
     assert journal.durable_index == 3
@@ -143,13 +143,13 @@ def test_pending_commit_index_keeps_vote_durable(journal: Journal) -> None:
 
 def test_durability_callbacks_run_in_order(journal: Journal) -> None:
     called: list[str] = []
-    journal.when_durable(lambda: called.append("at once"))
+    journal.call_when_durable(lambda: called.append("at once"))
     assert called == ["at once"]
     journal.setCurrentTerm(3, "n1")
-    journal.when_durable(lambda: called.append("vote"))
+    journal.call_when_durable(lambda: called.append("vote"))
     journal.add(b"\0", 4, 3)
-    journal.when_durable(lambda: called.append("entry"))
-    journal.advance()
+    journal.call_when_durable(lambda: called.append("entry"))
+    journal.process_completed_writes()
     assert called == ["at once"]
     write(journal)
     assert called == ["at once", "vote", "entry"]
@@ -162,11 +162,11 @@ def test_compaction_deletes_segments_but_keeps_vote(journal: Journal, disk: Simu
     journal.setRaftCommitIndex(39)
     journal.onOneSecondTimer()
     write(journal)
-    before = disk.names(FOLDER)
+    before = disk.list_names(FOLDER)
     journal.deleteEntriesTo(30)
     assert (journal[0][1], len(journal)) == (31, 9)
     write(journal)
-    after = disk.names(FOLDER)
+    after = disk.list_names(FOLDER)
     assert 0 < len(after) < len(before)
     assert before[-len(after) :] == after
     disk.lose_power()
@@ -184,7 +184,7 @@ def test_truncation_across_segments_survives_reopen(journal: Journal, disk: Simu
     for index in range(6, 30):
         journal.add(b"\1" * 300, index, 2)
         write(journal)
-    firsts = [int(name[11:31]) for name in disk.names(FOLDER)]
+    firsts = [int(name[11:31]) for name in disk.list_names(FOLDER)]
     assert firsts != sorted(firsts)
     journal.close()
     again = opened(disk)
@@ -194,8 +194,8 @@ def test_truncation_across_segments_survives_reopen(journal: Journal, disk: Simu
 def test_large_group_is_split_into_several_writes(journal: Journal, disk: SimulatedDisk) -> None:
     for index in range(4, 14):
         journal.add(b"\0" * 1_000_000, index, 2)
-    assert journal.writer.write_waiting()
-    journal.advance()
+    assert journal.writer.write_pending()
+    journal.process_completed_writes()
     assert 4 <= journal.durable_index < 13
     journal.wait_durable()
     assert journal.durable_index == 13
@@ -207,7 +207,7 @@ def test_pending_write_bytes_are_bounded(journal: Journal, monkeypatch: pytest.M
     monkeypatch.setattr("garbagetruck.cluster.raft.journal.writer.WAITING_BYTES_MAX", 1_000)
     for index in range(4, 40):
         journal.add(b"\0" * 300, index, 2)
-    journal.advance()
+    journal.process_completed_writes()
     assert journal.durable_index > 30
 
 
@@ -241,12 +241,12 @@ class TestAligningToASnapshot:
             journal.add(b"\0%d" % index, index, 2)
         journal.close()
         again = opened(disk, snapshot_index=5)
-        again.align((b"\0004", 4, 2), (b"\0005", 5, 2))
+        again.align_to_snapshot((b"\0004", 4, 2), (b"\0005", 5, 2))
         assert [index for _, index, _ in again[:]] == [4, 5, 6, 7]
         assert (again.durable_index, again.getRaftCommitIndex()) == (7, 5)
 
     def test_log_shorter_than_snapshot_is_reset(self, journal: Journal) -> None:
-        journal.align((b"\1", 8, 2), (b"\1", 9, 2))
+        journal.align_to_snapshot((b"\1", 8, 2), (b"\1", 9, 2))
         assert journal[:] == [(b"\1", 8, 2), (b"\1", 9, 2)]
         assert (journal.durable_index, journal.getRaftCommitIndex()) == (9, 9)
         journal.add(b"\0", 10, 2)
@@ -254,7 +254,7 @@ class TestAligningToASnapshot:
         assert journal.durable_index == 10
 
     def test_conflicting_log_is_replaced_by_snapshot(self, journal: Journal, disk: SimulatedDisk) -> None:
-        journal.align((b"\1", 2, 1), (b"\1", 3, 3))
+        journal.align_to_snapshot((b"\1", 2, 1), (b"\1", 3, 3))
         assert (journal[:], journal.getCurrentTerm()) == ([(b"\1", 2, 1), (b"\1", 3, 3)], 3)
         journal.close()
         again = opened(disk, snapshot_index=3)
@@ -263,8 +263,8 @@ class TestAligningToASnapshot:
 
     def test_snapshot_conflicting_with_commit_is_refused(self, journal: Journal) -> None:
         with pytest.raises(LogDiverged, match="contradicts a committed one"):
-            journal.align((b"\1", 1, 0), (b"\1", 2, 2))
+            journal.align_to_snapshot((b"\1", 1, 0), (b"\1", 2, 2))
 
     def test_snapshot_of_whole_log_keeps_last_two_entries(self, journal: Journal) -> None:
-        journal.align((b"\0002", 2, 1), (b"\0003", 3, 2))
+        journal.align_to_snapshot((b"\0002", 2, 1), (b"\0003", 3, 2))
         assert [index for _, index, _ in journal[:]] == [2, 3]

@@ -53,7 +53,7 @@ def test_detects_recovery_without_sync(
     def cut_only(found: Any, end: Any, *_: object) -> None:
         found.file.truncate(end.offset)
 
-    monkeypatch.setattr(recovery, "_cut", cut_only)
+    monkeypatch.setattr(recovery, "_truncate_torn_tail", cut_only)
     assert notices()
 
 
@@ -61,7 +61,7 @@ def test_detects_log_cleared_for_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Hazard 2, as pysyncobj has it."""
-    whole = Journal.align
+    whole = Journal.align_to_snapshot
 
     def clear(journal: Journal, *last_two: LogTuple) -> None:
         with monkeypatch.context() as patch:
@@ -69,7 +69,7 @@ def test_detects_log_cleared_for_snapshot(
             patch.setattr(journal, "_metadata", Metadata(journal.getCurrentTerm(), journal.getVotedForNodeId()))
             whole(journal, *last_two)
 
-    monkeypatch.setattr(Journal, "align", clear)
+    monkeypatch.setattr(Journal, "align_to_snapshot", clear)
     assert notices()
 
 
@@ -92,7 +92,7 @@ def stale_record_after_a_new_one() -> list[int]:
     journal.add(lost, 2, 4)
     journal.add(b"stale", 3, 4)
     journal.wait_durable()
-    path = FOLDER / disk.names(FOLDER)[0]
+    path = FOLDER / disk.list_names(FOLDER)[0]
     disk.damage(path, torn_at + head, b"?")
     disk.kill()
     disk.lies_about = frozenset({"truncate"})

@@ -22,8 +22,8 @@ from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.raft.replica import Engine
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import Capture, SnapshotHeader, Snapshots
-from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, name_of
-from garbagetruck.cluster.raft.snapshots.taking import write_capture
+from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, snapshot_file_name
+from garbagetruck.cluster.raft.snapshots.taking import capture_and_write_snapshot
 from garbagetruck.cluster.raft.storage import Storage
 from tests.integration.raft.replicas import decode_entries, encode_entries
 from tests.unit.raft.links import FakeLink, VirtualTime
@@ -51,12 +51,12 @@ def leaders_snapshot(index: int) -> tuple[str, bytes]:
     store = SnapshotStore(disk, FOLDER / "snapshots", cluster_id="c")
     store.open()
     header = SnapshotHeader("c", 1, f"leaders-{index}", index, TERM, entry(index - 1)[2])
-    writer = store.begin(header)
+    writer = store.create_writer(header)
     content = encode_entries(state_at(index))
     for begin in range(0, len(content), 1_500):
         writer.write(content[begin : begin + 1_500])
     writer.finish()
-    file = disk.open(FOLDER / "snapshots" / name_of(header))
+    file = disk.open(FOLDER / "snapshots" / snapshot_file_name(header))
     return header.snapshot_id, file.read(file.size(), 0)
 
 
@@ -150,7 +150,7 @@ class Follower:
         assert self.entries == state_at(self.applied_index), "the machine's state is not the history's"
 
     async def _describe(self, index: int) -> SnapshotHeader | None:
-        return self.engine.schedule.describe(index)
+        return self.engine.schedule.build_header(index)
 
     # --- what a test does -------------------------------------------------------------------------------------------
 
@@ -167,16 +167,18 @@ class Follower:
         for _ in range(3):
             self._loop.run()
             self.engine.turn()
-            while self.engine.journal.writer.write_waiting():
+            while self.engine.journal.writer.write_pending():
                 pass
-            self.engine.journal.advance()
+            self.engine.journal.process_completed_writes()
             if self._due:
                 self._due = False
-                header = asyncio.run(write_capture(Snapshots(self, Inline()), self.engine.store, self._describe))
+                header = asyncio.run(
+                    capture_and_write_snapshot(Snapshots(self, Inline()), self.engine.store, self._describe)
+                )
                 if header is None:
-                    self.engine.schedule.dropped()
+                    self.engine.schedule.end_attempt()
                 else:
-                    self.engine.schedule.taken(header)
+                    self.engine.schedule.on_snapshot_taken(header)
                     self.taken = header.index
         said, self.link.sent = self.link.sent, []
         self.said += said

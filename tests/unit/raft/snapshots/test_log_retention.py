@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from garbagetruck.cluster.raft.cursor import read_run
+from garbagetruck.cluster.raft.cursor import read_applied_entries
 from garbagetruck.cluster.raft.journal.format import LogTuple
 from garbagetruck.cluster.raft.journal.log import Journal
 from garbagetruck.cluster.raft.pysyncobj import Compaction
@@ -46,18 +46,18 @@ def taking(forgot: list[int], journal: SimpleNamespace) -> SnapshotSchedule:
 
 
 def test_log_is_compacted_at_once_without_archiver(taking: SnapshotSchedule, forgot: list[int]) -> None:
-    taking.taken(HEADER)
+    taking.on_snapshot_taken(HEADER)
     assert forgot == [40]
 
 
 def test_log_is_kept_until_archived(taking: SnapshotSchedule, forgot: list[int]) -> None:
     taking.keep_from(30, 1_000)
-    taking.taken(HEADER)
-    taking.turn(60)
+    taking.on_snapshot_taken(HEADER)
+    taking.on_tick(60)
     assert forgot == []
     taking.keep_from(40, 1_000)
-    taking.turn(60)
-    taking.turn(60)
+    taking.on_tick(60)
+    taking.on_tick(60)
     assert forgot == [40]
 
 
@@ -65,28 +65,28 @@ def test_oversize_journal_is_compacted_unarchived(
     taking: SnapshotSchedule, forgot: list[int], journal: SimpleNamespace
 ) -> None:
     taking.keep_from(30, 1_000)
-    taking.taken(HEADER)
+    taking.on_snapshot_taken(HEADER)
     journal.size_bytes = 1_001
-    taking.turn(60)
+    taking.on_tick(60)
     assert forgot == [40]
 
 
 def test_request_waits_for_snapshot_begun_after_it(taking: SnapshotSchedule) -> None:
     early, late = Future[SnapshotHeader | None](), Future[SnapshotHeader | None]()
-    taking.want(early)
-    taking.turn(60)
-    taking.want(late)
-    taking.taken(HEADER)
+    taking.request_snapshot(early)
+    taking.on_tick(60)
+    taking.request_snapshot(late)
+    taking.on_snapshot_taken(HEADER)
     assert (early.done(), late.done()) == (True, False)
-    taking.turn(60)
-    taking.dropped()
+    taking.on_tick(60)
+    taking.end_attempt()
     assert late.result(0) == HEADER
 
 
 def test_request_reuses_up_to_date_snapshot(taking: SnapshotSchedule) -> None:
     waiting = Future[SnapshotHeader | None]()
-    taking.want(waiting)
-    taking.turn(HEADER.index)
+    taking.request_snapshot(waiting)
+    taking.on_tick(HEADER.index)
     assert waiting.result(0) == HEADER
 
 
@@ -109,7 +109,7 @@ class FakeJournal:
 
 
 def read(from_index: int, *entries: LogTuple, applied_index: int = 99) -> tuple[list[tuple[int, int, bytes]], int]:
-    run = read_run(FakeJournal(*entries), from_index, applied_index)
+    run = read_applied_entries(FakeJournal(*entries), from_index, applied_index)
     return [(each.index, each.term, each.payload) for each in run.entries], run.available_from
 
 

@@ -99,22 +99,22 @@ def test_hazard_7_detects_ack_before_snapshot_sync(tmp_path: Path, monkeypatch: 
         return True
 
     leaders_snapshot(SNAPSHOT_AT)  # is made as it should be
-    monkeypatch.setattr(SnapshotStore, "adopt", adopt)
+    monkeypatch.setattr(SnapshotStore, "rename_to_newest", adopt)
     with pytest.raises(FOUND, match="in no snapshot"):
         explore(tmp_path, 2)
 
 
 def test_hazard_2_detects_compaction_before_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    describe = SnapshotSchedule.describe
+    describe = SnapshotSchedule.build_header
 
     def hasty(self: SnapshotSchedule, index: int) -> Any:
         header = describe(self, index)
         if header is not None:
-            self._journal.writer._segments._roll()  # so that there is something to delete
+            self._journal.writer._segments._start_next_segment()  # so that there is something to delete
             self._journal.deleteEntriesTo(index - 1 - self._journal[0][1])
-            self._journal.writer.write_waiting()
+            self._journal.writer.write_pending()
         return header
 
-    monkeypatch.setattr(SnapshotSchedule, "describe", hasty)
+    monkeypatch.setattr(SnapshotSchedule, "build_header", hasty)
     with pytest.raises(FOUND, match=r"acknowledged|in no snapshot"):
         explore(tmp_path, 2)

@@ -100,11 +100,11 @@ def test_hazard_7_damaged_snapshot_is_rejected(node: Follower, disk: SimulatedDi
     chance = random.Random(seed)
     spoilt = bytearray(CONTENT)
     spoilt[chance.choice((chance.randrange(40), chance.randrange(4_096, len(spoilt))))] ^= chance.randint(1, 255)
-    before = disk.names(tmp_path / "snapshots")
+    before = disk.list_names(tmp_path / "snapshots")
     node.hear(OFFER)
     send_all(node, bytes(spoilt))
     assert (node.acknowledged, node.restored, node.applied_index, node.last_index) == (7, [], 7, 7)
-    assert disk.names(tmp_path / "snapshots") == before
+    assert disk.list_names(tmp_path / "snapshots") == before
     (answer,) = node.answers(OFFER)
     assert isinstance(answer, wire.SnapshotUnfit)
     other_id, other = leaders_snapshot(INDEX + 4)
@@ -169,9 +169,9 @@ def test_too_new_snapshot_is_fatal_not_damaged(
         raise StateTooNew("snapshot of format 3, this node reads up to 2; start the version that wrote it")
 
     monkeypatch.setattr(Follower, "decode", too_new)
-    before = disk.names(tmp_path / "snapshots")
+    before = disk.list_names(tmp_path / "snapshots")
     node.hear(OFFER)
     with pytest.raises(SnapshotTooNew, match=r"is too new: snapshot of format 3, .* The node exits"):
         send_all(node, CONTENT)
     assert (node.acknowledged, node.restored) == (7, [])
-    assert disk.names(tmp_path / "snapshots") == before
+    assert disk.list_names(tmp_path / "snapshots") == before

@@ -48,64 +48,64 @@ def node() -> Node:
 
 
 def test_snapshot_is_due_after_enough_entries(node: Node) -> None:
-    node.taking.turn(int(SETTINGS.snapshot_entries * (1 - SPREAD)) - 1)
+    node.taking.on_tick(int(SETTINGS.snapshot_entries * (1 - SPREAD)) - 1)
     assert not node.asked
-    node.taking.turn(SETTINGS.snapshot_entries)
+    node.taking.on_tick(SETTINGS.snapshot_entries)
     assert node.asked
-    node.taking.turn(2 * SETTINGS.snapshot_entries)
+    node.taking.on_tick(2 * SETTINGS.snapshot_entries)
     assert len(node.asked) == 1, "one at a time"
 
 
 def test_snapshot_is_due_after_enough_bytes(node: Node) -> None:
     node.journal.payload_bytes = SETTINGS.snapshot_log_bytes
-    node.taking.turn(1)
+    node.taking.on_tick(1)
     assert node.asked
 
 
 def test_less_growth_suffices_after_interval(node: Node) -> None:
     node.journal.payload_bytes = int(SETTINGS.snapshot_log_bytes * IDLE_SHARE)
     node.pass_ms(SETTINGS.snapshot_interval_ms - 1)
-    node.taking.turn(10)
+    node.taking.on_tick(10)
     assert not node.asked
     node.pass_ms(1 + int(SETTINGS.snapshot_interval_ms * INTERVAL_SPREAD))
-    node.taking.turn(10)
+    node.taking.on_tick(10)
     assert node.asked
 
 
 def test_tiny_growth_never_triggers_snapshot(node: Node) -> None:
     node.pass_ms(100 * SETTINGS.snapshot_interval_ms)
     node.journal.payload_bytes = int(SETTINGS.snapshot_log_bytes * IDLE_SHARE * (1 - SPREAD)) - 1
-    node.taking.turn(10)
+    node.taking.on_tick(10)
     assert not node.asked
 
 
 def test_dropped_snapshot_restarts_interval(node: Node) -> None:
     node.journal.payload_bytes = int(SETTINGS.snapshot_log_bytes * IDLE_SHARE)
     node.pass_ms(int(SETTINGS.snapshot_interval_ms * (1 + INTERVAL_SPREAD)))
-    node.taking.turn(10)
-    node.taking.dropped()
-    node.taking.turn(10)
+    node.taking.on_tick(10)
+    node.taking.end_attempt()
+    node.taking.on_tick(10)
     assert len(node.asked) == 1
     node.pass_ms(int(SETTINGS.snapshot_interval_ms * (1 + INTERVAL_SPREAD)))
-    node.taking.turn(10)
+    node.taking.on_tick(10)
     assert len(node.asked) == 2
 
 
 def test_next_snapshot_waits_until_last_is_dropped(node: Node) -> None:
     """A second request during the first would fail an assertion, and drop the rest of that hand-off."""
     node.journal.term_at = lambda index: None
-    node.taking.turn(SETTINGS.snapshot_entries)
-    assert node.taking.describe(SETTINGS.snapshot_entries) is None
-    node.taking.turn(SETTINGS.snapshot_entries)
+    node.taking.on_tick(SETTINGS.snapshot_entries)
+    assert node.taking.build_header(SETTINGS.snapshot_entries) is None
+    node.taking.on_tick(SETTINGS.snapshot_entries)
     assert len(node.asked) == 1
-    node.taking.dropped()
-    node.taking.turn(SETTINGS.snapshot_entries)
+    node.taking.end_attempt()
+    node.taking.on_tick(SETTINGS.snapshot_entries)
     assert len(node.asked) == 2
 
 
 def test_requested_snapshot_is_due_at_next_entry(node: Node) -> None:
-    node.taking.want()
-    node.taking.turn(0)
+    node.taking.request_snapshot()
+    node.taking.on_tick(0)
     assert not node.asked
-    node.taking.turn(1)
+    node.taking.on_tick(1)
     assert node.asked

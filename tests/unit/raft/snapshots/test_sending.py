@@ -38,20 +38,20 @@ class Bench:
             offer_interval_ns=HEARTBEAT_NS,
             monotonic_ns=self.clock.monotonic_ns,
         )
-        self.sender.begin("n2")
+        self.sender.start_transfer("n2")
 
     @staticmethod
     def _at_once(job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         done(job())
 
     def take(self, index: int) -> None:
-        writer = self.store.begin(SnapshotHeader("c", 1, f"of-{index}", index, 1, 1))
+        writer = self.store.create_writer(SnapshotHeader("c", 1, f"of-{index}", index, 1, 1))
         writer.write(random.Random(index).randbytes(2_000_000))
         writer.finish()
 
     def turn(self, after_ms: float = 100) -> list[wire.Message]:
         self.clock.advance(after_ms)
-        self.sender.turn(TERM)
+        self.sender.on_tick(TERM)
         return self.heard()
 
     def heard(self) -> list[wire.Message]:
@@ -60,7 +60,7 @@ class Bench:
         return [message for _, message in said]
 
     def want(self, offset: int, index: int = 10) -> list[wire.Message]:
-        self.sender.wanted("n2", wire.SnapshotWanted(TERM, f"of-{index}", offset), TERM)
+        self.sender.on_chunk_requested("n2", wire.SnapshotWanted(TERM, f"of-{index}", offset), TERM)
         return self.heard()
 
 
@@ -121,11 +121,11 @@ def test_newest_is_offered_once_log_is_compacted(bench: Bench) -> None:
 
 
 def test_hazard_7_damaged_snapshot_is_replaced(bench: Bench) -> None:
-    assert bench.sender.unfit("n2", "of-10") is True
+    assert bench.sender.on_damage_reported("n2", "of-10") is True
     (again,) = bench.turn()
     assert isinstance(again, wire.SnapshotOffer), "the leader must be heard meanwhile"
     bench.take(20)
-    assert bench.sender.unfit("n2", "of-10") is False
+    assert bench.sender.on_damage_reported("n2", "of-10") is False
     bench.turn()
     (offer,) = bench.turn()
     assert isinstance(offer, wire.SnapshotOffer)
@@ -133,6 +133,6 @@ def test_hazard_7_damaged_snapshot_is_replaced(bench: Bench) -> None:
 
 
 def test_stopped_transfer_sends_nothing(bench: Bench) -> None:
-    assert bench.sender.index_for("n2") == 10
+    assert bench.sender.get_snapshot_index("n2") == 10
     bench.sender.stop("n2")
     assert (bench.turn(), bench.want(0), bench.sender.peers) == ([], [], frozenset())

@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.chaos.simulator.disk import PowerLoss, SimulatedDisk
 from garbagetruck.cluster.raft.errors import JournalForeign, JournalTooNew, SnapshotDamaged
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
-from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, name_of
+from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, snapshot_file_name
 
 ROOT = Path("/node")
 FOLDER = ROOT / "snapshots"
@@ -30,7 +30,7 @@ def store_on(disk: SimulatedDisk, *, cluster_id: str = "c") -> SnapshotStore:
 
 
 def write(store: SnapshotStore, index: int) -> None:
-    writer = store.begin(header(index))
+    writer = store.create_writer(header(index))
     for chunk in chunks(index):
         writer.write(chunk)
     writer.finish()
@@ -43,11 +43,11 @@ def test_store_keeps_last_two_and_reopens_newest() -> None:
     assert store.keep_from == 1
     for index in (5, 7, 9):
         write(store, index)
-    assert store.load(store.find()[0], list)[1] == chunks(9)
+    assert store.load(store.list_files()[0], list)[1] == chunks(9)
     again = store_on(disk)
     assert again.open() == again.newest == header(9)
-    assert again.load(again.find()[0], list)[1] == chunks(9)
-    assert [int(name.partition(".")[0]) for name in disk.names(FOLDER)] == [7, 9]
+    assert again.load(again.list_files()[0], list)[1] == chunks(9)
+    assert [int(name.partition(".")[0]) for name in disk.list_names(FOLDER)] == [7, 9]
     assert (store.keep_from, again.keep_from) == (6, 6)
 
 
@@ -57,29 +57,29 @@ def test_hazard_18_older_snapshot_cannot_replace_newer() -> None:
     write(store, 9)
     for index in (8, 9):
         with pytest.raises(AssertionError, match="older snapshot"):
-            store.begin(header(index))
+            store.create_writer(header(index))
 
 
 def test_hazard_18_overtaken_snapshot_is_discarded() -> None:
     disk = SimulatedDisk(random.Random(0))
     store = store_on(disk)
     store.open()
-    slow = store.begin(header(8))
+    slow = store.create_writer(header(8))
     write(store, 9)
     slow.write(b"x")
     assert slow.finish() is False
     assert store.newest == header(9)
-    assert disk.names(FOLDER) == [name_of(header(9))]
+    assert disk.list_names(FOLDER) == [snapshot_file_name(header(9))]
 
 
 def test_an_abandoned_snapshot_leaves_nothing() -> None:
     disk = SimulatedDisk(random.Random(0))
     store = store_on(disk)
     store.open()
-    writer = store.begin(header(5))
+    writer = store.create_writer(header(5))
     writer.write(b"x")
     writer.abandon()
-    assert disk.names(FOLDER) == []
+    assert disk.list_names(FOLDER) == []
     write(store, 5)
 
 
@@ -108,7 +108,7 @@ def crash_at(step: int, seed: int, lies_about: frozenset[str]) -> bool:
     newest = store.open()
     assert (newest.index if newest else 0) >= finished, f"seed {seed}, step {step}: a finished snapshot is gone"
     if newest is not None:
-        assert store.load(store.find()[0], list)[1] == chunks(newest.index)
+        assert store.load(store.list_files()[0], list)[1] == chunks(newest.index)
     return came
 
 
@@ -142,7 +142,7 @@ def test_hazard_6_a_damaged_snapshot_is_refused(seed: int) -> None:
     store = store_on(disk)
     store.open()
     write(store, 4)
-    (name,) = disk.names(FOLDER)
+    (name,) = disk.list_names(FOLDER)
     file = disk.open(FOLDER / name)
     offset = chance.choice((chance.randrange(30), chance.randrange(4_096, file.size())))
     disk.damage(FOLDER / name, offset, bytes([file.read(1, offset)[0] ^ chance.randint(1, 255)]))
@@ -156,7 +156,7 @@ def test_a_snapshot_that_was_cut_off_is_refused(kept: int) -> None:
     store = store_on(disk)
     store.open()
     write(store, 4)
-    (name,) = disk.names(FOLDER)
+    (name,) = disk.list_names(FOLDER)
     file = disk.open(FOLDER / name)
     file.truncate(kept if kept >= 0 else file.size() + kept)
     with pytest.raises(SnapshotDamaged):
