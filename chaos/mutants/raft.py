@@ -31,8 +31,8 @@ FEW_BYTES = 512
 )
 def repeated_append_truncates_log(patch: Patch) -> None:
     """A follower that receives a repeated append message truncates the later entries from its log."""
-    patch.setattr(transport, "fit", lambda message, _log: Fitted(message))
-    patch.setattr(SentEntries, "strip", lambda _self, message: message)
+    patch.setattr(transport, "drop_known_entries", lambda message, _log: Fitted(message))
+    patch.setattr(SentEntries, "drop_already_sent", lambda _self, message: message)
 
 
 @mutant(
@@ -42,7 +42,7 @@ def repeated_append_truncates_log(patch: Patch) -> None:
 )
 def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
     """A follower acknowledges entries before they are on its disk."""
-    patch.setattr(GuardedTransport, "_acknowledge", GuardedTransport.say)
+    patch.setattr(GuardedTransport, "_acknowledge", GuardedTransport.send_now)
 
 
 @mutant(
@@ -62,14 +62,16 @@ def leader_counts_unsynced_entries(patch: Patch) -> None:
 )
 def votes_do_not_wait_for_the_disk(patch: Patch) -> None:
     """A node that lost power votes a second time in the same term."""
-    patch.setattr(GuardedTransport, "send_when_durable", GuardedTransport.say)
+    patch.setattr(GuardedTransport, "send_when_durable", GuardedTransport.send_now)
 
 
 @mutant(guard="hazard 11: an entry is never split across messages", breaks="I4", catcher=in_raft(names="I4"))
 def proposal_exceeds_message_size(patch: Patch) -> None:
     """A proposal does not fit into one pysyncobj message, so replication stalls."""
-    original = pysyncobj.from_stock
-    patch.setattr(pysyncobj, "from_stock", lambda sent, term: None if "transmission" in sent else original(sent, term))
+    original = pysyncobj.to_wire_message
+    patch.setattr(
+        pysyncobj, "to_wire_message", lambda sent, term: None if "transmission" in sent else original(sent, term)
+    )
     patch.add(pysyncobj._Commands, "dumps", itemgetter(0))
     patch.setattr(pysyncobj, "APPEND_BATCH_BYTES", FEW_BYTES)
 
@@ -81,13 +83,13 @@ def proposal_exceeds_message_size(patch: Patch) -> None:
 )
 def election_skips_prevote(patch: Patch) -> None:
     """A node that was cut off raises its term by itself, and deposes a healthy leader when it is back."""
-    patch.setattr(Election, "sticks", lambda self, candidate: False)
+    patch.setattr(Election, "has_other_recent_leader", lambda self, candidate: False)
 
     due: set[Election] = set()
 
     def ask(self: Election, now: ElectionState, reachable: frozenset[str]) -> None:
         if now.role is not Role.LEADER and self._monotonic_ns() >= self._deadline_ns:
-            self._wait(self._monotonic_ns())
+            self._reset_timer(self._monotonic_ns())
             due.add(self)
 
     def stands(self: Election, now: ElectionState) -> bool:
@@ -95,8 +97,8 @@ def election_skips_prevote(patch: Patch) -> None:
         due.discard(self)
         return stands
 
-    patch.setattr(Election, "ask", ask)
-    patch.setattr(Election, "stands", stands)
+    patch.setattr(Election, "start_prevote_if_due", ask)
+    patch.setattr(Election, "pop_prevote_win", stands)
 
 
 @mutant(
@@ -106,8 +108,8 @@ def election_skips_prevote(patch: Patch) -> None:
 )
 def voter_changes_overlap(patch: Patch) -> None:
     """Two membership changes run concurrently, so two majorities can exist that have no voter in common."""
-    patch.setattr(membership, "_is_under_way", lambda _consensus: False)
-    patch.setattr(membership, "_has_applied_its_own", lambda _consensus: True)
+    patch.setattr(membership, "_has_unapplied_voter_change", lambda _consensus: False)
+    patch.setattr(membership, "_has_applied_entry_of_current_term", lambda _consensus: True)
 
 
 @mutant(

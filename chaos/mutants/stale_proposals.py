@@ -21,8 +21,8 @@ def let_proposals_stray(patch: Patcher) -> list[bytes]:
     dropped: list[bytes] = []
     strayed: list[bytes] = []
     run = Simulation.run
-    take = Exchange._take
-    between = Exchange.between
+    take = Exchange._handle_request
+    between = Exchange.process_requests
 
     def reset_and_run(self: Simulation) -> object:
         dropped.clear()
@@ -41,6 +41,6 @@ def let_proposals_stray(patch: Patcher) -> list[bytes]:
         between(self, consensus, transport)  # type: ignore[arg-type]  # pysyncobj has no types
 
     patch.setattr(Simulation, "run", reset_and_run)
-    patch.setattr(Exchange, "_take", take_and_remember_dropped)
-    patch.setattr(Exchange, "between", append_dropped_proposals)
+    patch.setattr(Exchange, "_handle_request", take_and_remember_dropped)
+    patch.setattr(Exchange, "process_requests", append_dropped_proposals)
     return strayed

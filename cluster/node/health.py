@@ -168,7 +168,7 @@ class NodeStatusBoard(PeerStatus):
         check_s = min(check_s, CHECK_S_MAX)
         until_s = now_s() + check_s
         while True:
-            vitals = self.log.check(number)
+            vitals = self.log.poll_health_check(number)
             answered = self.peers.check_links(number)
             self._synced = vitals.synced
             silent = [each for each in peers if min(vitals.answered.get(each, 0), answered.get(each, 0)) < number]

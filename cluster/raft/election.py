@@ -90,40 +90,40 @@ class Election:
 
     # -- Events --------------------------------------------------------------------------------------------------------
 
-    def heard(self, leader: str) -> None:
+    def on_leader_message(self, leader: str) -> None:
         """Record a message from the leader of the current or a later term, and reset the election timer."""
         self._leader = leader
         self._heard_ns = self._monotonic_ns()
-        self._wait(self._heard_ns)
+        self._reset_timer(self._heard_ns)
 
-    def hears(self, leader: str) -> bool:
+    def is_leader_alive(self, leader: str) -> bool:
         """Return True if the last leader message came from `leader`, and arrived within the maximum election
         timeout.
         """
         return leader == self._leader and self._monotonic_ns() - self._heard_ns < self._maximum_ns
 
-    def disconnected(self, peer_id: str) -> None:
+    def on_peer_disconnected(self, peer_id: str) -> None:
         """Shorten the election timer if the peer that disconnected is the leader, which has then probably died."""
         if peer_id == self._leader:
             spread_ns = self._random.random() * self._settings.lost_leader_spread_ms * NS_PER_MS
             self._deadline_ns = min(self._deadline_ns, self._heard_ns + self._minimum_ns + int(spread_ns))
 
-    def voted(self) -> None:
+    def on_vote_granted(self) -> None:
         """Reset the election timer, because this node has voted for another candidate."""
-        self._wait(self._monotonic_ns())
+        self._reset_timer(self._monotonic_ns())
 
     def on_leading(self) -> None:
         """Reset the election timer and forget the previous leader, because this node is the leader."""
         self._leader = None
-        self._wait(self._monotonic_ns())
+        self._reset_timer(self._monotonic_ns())
 
-    def paused(self) -> None:
+    def on_process_paused(self) -> None:
         """Extend the election timer after this process was suspended, so that pending messages are read first."""
         listen_ns = self._settings.heartbeat_ms * NS_PER_MS
         self._deadline_ns = max(self._deadline_ns, self._monotonic_ns() + listen_ns)
         self._round = None
 
-    def asked_to_stand(self, leader: str, term: int, now: ElectionState) -> bool:
+    def on_timeout_now(self, leader: str, term: int, now: ElectionState) -> bool:
         """Handle a leader's `TimeoutNow`. Return True if this node should start an election immediately, without
         PreVote.
         """
@@ -140,25 +140,25 @@ class Election:
 
     # -- This node's rounds --------------------------------------------------------------------------------------------
 
-    def ask(self, now: ElectionState, reachable: frozenset[str]) -> PreVote | None:
+    def start_prevote_if_due(self, now: ElectionState, reachable: frozenset[str]) -> PreVote | None:
         """Start a PreVote round if the election timer has expired and a majority is `reachable`.
 
         Returns the request to send to the other voters, or None if no round was started.
         """
         now_ns = self._monotonic_ns()
         # The only voter of a new cluster need not wait for its timer, because no leader can exist yet.
-        founds_alone = self._voters.is_alone and now.term == 0
+        founds_alone = self._voters.is_sole_voter and now.term == 0
         is_due = founds_alone or now_ns >= self._deadline_ns
         if now.role is Role.LEADER or not now.term_and_vote_durable or not is_due or not self._serves():
             return None
         if not self._voters.is_majority(reachable):
             return None
-        self._wait(now_ns)
+        self._reset_timer(now_ns)
         self._rounds += 1
         self._round = _Round(now.term, self._rounds, now_ns, set(reachable & self._voters.others), set())
         return PreVote(now.term, self._rounds, now.last_index, now.last_term)
 
-    def answered(self, peer_id: str, answer: PreVoteAnswer) -> None:
+    def on_prevote_response(self, peer_id: str, answer: PreVoteAnswer) -> None:
         """Count a PreVote response. End the round if it can no longer be won, so that it blocks no other candidate."""
         current = self._round
         if current is None or answer.round_ != current.number or peer_id not in current.pending_voters:
@@ -169,7 +169,7 @@ class Election:
         elif not self._voters.is_majority(current.granted | current.pending_voters):
             self._round = None
 
-    def stands(self, now: ElectionState) -> bool:
+    def pop_prevote_win(self, now: ElectionState) -> bool:
         """Return True if the current PreVote round has been won, so that the real election should start.
 
         A round that is won or has expired ends here, so this returns True at most once for each round.
@@ -192,20 +192,20 @@ class Election:
 
     # -- Other nodes' rounds -------------------------------------------------------------------------------------------
 
-    def sticks(self, candidate: str) -> bool:
+    def has_other_recent_leader(self, candidate: str) -> bool:
         """Return True if a leader other than `candidate` was heard from so recently that `candidate` must get no
         vote.
         """
         return self._leader != candidate and self._monotonic_ns() - self._heard_ns < self._minimum_ns
 
-    def answer(self, candidate: str, request: PreVote, now: ElectionState) -> PreVoteAnswer:
+    def answer_prevote(self, candidate: str, request: PreVote, now: ElectionState) -> PreVoteAnswer:
         """Build the response to a PreVote request, which states whether this node would vote for `candidate`."""
         granted = (
             now.role is not Role.LEADER
             and now.term_and_vote_durable
             and request.term >= now.term
             and (request.last_term, request.last_index) >= (now.last_term, now.last_index)
-            and not self.sticks(candidate)
+            and not self.has_other_recent_leader(candidate)
             and not self._is_better_candidate(candidate, request, now)
         )
         if granted:
@@ -230,7 +230,7 @@ class Election:
             pause_ns = self._settings.heartbeat_ms * NS_PER_MS
             self._deadline_ns = max(self._deadline_ns, self._monotonic_ns() + pause_ns)
 
-    def _wait(self, since_ns: int) -> None:
+    def _reset_timer(self, since_ns: int) -> None:
         self._deadline_ns = since_ns + self._random_timeout_ns()
         self._round = None
         self._has_deferred = False

@@ -52,18 +52,18 @@ class EchoRound:
         self._voters = voters
         self._echoed: set[str] = set()
 
-    def echo(self, node_id: str, *, term: int, sequence: int) -> None:
+    def record_echo(self, node_id: str, *, term: int, sequence: int) -> None:
         """Record a peer's response if it belongs to this round's probe. Each peer counts only once."""
         if term == self.term and sequence == self.sequence:
             self._echoed.add(node_id)
 
     @property
-    def silent(self) -> frozenset[str]:
+    def pending_voters(self) -> frozenset[str]:
         """The voters that have not responded yet, to which the probe is resent."""
         return self._voters.others - self._echoed
 
     @property
-    def confirmed(self) -> bool:
+    def is_confirmed(self) -> bool:
         return self._voters.is_majority(self._echoed)
 
 
@@ -127,7 +127,7 @@ class Watchdog:
         return self._ping.answered and self._since_ping_ns > self._silence_ns_max // 2
 
     @property
-    def loop_hangs(self) -> bool:
+    def is_main_loop_hung(self) -> bool:
         return not self._ping.answered and self._since_ping_ns > self._silence_ns_max
 
     @property
@@ -256,7 +256,7 @@ class Exchange:
         """Ask the main loop to take a snapshot, along with the next batch of results."""
         self._replies.append(SnapshotDue())
 
-    def between(self, consensus: Consensus, transport: GuardedTransport) -> None:
+    def process_requests(self, consensus: Consensus, transport: GuardedTransport) -> None:
         """Check the watchdog, process the queued requests, and send new results to the main loop.
 
         This runs once in every tick, after pysyncobj has applied entries and before it sends messages.
@@ -266,21 +266,21 @@ class Exchange:
             if self.watchdog.is_ping_due:
                 self._hand_over(HandOff((), consensus.applied_index, None, (), ping=self.watchdog.next_ping()))
             hangs = None
-            if self.watchdog.loop_hangs:
+            if self.watchdog.is_main_loop_hung:
                 hangs = "main loop"
             elif self.watchdog.is_disk_hung:
                 hangs = "disk"
             if hangs is not None and self._voters.others and self._voters.is_majority(transport.connected):
                 _log.warning("leadership_given_up", reason=f"the {hangs} hangs", term=consensus.term)
-                consensus.learn_term(consensus.term + 1)
+                consensus.advance_term(consensus.term + 1)
         self._send_results_to_main_loop(consensus, transport)
         while self._requests:
-            self._take(self._requests.popleft(), consensus, transport)
+            self._handle_request(self._requests.popleft(), consensus, transport)
         if self._round is not None:
             self._poll_confirmation_round(self._round, consensus, transport)
         if self._transfer is not None:
             self._poll_leadership_transfer(self._transfer, consensus)
-        if (changed := self._changer.advance(consensus)) is not None:
+        if (changed := self._changer.poll_outcome(consensus)) is not None:
             self._replies.append(changed)
         if self._replies:
             self._send_results_to_main_loop(consensus, transport)
@@ -309,7 +309,7 @@ class Exchange:
         leads = consensus.role is Role.LEADER
         leader = consensus.leader
         connected = transport.connected
-        if not leads and leader is not None and not transport.election.hears(leader):
+        if not leads and leader is not None and not transport.election.is_leader_alive(leader):
             # pysyncobj keeps reporting a dead leader until a new term starts, which never happens without a majority.
             leader = None
         low_on_space = connected & self._low_on_space if leads else frozenset()
@@ -322,10 +322,10 @@ class Exchange:
         self._reported = progress, nodes
         return LogStatus(*progress, consensus.journal.last_index, *nodes)
 
-    def _take(self, request: Request, consensus: Consensus, transport: GuardedTransport) -> None:
+    def _handle_request(self, request: Request, consensus: Consensus, transport: GuardedTransport) -> None:
         match request:
             case Propose(payload, term):
-                if consensus.leads(term) and self._transfer is None:
+                if consensus.is_leader_in_term(term) and self._transfer is None:
                     consensus.propose(payload)
                 else:
                     self.dropped_proposals += 1
@@ -337,7 +337,7 @@ class Exchange:
                     voters=self._voters,
                 )
                 if consensus.role is Role.LEADER:
-                    transport.hurry_notices()  # a follower's read waits for this commit index
+                    transport.mark_heartbeats_due()  # a follower's read waits for this commit index
                     self._send_probes(self._round, transport)
             case Transfer(to):
                 candidates = transport.connected & self._voters.others
@@ -349,7 +349,9 @@ class Exchange:
                 deadline_ns = now_ns + self._settings.transfer_ms_max * NS_PER_MS
                 self._transfer = _PendingTransfer(to, consensus.term, deadline_ns, ask_ns=now_ns)
             case ChangeVoters():
-                answer = self._changer.take(request, consensus, transport, is_transferring=self._transfer is not None)
+                answer = self._changer.propose(
+                    request, consensus, transport, is_transferring=self._transfer is not None
+                )
                 if answer is not None:
                     self._replies.append(answer)
 
@@ -357,8 +359,8 @@ class Exchange:
 
     def _send_probes(self, echo_round: EchoRound, transport: GuardedTransport) -> None:
         self._probed_ns = self._monotonic_ns()
-        for node_id in sorted(echo_round.silent):
-            transport.say(node_id, wire.Probe(echo_round.term, echo_round.sequence))
+        for node_id in sorted(echo_round.pending_voters):
+            transport.send_now(node_id, wire.Probe(echo_round.term, echo_round.sequence))
 
     def on_echo(self, node_id: str, echo: wire.Echo) -> None:
         """Count a peer's response to a leadership probe, and record whether that peer is low on disk space."""
@@ -367,12 +369,12 @@ class Exchange:
         else:
             self._low_on_space.discard(node_id)
         if self._round is not None:
-            self._round.echo(node_id, term=echo.term, sequence=echo.sequence)
+            self._round.record_echo(node_id, term=echo.term, sequence=echo.sequence)
 
     def _poll_confirmation_round(self, current: EchoRound, consensus: Consensus, transport: GuardedTransport) -> None:
-        if not consensus.leads(current.term):
+        if not consensus.is_leader_in_term(current.term):
             self._end_confirmation_round(None)
-        elif current.confirmed:
+        elif current.is_confirmed:
             self._end_confirmation_round(Confirmation(current.term, current.commit_index))
         elif self._monotonic_ns() - self._probed_ns >= self._settings.heartbeat_ms * NS_PER_MS:
             self._send_probes(current, transport)  # a broken connection may have lost the probe
@@ -390,7 +392,7 @@ class Exchange:
         elif now_ns >= transfer.deadline_ns:
             self._end_transfer(done=False)
         elif (
-            consensus.leads(transfer.term)
+            consensus.is_leader_in_term(transfer.term)
             and now_ns >= transfer.ask_ns
             and consensus.send_timeout_now(transfer.to)  # this fails until the target has the whole log
         ):

@@ -44,7 +44,7 @@ class Membership:
         )
         self.origin = Origin(identity, storage, founding)
         self.voters = Voters(identity.node_id, identity.disk_id)
-        self.voters.begin(dict.fromkeys(founding.voters, ""), is_founder=founding.is_founder)
+        self.voters.set_initial(dict.fromkeys(founding.voters, ""), is_founder=founding.is_founder)
         self._identity = identity
         self._recorded: Mapping[str, str] = {}
         """The disk id of each member, according to the cluster's member records."""
@@ -54,13 +54,13 @@ class Membership:
         It runs after voters or members change.
         """
 
-    def admission(self, peer_ids: frozenset[str], entry_format: int) -> Admission:
+    def create_admission(self, peer_ids: frozenset[str], entry_format: int) -> Admission:
         disks = VoterDisks(self.voters, self.met, lambda node_id: self._recorded.get(node_id, ""))
         return Admission(
             self._identity, peer_ids, disks, entry_format=entry_format, voters=self.voters, origin=self.origin
         )
 
-    def disk_of(self, node_id: str) -> str:
+    def get_disk_id(self, node_id: str) -> str:
         """Return the disk id with which a node first connected (this node's own for itself), or "" if none is on
         record.
         """
@@ -168,14 +168,14 @@ class VoterChanger:
         self._known = known
         self._pending: _Pending | None = None
 
-    def take(
+    def propose(
         self, request: ChangeVoters, consensus: Consensus, transport: GuardedTransport, *, is_transferring: bool
     ) -> Changed | None:
         """Propose a voter change and return None, or return a failure reply if the change is refused.
 
         `poll_outcome` later returns the result of a change that was proposed.
         """
-        if not consensus.leads(request.term):
+        if not consensus.is_leader_in_term(request.term):
             return Changed(request.sequence, NotLeader(consensus.leader))
         try:
             if is_transferring:
@@ -187,7 +187,7 @@ class VoterChanger:
         self._pending = _Pending(request.sequence, request.term, consensus.journal.last_index)
         return None
 
-    def advance(self, consensus: Consensus) -> Changed | None:
+    def poll_outcome(self, consensus: Consensus) -> Changed | None:
         """Return the result of the pending voter change once it is known, and otherwise None.
 
         Call this in every tick.
@@ -196,7 +196,7 @@ class VoterChanger:
         if pending is None:
             return None
         failure = None
-        if not consensus.leads(pending.term):
+        if not consensus.is_leader_in_term(pending.term):
             failure = ChangeUnknown()
         elif consensus.applied_index < pending.index or not consensus.journal.metadata_durable:
             # The reply waits until the commit index is durable. The removed node may be shut down after the reply, so
@@ -207,13 +207,13 @@ class VoterChanger:
 
     def _build_change_entry(self, change: Change, consensus: Consensus, transport: GuardedTransport) -> VoterChange:
         """Validate a requested voter change, and build its log entry. Raises ChangeRefused."""
-        if not _has_applied_its_own(consensus):
+        if not _has_applied_entry_of_current_term(consensus):
             raise ChangeRefused("this leader has not applied an entry of its own term yet")
-        if _is_under_way(consensus):
+        if _has_unapplied_voter_change(consensus):
             raise ChangeRefused("another change is under way")
         if any(transport.connections.get_hello(each).format < MEMBERSHIP_FORMAT for each in transport.connected):
             raise ChangeRefused("a connected node is of a version that does not know changes of the voters")
-        disks = {each: disk or self._known.disk_of(each) for each, disk in consensus.voters.disks.items()}
+        disks = {each: disk or self._known.get_disk_id(each) for each, disk in consensus.voters.disks.items()}
         if isinstance(change, AddVoter):
             if self._known.was_removed(change.node_id, change.disk_id):
                 raise ChangeRefused(f"the disk {change.disk_id} was removed; {change.node_id} needs an empty folder")
@@ -244,11 +244,11 @@ class VoterChanger:
         return disks[node_id]
 
 
-def _has_applied_its_own(consensus: Consensus) -> bool:
+def _has_applied_entry_of_current_term(consensus: Consensus) -> bool:
     return consensus.journal.term_at(consensus.applied_index) == consensus.term
 
 
-def _is_under_way(consensus: Consensus) -> bool:
+def _has_unapplied_voter_change(consensus: Consensus) -> bool:
     """Return True if this node's log contains a voter change, from any leader, that has not been applied yet."""
     return bool(consensus.journal.voter_changes_after(consensus.applied_index))
 

@@ -27,7 +27,7 @@ cluster/raft/README.md lists the tests for each.
 10. Replicated methods are numbered alphabetically.
     Closed: `Consensus` has exactly one. Feature levels version the content of entries.
 11. An entry that is split into parts is reassembled wrongly (1281).
-    Closed: `settings.PROPOSAL_BYTES_MAX` is a quarter of that size; `from_stock` refuses parts.
+    Closed: `settings.PROPOSAL_BYTES_MAX` is a quarter of that size; `to_wire_message` refuses parts.
 12. Entries are sent only with the heartbeat.
     Closed: `appendEntriesUseBatch=False`; the commit queue batches instead.
 13. A node that was paused or partitioned deposes a healthy leader (635, 920).
@@ -125,7 +125,7 @@ class Compaction:
         self._snapshot = (previous, last)
         self._voters = voters
 
-    def forget_before(self, index: int) -> None:
+    def compact_before(self, index: int) -> None:
         """Make pysyncobj drop the entries before `index` in its next tick. A durable snapshot must cover them."""
         self._forget_before = index
 
@@ -225,7 +225,7 @@ def virtual_time(monotonic_s: Callable[[], float], chance: random.Random) -> Ite
         pysyncobj.syncobj.monotonicTime, pysyncobj.syncobj.random, Node.__hash__ = stock
 
 
-def from_stock(message: Mapping[str, Any], term: int) -> wire.RaftMessage | None:
+def to_wire_message(message: Mapping[str, Any], term: int) -> wire.RaftMessage | None:
     """Convert a message that pysyncobj sends in `term` to our wire format. Return None if it must be dropped.
 
     `apply_command` and its response are dropped: they forward a command after leadership was lost. A part of an entry
@@ -256,7 +256,7 @@ def from_stock(message: Mapping[str, Any], term: int) -> wire.RaftMessage | None
             raise AssertionError(f"pysyncobj sends a message of unknown type {kind!r}")
 
 
-def to_stock(message: wire.RaftMessage) -> dict[str, Any]:
+def to_pysyncobj_message(message: wire.RaftMessage) -> dict[str, Any]:
     """Convert a wire message from a peer into the dictionary that pysyncobj expects."""
     match message:
         case wire.AppendEntries(term, commit_index, prev_index, prev_term, entries):
@@ -300,7 +300,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         if "serialized" in message:
             self.on_snapshot_needed(node.id)
             return False
-        translated = from_stock(message, self._consensus.term)
+        translated = to_wire_message(message, self._consensus.term)
         return translated is not None and self.send_to(node.id, translated)
 
     def send_to(self, node_id: str, message: wire.RaftMessage) -> bool:
@@ -359,9 +359,9 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         consensus = self._consensus
         is_answer = isinstance(message, wire.NextIndex)
         if not is_answer or node_id in consensus.sendable or consensus.is_other_voter(node_id):
-            self.inject(Node(node_id), to_stock(message))
+            self.inject(Node(node_id), to_pysyncobj_message(message))
 
-    def announce(self, node_id: str) -> None:
+    def mark_connected(self, node_id: str) -> None:
         """Tell pysyncobj that a peer is connected. pysyncobj starts no election while it has no connected peer."""
         self._consensus.sendable.add(node_id)
         if self._consensus.is_other_voter(node_id):
@@ -369,7 +369,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         else:
             self._onReadonlyNodeConnected(Node(node_id))
 
-    def withdraw(self, node_id: str) -> None:
+    def mark_disconnected(self, node_id: str) -> None:
         """Tell pysyncobj that a peer is disconnected, so that it stops sending to that peer."""
         self._consensus.sendable.discard(node_id)
         if self._consensus.is_other_voter(node_id):
@@ -415,12 +415,12 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         super().__init__(
             Node(node_id),
             [Node(each) for each in sorted((voting or voters.others) - {node_id})],
-            conf=self._configure(settings),
+            conf=self._build_conf(settings),
             transport=self.transport,
         )
         assert len(self._idToMethod) == 1, "a second replicated method would renumber those in every journal"
 
-    def _configure(self, settings: RaftSettings) -> SyncObjConf:
+    def _build_conf(self, settings: RaftSettings) -> SyncObjConf:
         return SyncObjConf(
             autoTick=False,
             appendEntriesPeriod=settings.heartbeat_ms / 1_000,
@@ -456,7 +456,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
                 self.journal.store_commit_index()
                 self.voters_differ = not self.voters_match
         if self.role is not Role.FOLLOWER and not self.voters.votes:
-            self.learn_term(self.term + 1)  # a removed node must be neither leader nor candidate
+            self.advance_term(self.term + 1)  # a removed node must be neither leader nor candidate
         self._between()
 
     def propose(self, payload: bytes) -> None:
@@ -480,7 +480,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         while self.journal.last_index < end_index:
             super()._checkCommandsToApply()
 
-    def stand(self) -> None:
+    def start_election(self) -> None:
         """Start an election now: increment the term, and request votes.
 
         This does nothing while no peer is reachable, because pysyncobj would remember the request and act on it when it
@@ -488,12 +488,12 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         """
         if self.commit_index > self.applied_index:
             self.doTick(0.0)
-        if self.voters.votes and not self.voters_differ and (self.sendable or self.voters.is_alone):
+        if self.voters.votes and not self.voters_differ and (self.sendable or self.voters.is_sole_voter):
             # pysyncobj accepts `timeout_now` only from its current leader, so the sender is that leader, or None.
             self.transport.inject(self._getLeader(), {"type": "timeout_now", "term": self.term})
             self.doTick(0.0)
 
-    def learn_term(self, term: int) -> None:
+    def advance_term(self, term: int) -> None:
         """Move to a later term without casting a vote. A leader or candidate becomes a follower."""
         assert term > self.term
         request = {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
@@ -509,7 +509,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         self.transferLeadership(node, lambda _result, reason: outcomes.append(reason))
         return outcomes == [FAIL_REASON.SUCCESS]
 
-    def leads(self, term: int) -> bool:
+    def is_leader_in_term(self, term: int) -> bool:
         return self.role is Role.LEADER and self.term == term
 
     def matched_index(self, node_id: str) -> int:

@@ -120,7 +120,7 @@ class Replica:
             settings=settings,
             monotonic_ns=monotonic_ns,
             random=random,
-            hand_over=partial(self._post, self._on_hand_off),
+            hand_over=partial(self._call_on_main_loop, self._on_hand_off),
         )
         self._raft_loop: RaftLoop | None = None
         self._engine: Engine | None = None
@@ -239,13 +239,13 @@ class Replica:
             return 0
         return self._engine.journal.writer.free_bytes or 0
 
-    def check(self, number: int) -> Vitals:
+    def poll_health_check(self, number: int) -> Vitals:
         """Start the health check `number` unless it has started already, and return the results so far.
 
         A check syncs a new record to disk, and sends each peer a large message. Call this repeatedly to poll for the
         results.
         """
-        self._call_on_raft_thread(lambda engine: engine.check(number))
+        self._call_on_raft_thread(lambda engine: engine.poll_health_check(number))
         return self._running_engine.vitals
 
     @property
@@ -278,7 +278,7 @@ class Replica:
                 runner.run(self._serve())
         except BaseException as raised:  # noqa: BLE001  # it is passed to the main loop, which exits
             error = raised
-        self._post(self._on_ended, error)
+        self._call_on_main_loop(self._on_raft_thread_exited, error)
 
     async def _serve(self) -> None:
         # `_raft_loop` is set before anything else, so that no concurrent `stop` or `set_members` is missed.
@@ -286,12 +286,14 @@ class Replica:
         try:
             if not self._stop_requested:
                 self._engine = self._make_engine(members=self._members, loop=loop)
-                await self._engine.run(self._thread_factory, self._network, partial(self._post, self._on_log_opened))
+                await self._engine.run(
+                    self._thread_factory, self._network, partial(self._call_on_main_loop, self._on_log_opened)
+                )
         finally:
             loop.end()
             await asyncio.sleep(0)  # closed connections release their sockets in the loop's next iteration
 
-    def _post(self, callback: Callable[..., None], *arguments: Any) -> None:
+    def _call_on_main_loop(self, callback: Callable[..., None], *arguments: Any) -> None:
         """Schedule `callback` on the main loop, from the Raft thread."""
         assert self._loop is not None
         try:
@@ -313,7 +315,7 @@ class Replica:
         running.
         """
         if self._raft_loop is not None:
-            self._raft_loop.call_in(lambda: callback(self._running_engine))
+            self._raft_loop.call_soon_threadsafe(lambda: callback(self._running_engine))
 
     async def _query_raft_thread(self, query: "Callable[[Engine], ResultT]") -> ResultT:
         """Run `query` on the Raft thread, and return its result."""
@@ -337,14 +339,14 @@ class Replica:
             self._running = True
             self._opened.set_result(None)
 
-    def _on_ended(self, error: BaseException | None) -> None:
+    def _on_raft_thread_exited(self, error: BaseException | None) -> None:
         assert self._opened is not None
         assert self._ended is not None
         if not self._opened.done():
             self._opened.set_exception(error or LogStopped())
             error = None
         elif error is not None and self._running:
-            self._die(error)
+            self._stop_with_fatal_error(error)
             error = None
         self._ended.set_result(error)
 
@@ -363,7 +365,7 @@ class Replica:
                 self._status = hand_off.status
                 self._listener.on_status(hand_off.status)
         except Exception as error:  # noqa: BLE001  # a node that fails to apply an entry must stop
-            self._die(error)
+            self._stop_with_fatal_error(error)
             return
         for reply in hand_off.replies:
             self._on_reply(reply)
@@ -411,7 +413,7 @@ class Replica:
             )
         except Exception as error:  # noqa: BLE001  # the disk failed, or the machine has a bug
             if self._running:
-                self._die(error)
+                self._stop_with_fatal_error(error)
 
     def _start_confirmation_round(self) -> None:
         self._asking = self._waiting
@@ -419,7 +421,7 @@ class Replica:
         self._sequence += 1
         self._running_engine.submit(Confirm(self._sequence))
 
-    def _die(self, error: BaseException) -> None:
+    def _stop_with_fatal_error(self, error: BaseException) -> None:
         assert self._listener is not None
         self._request_stop()
         self._listener.on_fatal(error)
@@ -465,7 +467,7 @@ class RaftLoop:
         self._loop.set_exception_handler(self._log_error)
         self.ended: asyncio.Future[None] = self._loop.create_future()
 
-    def call_in(self, callback: Callable[[], None]) -> None:
+    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` on the Raft thread. This may be called from any thread."""
         try:
             self._loop.call_soon_threadsafe(self._run, callback)
@@ -548,7 +550,7 @@ class Engine:
             # A seeded generator is used, because the system's generator would cost a system call for every message.
             random=Random(random.getrandbits(64)),
             monotonic_ns=monotonic_ns,
-            serves=lambda: not self.exchange.watchdog.loop_hangs,
+            serves=lambda: not self.exchange.watchdog.is_main_loop_hung,
         )
         self.store = SnapshotStore(storage.disk, storage.snapshots_folder, cluster_id=identity.cluster_id)
         self.journal = storage.create_journal(identity, settings, random, self._on_journal_progress)
@@ -585,7 +587,7 @@ class Engine:
         self.peering = Peering(
             identity=self._identity,
             members=members,
-            make_admission=partial(membership.admission, entry_format=settings.entry_format),
+            make_admission=partial(membership.create_admission, entry_format=settings.entry_format),
             settings=settings,
             refusals=refusals,
             monotonic_ns=self._monotonic_ns,
@@ -646,9 +648,9 @@ class Engine:
         """Queue a request from the main loop, and wake the Raft thread unless a tick is already scheduled."""
         if self.exchange.put(request) and not self._turn_due:
             self._turn_due = True
-            self._loop.call_in(self.turn)
+            self._loop.call_soon_threadsafe(self.run_turn)
 
-    def check(self, number: int) -> None:
+    def poll_health_check(self, number: int) -> None:
         """Start the health check `number` if it is new, and update `vitals` with the results so far."""
         if self._checked < number:
             self._checked = number
@@ -670,14 +672,14 @@ class Engine:
         """Schedule `run_turn` after the events that are already queued, unless it is scheduled already."""
         if not self._turn_due:
             self._turn_due = True
-            self._loop.call_soon(self.turn)
+            self._loop.call_soon(self.run_turn)
 
     def _on_timer(self) -> None:
         self._loop.call_later(self._settings.tick_ms / 1_000, self._on_timer)
         self.transport.on_timer()
-        self.turn()
+        self.run_turn()
 
-    def turn(self) -> None:
+    def run_turn(self) -> None:
         """Run one tick of pysyncobj, along with the snapshot schedule. After a stall, postpone the tick briefly."""
         # The flag is cleared before the requests are read, so that a later `submit` wakes this thread again.
         self._turn_due = False
@@ -687,11 +689,11 @@ class Engine:
             # The process was paused. Read the pending messages before evaluating any timeout.
             if passed_ns > self._settings.election_timeout_ms_min * NS_PER_MS:
                 self._pauses_ns = [*self._pauses_ns[-1:], self._turned_ns]
-            self._election.paused()
+            self._election.on_process_paused()
             self.transport.connections.extend_timeouts()
-            self._loop.call_later(READ_AFTER_PAUSE_S, self.turn)
+            self._loop.call_later(READ_AFTER_PAUSE_S, self.run_turn)
             return
-        if self.consensus.voters.is_alone:
+        if self.consensus.voters.is_sole_voter:
             # With only one voter, pysyncobj commits the whole log in its next tick, so the log must be synced first.
             self.journal.wait_durable()
         if self._snapshots is not None:
@@ -700,7 +702,7 @@ class Engine:
 
     def _run_between_apply_and_send(self) -> None:
         self.membership.origin.on_applied(self.consensus.applied)
-        self.exchange.between(self.consensus, self.transport)
+        self.exchange.process_requests(self.consensus, self.transport)
 
     def _on_journal_progress(self) -> None:
         """Notify the Raft thread that journal records became durable, or that a write failed. Runs on the writing
@@ -708,13 +710,13 @@ class Engine:
         """
         if not self._advance_due:
             self._advance_due = True
-            self._loop.call_in(self._process_completed_writes)
+            self._loop.call_soon_threadsafe(self._process_completed_writes)
 
     def _process_completed_writes(self) -> None:
         # The flag is cleared before the writer's progress is read, so that later progress schedules another call.
         self._advance_due = False
         self.journal.process_completed_writes()
-        if self.consensus.role is Role.LEADER and self.consensus.voters.is_alone:
+        if self.consensus.role is Role.LEADER and self.consensus.voters.is_sole_voter:
             self._schedule_turn()  # without followers, no acknowledgement would trigger the tick that commits
 
     def _on_snapshot(self, index: int, disks: Mapping[str, str] | None) -> None:
@@ -727,7 +729,7 @@ class Engine:
     def _run_in_background(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         assert self._snapshots is not None, "a log without a machine has no snapshots"
         future = self._snapshots.executor.submit(job)
-        future.add_done_callback(lambda _: self._loop.call_in(lambda: done(future.result())))
+        future.add_done_callback(lambda _: self._loop.call_soon_threadsafe(lambda: done(future.result())))
 
     def _decode_snapshot(self, chunks: Iterator[bytes]) -> object:
         assert self._snapshots is not None, "there is a snapshot, and no machine to restore"

@@ -93,14 +93,14 @@ class Fitted:
     message: AppendEntries
     verified_index: int | None = None
 
-    def bound(self, answer: NextIndex) -> NextIndex:
+    def limit_acknowledgement(self, answer: NextIndex) -> NextIndex:
         """Cap a successful `AppendEntries` response, so that it acknowledges no entries beyond `verified_index`."""
         if self.verified_index is None or not answer.success:
             return answer
         return replace(answer, next_index=min(answer.next_index, self.verified_index + 1))
 
 
-def fit(message: AppendEntries, log: Journal) -> Fitted:
+def drop_known_entries(message: AppendEntries, log: Journal) -> Fitted:
     """Drop from `message` the entries that `log` already has, so that no matching entry is truncated.
 
     pysyncobj still truncates conflicts, appends new entries, and refuses a message whose start does not match.
@@ -154,7 +154,7 @@ class SentEntries:
         self._index = 0
         self._index_term = 0
 
-    def strip(self, message: AppendEntries) -> AppendEntries:
+    def drop_already_sent(self, message: AppendEntries) -> AppendEntries:
         """Remove the entries that were already sent from `message`, and record the remaining ones as sent.
 
         No entry is lost this way. A follower that lacks the removed entries rejects the message, and the leader then
@@ -184,7 +184,7 @@ def starts_at_snapshot_placeholder(message: AppendEntries) -> bool:
     return bool(message.entries) and is_placeholder(message.entries[0], message.prev_term)
 
 
-def in_parts(message: AppendEntries, entries_max: int) -> Iterator[AppendEntries]:
+def split_append_entries(message: AppendEntries, entries_max: int) -> Iterator[AppendEntries]:
     """Split `message` into consecutive messages of at most `entries_max` entries."""
     while len(message.entries) > entries_max:
         head = message.entries[:entries_max]
@@ -275,20 +275,20 @@ class GuardedTransport(StockTransport):
             connection = self.connections.get(peer_id)
             if connection is not None and connection.link.waiting_bytes <= self._settings.outgoing_bytes_max // 4:
                 self._paused.discard(peer_id)
-                self.announce(peer_id)
+                self.mark_connected(peer_id)
         if consensus.voters_differ and consensus.leader is not None and consensus.role is Role.FOLLOWER:
             index = consensus.applied_index
             entry_at = consensus.journal.entry_at
             self._load_snapshot_and_acknowledge(consensus.leader, entry_at(index - 1), entry_at(index))
         if self._is_election_due():
-            consensus.stand()
+            consensus.start_election()
         else:
             consensus.doTick(0.0)
         self._send_queued_heartbeats()  # these are sent last, so that clients get their responses first
 
     # -- Notices: heartbeats and commit index updates, which carry no entries ------------------------------------------
 
-    def hurry_notices(self) -> None:
+    def mark_heartbeats_due(self) -> None:
         """Have the queued heartbeats and commit index updates sent at the end of the next tick, even under load.
 
         A read on a follower needs this, because it waits for the commit index.
@@ -302,7 +302,7 @@ class GuardedTransport(StockTransport):
         """
         last_index = self._consensus.journal.last_index
         if last_index == self._index_at_timer:
-            self.hurry_notices()
+            self.mark_heartbeats_due()
         self._index_at_timer = last_index
 
     def _send_queued_heartbeats(self) -> None:
@@ -348,22 +348,22 @@ class GuardedTransport(StockTransport):
                 )
             case NextIndex():
                 if not self._suppress_answer:
-                    answer = message if self._fitted is None else self._fitted.bound(message)
+                    answer = message if self._fitted is None else self._fitted.limit_acknowledgement(message)
                     self._acknowledge(node_id, answer)
             case wire.RequestVote():
                 self.send_when_durable(node_id, replace(message, transfer=self.election.is_transfer(message.term)))
             case wire.Vote():
-                self.election.voted()
+                self.election.on_vote_granted()
                 self.send_when_durable(node_id, message)
             case wire.TimeoutNow():
-                self.say(node_id, message)
+                self.send_now(node_id, message)
         return self.connections.get(node_id) is connection
 
     @override
     def on_snapshot_needed(self, node_id: str) -> None:
         self.snapshots.start_transfer(node_id)
 
-    def say(self, node_id: str, message: wire.Message) -> None:
+    def send_now(self, node_id: str, message: wire.Message) -> None:
         """Send `message` immediately, without waiting for the disk. It is dropped if the peer is not connected."""
         if (connection := self.connections.get(node_id)) is not None:
             self.connections.send(connection, message)
@@ -386,23 +386,25 @@ class GuardedTransport(StockTransport):
     def _send_entries(self, peer_id: str, message: AppendEntries) -> None:
         if self.connections.get(peer_id) is None:
             return
-        for part in in_parts(self._sent[peer_id].strip(self._limit_commit_index(message)), ENTRIES_MAX):
-            self.say(peer_id, part)
+        for part in split_append_entries(
+            self._sent[peer_id].drop_already_sent(self._limit_commit_index(message)), ENTRIES_MAX
+        ):
+            self.send_now(peer_id, part)
         connection = self.connections.get(peer_id)  # sending may have closed the connection
         if connection is not None and connection.link.waiting_bytes > self._settings.outgoing_bytes_max // 2:
             self._paused.add(peer_id)
-            self.withdraw(peer_id)
+            self.mark_disconnected(peer_id)
 
     def send_when_durable(self, node_id: str, message: NeedsDurableTerm) -> None:
         """Send `message` once the term and the vote are durable. Drop it if the term changes first."""
         if self._durability.term_and_vote_durable:
-            self.say(node_id, message)
+            self.send_now(node_id, message)
         else:
             self._durability.call_when_durable(partial(self._send_if_still_current, node_id, message))
 
     def _send_if_still_current(self, node_id: str, message: NeedsDurableTerm) -> None:
         if message.term == self._consensus.term and self._durability.term_and_vote_durable:
-            self.say(node_id, message)
+            self.send_now(node_id, message)
 
     # -- Acknowledgements (rules 2 and 3) ------------------------------------------------------------------------------
 
@@ -414,17 +416,17 @@ class GuardedTransport(StockTransport):
         """
         if self._durability.term_and_vote_durable:
             if message.next_index <= self._durability.durable_index + 1:
-                self.say(node_id, message)
+                self.send_now(node_id, message)
                 return
             if node_id in self._awaiting_disk:
-                self.say(node_id, self._limit_to_durable_index(message))
+                self.send_now(node_id, self._limit_to_durable_index(message))
         self._awaiting_disk.add(node_id)
         self._durability.call_when_durable(partial(self._send_deferred_acknowledgement, node_id, message))
 
     def _send_deferred_acknowledgement(self, node_id: str, message: NextIndex) -> None:
         self._awaiting_disk.discard(node_id)
         if message.term == self._consensus.term and self._consensus.leader == node_id:
-            self.say(node_id, self._limit_to_durable_index(message))
+            self.send_now(node_id, self._limit_to_durable_index(message))
 
     def _count_acknowledgement(self, peer_id: str, message: NextIndex) -> None:
         """Pass a follower's acknowledgement to pysyncobj, but only up to the leader's own durable index.
@@ -439,7 +441,7 @@ class GuardedTransport(StockTransport):
             self._durability.call_when_durable(partial(self._count_deferred_acknowledgement, peer_id, message))
 
     def _count_deferred_acknowledgement(self, peer_id: str, message: NextIndex) -> None:
-        if self._consensus.leads(message.term):
+        if self._consensus.is_leader_in_term(message.term):
             self.deliver(peer_id, self._limit_to_durable_index(message))
             self._on_work()
 
@@ -453,7 +455,7 @@ class GuardedTransport(StockTransport):
     def resume_sending_to(self, node_id: str) -> None:
         """Let pysyncobj send to a peer again after a snapshot transfer, unless the peer is disconnected or too slow."""
         if node_id in self.connected and node_id not in self._paused:
-            self.announce(node_id)
+            self.mark_connected(node_id)
 
     def install_verified_snapshot(self, leader_id: str, header: SnapshotHeader) -> None:
         """Load a verified, durable snapshot into pysyncobj, and acknowledge the log only up to the snapshot's index."""
@@ -473,14 +475,14 @@ class GuardedTransport(StockTransport):
         assert connection.peer_id is not None
         self._paused.discard(connection.peer_id)
         if connection.counts:
-            self.announce(connection.peer_id)
+            self.mark_connected(connection.peer_id)
         self._on_work()
 
     def on_disconnected(self, connection: PeerConnection) -> None:
         assert connection.peer_id is not None
         self._paused.discard(connection.peer_id)
-        self.withdraw(connection.peer_id)
-        self.election.disconnected(connection.peer_id)
+        self.mark_disconnected(connection.peer_id)
+        self.election.on_peer_disconnected(connection.peer_id)
         self._sent.pop(connection.peer_id, None)
         self._notices.pop(connection.peer_id, None)
         self.snapshots.on_peer_disconnected(connection.peer_id)
@@ -500,7 +502,7 @@ class GuardedTransport(StockTransport):
                 self._on_next_index(peer_id, message)
             case wire.Probe():
                 if message.term == consensus.term and consensus.leader == peer_id:
-                    self.say(peer_id, wire.Echo(message.term, message.sequence, consensus.journal.is_space_low))
+                    self.send_now(peer_id, wire.Echo(message.term, message.sequence, consensus.journal.is_space_low))
                     if consensus.commit_index > consensus.applied_index:
                         self._on_work()  # the probe may be for a read on this node, which waits for these entries
             case wire.Echo():
@@ -518,16 +520,16 @@ class GuardedTransport(StockTransport):
         term = consensus.term
         leader = consensus.leader
         if message.term < term:
-            self.say(peer_id, wire.TermNotice(term))
+            self.send_now(peer_id, wire.TermNotice(term))
             return
-        self._fitted = fit(message, self._consensus.journal)
+        self._fitted = drop_known_entries(message, self._consensus.journal)
         self._suppress_answer = not message.entries and message.commit_index > consensus.commit_index
         try:
             self.deliver(peer_id, self._fitted.message)
         finally:
             self._fitted = None
             self._suppress_answer = False
-        self.election.heard(peer_id)
+        self.election.on_leader_message(peer_id)
         # While new entries keep arriving, the timer's next tick applies them as a batch, which is much cheaper.
         applies_now = not message.entries and consensus.commit_index > consensus.applied_index
         if applies_now or (term, leader) != (consensus.term, consensus.leader):
@@ -565,10 +567,10 @@ class GuardedTransport(StockTransport):
             self.election.on_leading()
             return False
         state = self._election_state()
-        if (request := self.election.ask(state, self.connected)) is not None:
+        if (request := self.election.start_prevote_if_due(state, self.connected)) is not None:
             for peer_id in sorted(self.connected & self._consensus.voters.others):
-                self.say(peer_id, request)
-        return self.election.stands(state)
+                self.send_now(peer_id, request)
+        return self.election.pop_prevote_win(state)
 
     def _on_election_message(self, peer_id: str, message: Frame) -> None:
         """Handle a message about terms, PreVotes, votes or a leadership transfer.
@@ -580,24 +582,26 @@ class GuardedTransport(StockTransport):
         match message:
             case wire.TermNotice():
                 if message.term > consensus.term:
-                    consensus.learn_term(message.term)
+                    consensus.advance_term(message.term)
             case wire.PreVote():
-                self.say(peer_id, election.answer(peer_id, message, self._election_state()))
+                self.send_now(peer_id, election.answer_prevote(peer_id, message, self._election_state()))
             case wire.PreVoteAnswer():
-                election.answered(peer_id, message)
+                election.on_prevote_response(peer_id, message)
                 if message.term > consensus.term:
-                    consensus.learn_term(message.term)
+                    consensus.advance_term(message.term)
                     election.expire_timer()
             case wire.RequestVote():
-                if message.transfer or (consensus.role is not Role.LEADER and not election.sticks(peer_id)):
+                if message.transfer or (
+                    consensus.role is not Role.LEADER and not election.has_other_recent_leader(peer_id)
+                ):
                     self.deliver(peer_id, message)
                 else:
                     self.refusals.counts["vote asked for while a leader is heard"] += 1  # expected, so not logged
             case wire.Vote():
                 self._on_vote(peer_id, message)
             case wire.TimeoutNow():
-                if election.asked_to_stand(peer_id, message.term, self._election_state()):
-                    consensus.stand()
+                if election.on_timeout_now(peer_id, message.term, self._election_state()):
+                    consensus.start_election()
             case _:
                 raise AssertionError(f"unexpected message {message!r}")
 

@@ -116,7 +116,7 @@ class Voters:
         It is 0 for an initial voter or a non-voter.
         """
 
-    def begin(self, disks: Mapping[str, str], *, is_founder: bool) -> None:
+    def set_initial(self, disks: Mapping[str, str], *, is_founder: bool) -> None:
         """Set the voters that apply before the log's first entry: the founders, or the list given to a joining node."""
         self._is_founder = is_founder
         self.is_certain = is_founder
@@ -170,22 +170,22 @@ class Voters:
         return self._history[-1][1]
 
     @property
-    def is_alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """True if this node is the only voter, so that an entry is committed once it is on this node's disk."""
         return self.votes and not self.others
 
-    def at(self, index: int) -> Mapping[str, str]:
+    def configuration_at(self, index: int) -> Mapping[str, str]:
         """Return the voters as of the entry at `index`, which must not be below the last index given to
         `forget_before`.
         """
         return next(disks for since, disks in reversed(self._history) if since <= index)
 
-    def to_store(self, index: int) -> dict[str, str] | None:
+    def configuration_for_snapshot(self, index: int) -> dict[str, str] | None:
         """Return the voters to store in a snapshot at `index`.
 
         Returns None if the voters have never changed, which lets the snapshot stay in format 1.
         """
-        disks = self.at(index)
+        disks = self.configuration_at(index)
         return None if disks is self._founding else dict(disks)
 
     def forget_before(self, index: int) -> None:

@@ -111,8 +111,8 @@ class SimulatedReplica(Replica):
         await super().start(self._wrap_listener(listener))
 
     @override
-    def _post(self, callback: Callable[..., None], *arguments: Any) -> None:
-        self._hand_off(partial(super()._post, callback, *arguments))
+    def _call_on_main_loop(self, callback: Callable[..., None], *arguments: Any) -> None:
+        self._hand_off(partial(super()._call_on_main_loop, callback, *arguments))
 
     @override
     def propose(self, payload: bytes, *, term: int) -> None:
@@ -130,7 +130,7 @@ class SimulatedReplica(Replica):
             await self._serve()
         except BaseException as raised:  # noqa: BLE001  # The real Raft thread also catches everything.
             error = raised
-        self._post(self._on_ended, error)
+        self._call_on_main_loop(self._on_raft_thread_exited, error)
 
     @property
     def seen(self) -> VoterView:
@@ -145,11 +145,11 @@ class SimulatedReplica(Replica):
 
         This is needed for exceptions in a connection's callbacks, which do not propagate to the Raft thread's task.
         """
-        self._post(self._die_if_running, error)
+        self._call_on_main_loop(self._die_if_running, error)
 
     def _die_if_running(self, error: BaseException) -> None:
         if self._running:
-            self._die(error)
+            self._stop_with_fatal_error(error)
 
 
 class RaftNode(LogListener):

@@ -137,7 +137,7 @@ class SnapshotSchedule:
                 return
             _log.warning("log_not_archived", kept_from=index, not_archived_from=self._unarchived_from)
         self._compact_before_index = None
-        self._compaction.forget_before(index)
+        self._compaction.compact_before(index)
 
     def _is_snapshot_due(self, applied_index: int) -> bool:
         settings = self._settings
@@ -174,7 +174,7 @@ class SnapshotSchedule:
             index,
             term,
             previous_term,
-            self._voters.to_store(index),
+            self._voters.configuration_for_snapshot(index),
         )
 
     def on_snapshot_taken(self, header: SnapshotHeader) -> None:

@@ -351,7 +351,7 @@ class SnapshotTransfer(SnapshotListener):
         self._sender = Sender(
             store=store,
             background=background,
-            say=transport.say,
+            say=transport.send_now,
             covers=lambda index, term: consensus.journal.term_at(index) == term,
             offer_interval_ns=offer_interval_ns,
             monotonic_ns=monotonic_ns,
@@ -367,7 +367,7 @@ class SnapshotTransfer(SnapshotListener):
     @override
     def start_transfer(self, peer_id: str) -> None:
         assert self._store.newest is not None, "the log's beginning is gone, and no snapshot is there"
-        self._transport.withdraw(peer_id)
+        self._transport.mark_disconnected(peer_id)
         self._sender.start_transfer(peer_id)
 
     @override
@@ -407,10 +407,10 @@ class SnapshotTransfer(SnapshotListener):
         consensus = self._consensus
         transport = self._transport
         if message.term < consensus.term:
-            transport.say(peer_id, wire.TermNotice(consensus.term))
+            transport.send_now(peer_id, wire.TermNotice(consensus.term))
             return
         transport.follow_leader(peer_id, message.term)
-        transport.election.heard(peer_id)
+        transport.election.on_leader_message(peer_id)
         receiver = self._receiver
         if isinstance(message, wire.SnapshotChunk):
             receiver.on_chunk(
@@ -432,7 +432,7 @@ class SnapshotTransfer(SnapshotListener):
 
     def _on_follower_message(self, peer_id: str, message: wire.SnapshotWanted | wire.SnapshotUnfit) -> None:
         consensus = self._consensus
-        if not consensus.leads(message.term):
+        if not consensus.is_leader_in_term(message.term):
             self._refusals.counts["answer of another term"] += 1  # routine after an election
             return
         # This dummy response makes pysyncobj count the peer as alive, so that the leader does not step down.

@@ -44,7 +44,7 @@ async def test_a_restarting_peer_fails_no_routine_check(monkeypatch, peer, failu
         return Vitals(synced=number)
 
     peers = SimpleNamespace(connected=set(), check_links=lambda _: {})
-    board = NodeStatusBoard("n1", status, None, peers, SimpleNamespace(status=raft, check=check))
+    board = NodeStatusBoard("n1", status, None, peers, SimpleNamespace(status=raft, poll_health_check=check))
     async with asyncio.TaskGroup() as tasks:
         checking = tasks.create_task(board.check_routinely(health_under("n1")))
         await eventually(lambda: len(published) > 1)

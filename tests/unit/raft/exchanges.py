@@ -33,10 +33,10 @@ class FakeConsensus:
             self.asked_to_stand.append(node_id)
         return self.target_is_caught_up
 
-    def learn_term(self, term: int) -> None:
+    def advance_term(self, term: int) -> None:
         self.role, self.term, self.leader = Role.FOLLOWER, term, None
 
-    def leads(self, term: int) -> bool:
+    def is_leader_in_term(self, term: int) -> bool:
         return self.role is Role.LEADER and self.term == term
 
     def depose(self, leader: str | None = "n2") -> None:
@@ -46,21 +46,21 @@ class FakeConsensus:
 class FakeTransport:
     def __init__(self) -> None:
         self.connected = frozenset({"n2", "n3"})
-        self.election = SimpleNamespace(hears=lambda leader: leader != "n1")
+        self.election = SimpleNamespace(is_leader_alive=lambda leader: leader != "n1")
         self.probes: list[tuple[str, wire.Probe]] = []
         self.are_notices_due = False
 
-    def hurry_notices(self) -> None:
+    def mark_heartbeats_due(self) -> None:
         self.are_notices_due = True
 
-    def say(self, node_id: str, probe: wire.Probe) -> None:
+    def send_now(self, node_id: str, probe: wire.Probe) -> None:
         self.probes.append((node_id, probe))
 
 
 class Unmet:
     """Knows no disks."""
 
-    def disk_of(self, _node_id: str) -> str:
+    def get_disk_id(self, _node_id: str) -> str:
         return ""
 
     def was_removed(self, _node_id: str, _disk_id: str) -> bool:
@@ -107,5 +107,5 @@ class Bench:
             self.exchange.put(request)
         before = len(self.hand_offs)
         surroundings: Any = self.consensus, self.transport
-        self.exchange.between(*surroundings)
+        self.exchange.process_requests(*surroundings)
         return [reply for hand_off in self.hand_offs[before:] for reply in hand_off.replies]

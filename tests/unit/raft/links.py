@@ -12,7 +12,7 @@ from garbagetruck.cluster.raft.wire import Frame
 def voting(node_id: str, *others: str) -> Voters:
     """The voters as a founder of that name has them before the first entry."""
     voters = Voters(node_id, f"disk-{node_id}")
-    voters.begin(dict.fromkeys((node_id, *others), ""), is_founder=True)
+    voters.set_initial(dict.fromkeys((node_id, *others), ""), is_founder=True)
     return voters
 
 
@@ -100,7 +100,7 @@ class Plug:
 
     def abort(self) -> None:
         del self._transport.plugs[self._peer_id]
-        self._transport.withdraw(self._peer_id)
+        self._transport.mark_disconnected(self._peer_id)
 
 
 class BareTransport(StockTransport):
@@ -112,7 +112,7 @@ class BareTransport(StockTransport):
 
     def connect(self, peer_id: str) -> Plug:
         plug = self.plugs[peer_id] = Plug(self, peer_id)
-        self.announce(peer_id)
+        self.mark_connected(peer_id)
         return plug
 
     def send_to(self, node_id: str, message: wire.RaftMessage) -> bool:

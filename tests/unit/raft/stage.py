@@ -60,8 +60,8 @@ def opened(folder: Path, node_id: str) -> Journal:
 class BareConsensus(Consensus):
     """With pysyncobj's own election timer."""
 
-    def _configure(self, settings: RaftSettings) -> Any:
-        conf = super()._configure(settings)
+    def _build_conf(self, settings: RaftSettings) -> Any:
+        conf = super()._build_conf(settings)
         conf.raftMinTimeout = settings.election_timeout_ms_min / 1_000
         conf.raftMaxTimeout = settings.election_timeout_ms_max / 1_000
         return conf
@@ -206,7 +206,7 @@ class StageNode:
         self.between = lambda: None
 
     def stand_for_election(self) -> None:
-        self.consensus.stand()
+        self.consensus.start_election()
 
     def elect(self, *voters: str) -> None:
         """Become leader with the votes of `voters`."""
@@ -245,7 +245,7 @@ class SnapshotsToSend:
 
     def start_transfer(self, peer_id: str) -> None:
         self.begun.append(peer_id)
-        self._node.guard.withdraw(peer_id)
+        self._node.guard.mark_disconnected(peer_id)
 
     def on_acknowledgement(self, _peer_id: str, _message: wire.NextIndex) -> bool:
         return False

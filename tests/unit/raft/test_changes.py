@@ -113,24 +113,24 @@ class TestALeader:
         stale = ask(node, RemoveVoter("n3"), term=0)
         assert isinstance(stale.failure, NotLeader)
         request = ChangeVoters(1, RemoveVoter("n3"), 1)
-        refused = VoterChanger("n1", Unmet()).take(request, node.consensus, node.guard, is_transferring=True)
+        refused = VoterChanger("n1", Unmet()).propose(request, node.consensus, node.guard, is_transferring=True)
         assert refused is not None
         assert reason(refused) == "leadership is being handed over"
 
     def test_change_result_is_applied_or_unknown(self, stage: Stage) -> None:
         node, changer = leader(stage), VoterChanger("n1", Unmet())
         assert ask(node, RemoveVoter("n3"), changer) is None
-        assert changer.advance(node.consensus) is None
+        assert changer.poll_outcome(node.consensus) is None
         acknowledge(node, "n2")
-        assert changer.advance(node.consensus) is None, "this node could still forget it"
+        assert changer.poll_outcome(node.consensus) is None, "this node could still forget it"
         write(node)
-        assert changer.advance(node.consensus) == Changed(1)
-        assert changer.advance(node.consensus) is None
+        assert changer.poll_outcome(node.consensus) == Changed(1)
+        assert changer.poll_outcome(node.consensus) is None
         meet(node, "n4")
         acknowledge(node, "n4", "n2")
         assert ask(node, AddVoter("n4", "disk-n4"), changer) is None
-        node.consensus.learn_term(7)
-        answer = changer.advance(node.consensus)
+        node.consensus.advance_term(7)
+        answer = changer.poll_outcome(node.consensus)
         assert answer is not None
         assert isinstance(answer.failure, ChangeUnknown)
 
@@ -195,7 +195,7 @@ class TestAFollower:
     def test_non_voter_grants_vote_when_asked(self, stage: Stage) -> None:
         """It may be a voter and not have heard of it; then the others may need it."""
         node = stage.node("n2")
-        node.voters.begin({"n1": "", "n3": ""}, is_founder=False)
+        node.voters.set_initial({"n1": "", "n3": ""}, is_founder=False)
         stage.clock.advance(10_000)
         node.hear("n3", wire.RequestVote(5, 1, 0))
         assert wire.Vote(5) in node.sent("n3")

@@ -97,7 +97,7 @@ class TestALeader:
 
     def test_read_flushes_deferred_commit_notice(self, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
-        leader.between = leader.guard.hurry_notices
+        leader.between = leader.guard.mark_heartbeats_due
         leader.guard.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
 
@@ -157,7 +157,7 @@ class TestAFollower:
 
 def test_single_voter_commits_right_after_sync(stage):
     loop, applied, disk = Later(), [], SimulatedDisk(random.Random(0))
-    loop.call_soon = loop.call_in
+    loop.call_soon = loop.call_soon_threadsafe
     disk.make_folder(FOLDER)
     engine = Engine(
         identity=IDENTITY,
@@ -170,8 +170,8 @@ def test_single_voter_commits_right_after_sync(stage):
         hand_over=lambda hand_off: applied.extend(each.payload for each in hand_off.entries),
         loop=loop,
     )
-    engine.consensus.stand()
-    engine.turn()
+    engine.consensus.start_election()
+    engine.run_turn()
     loop.run()
     engine.submit(Propose(b"a", 1))
     loop.run()

@@ -15,32 +15,32 @@ def test_a_majority_with_the_leader_itself_confirms(peers: int, needed: int) -> 
     ids = [f"n{i}" for i in range(peers)]
     echo_round = round_of(*ids)
     for count, node_id in enumerate(ids):
-        assert echo_round.confirmed is (count >= needed)
-        echo_round.echo(node_id, term=4, sequence=7)
-    assert echo_round.confirmed
+        assert echo_round.is_confirmed is (count >= needed)
+        echo_round.record_echo(node_id, term=4, sequence=7)
+    assert echo_round.is_confirmed
 
 
 def test_an_echo_to_an_earlier_probe_does_not_count() -> None:
     echo_round = round_of("n2", "n3")
-    echo_round.echo("n2", term=4, sequence=6)
-    assert not echo_round.confirmed
-    assert echo_round.silent == {"n2", "n3"}
+    echo_round.record_echo("n2", term=4, sequence=6)
+    assert not echo_round.is_confirmed
+    assert echo_round.pending_voters == {"n2", "n3"}
 
 
 def test_an_echo_of_another_term_does_not_count() -> None:
     echo_round = round_of("n2", "n3")
-    echo_round.echo("n2", term=5, sequence=7)
-    assert not echo_round.confirmed
+    echo_round.record_echo("n2", term=5, sequence=7)
+    assert not echo_round.is_confirmed
 
 
 def test_one_peer_counts_once() -> None:
     echo_round = round_of("n2", "n3", "n4", "n5")
-    echo_round.echo("n2", term=4, sequence=7)
-    echo_round.echo("n2", term=4, sequence=7)
-    assert not echo_round.confirmed
+    echo_round.record_echo("n2", term=4, sequence=7)
+    echo_round.record_echo("n2", term=4, sequence=7)
+    assert not echo_round.is_confirmed
 
 
 def test_echo_of_unknown_peer_does_not_count() -> None:
     echo_round = round_of("n2", "n3")
-    echo_round.echo("n9", term=4, sequence=7)
-    assert not echo_round.confirmed
+    echo_round.record_echo("n9", term=4, sequence=7)
+    assert not echo_round.is_confirmed

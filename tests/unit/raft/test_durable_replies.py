@@ -136,7 +136,7 @@ class TestAVoter:
 class TestACandidate:
     def test_i2_vote_requests_wait_for_own_durable_vote(self, node: StageNode) -> None:
         disk(node).term_and_vote_durable = False
-        node.consensus.stand()
+        node.consensus.start_election()
         assert node.sent("n2") == []
         disk(node).come_to(1)
         assert node.sent("n2") == [wire.RequestVote(1, 1, 0)]

@@ -34,13 +34,13 @@ class Bench:
     def ask(self, state: ElectionState = FOLLOWING) -> wire.PreVote:
         """Let the timer end."""
         self.clock.advance(MAXIMUM_MS)
-        question = self.election.ask(state, self.voters.others)
+        question = self.election.start_prevote_if_due(state, self.voters.others)
         assert question is not None
         return question
 
     def grant(self, question: wire.PreVote, *peer_ids: str) -> None:
         for peer_id in peer_ids:
-            self.election.answered(peer_id, wire.PreVoteAnswer(question.term, question.round_, granted=True))
+            self.election.on_prevote_response(peer_id, wire.PreVoteAnswer(question.term, question.round_, granted=True))
 
 
 @pytest.fixture
@@ -52,119 +52,126 @@ class TestAsking:
     def test_pre_vote_starts_within_election_timeout(self) -> None:
         for seed in range(100):
             bench = Bench(seed=seed)
-            bench.election.heard("n2")
+            bench.election.on_leader_message("n2")
             bench.clock.advance(MINIMUM_MS - 1)
-            assert bench.election.ask(FOLLOWING, PEERS) is None
+            assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) is None
             bench.clock.advance(MAXIMUM_MS - MINIMUM_MS + 1)
-            assert bench.election.ask(FOLLOWING, PEERS) == wire.PreVote(4, 1, 9, 4)
+            assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) == wire.PreVote(4, 1, 9, 4)
 
     def test_no_pre_vote_until_term_and_vote_are_durable(self, bench: Bench) -> None:
         """The election that they belong to is under way: a further term would end it before its votes are there."""
         bench.clock.advance(MAXIMUM_MS)
-        assert bench.election.ask(ElectionState(Role.CANDIDATE, 4, 9, 4, term_and_vote_durable=False), PEERS) is None
-        assert bench.election.ask(ElectionState(Role.CANDIDATE, 4, 9, 4), PEERS) is not None
+        assert (
+            bench.election.start_prevote_if_due(
+                ElectionState(Role.CANDIDATE, 4, 9, 4, term_and_vote_durable=False), PEERS
+            )
+            is None
+        )
+        assert bench.election.start_prevote_if_due(ElectionState(Role.CANDIDATE, 4, 9, 4), PEERS) is not None
 
     def test_hung_node_votes_but_does_not_campaign(self) -> None:
         """Its main loop hangs."""
         bench = Bench(serves=False)
-        bench.election.heard("n2")
-        assert not bench.election.asked_to_stand("n2", 4, FOLLOWING)
+        bench.election.on_leader_message("n2")
+        assert not bench.election.on_timeout_now("n2", 4, FOLLOWING)
         bench.clock.advance(MAXIMUM_MS)
-        assert bench.election.ask(FOLLOWING, PEERS) is None
-        assert bench.election.answer("n3", wire.PreVote(4, 1, 9, 4), FOLLOWING).granted
+        assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) is None
+        assert bench.election.answer_prevote("n3", wire.PreVote(4, 1, 9, 4), FOLLOWING).granted
 
     def test_pre_vote_majority_starts_one_election(self, bench: Bench) -> None:
         question = bench.ask()
-        assert not bench.election.stands(FOLLOWING)
+        assert not bench.election.pop_prevote_win(FOLLOWING)
         bench.grant(question, "n3")
-        assert bench.election.stands(FOLLOWING)
-        assert not bench.election.stands(FOLLOWING)
+        assert bench.election.pop_prevote_win(FOLLOWING)
+        assert not bench.election.pop_prevote_win(FOLLOWING)
 
     @pytest.mark.parametrize(
         "spoil",
         [
-            pytest.param(lambda bench: bench.election.heard("n2"), id="a leader was heard"),
+            pytest.param(lambda bench: bench.election.on_leader_message("n2"), id="a leader was heard"),
             pytest.param(lambda bench: bench.clock.advance(MINIMUM_MS + 1), id="it was sent too long ago"),
-            pytest.param(lambda bench: bench.election.paused(), id="the process stood still"),
-            pytest.param(lambda bench: bench.election.voted(), id="another was voted for"),
+            pytest.param(lambda bench: bench.election.on_process_paused(), id="the process stood still"),
+            pytest.param(lambda bench: bench.election.on_vote_granted(), id="another was voted for"),
         ],
     )
     def test_won_pre_vote_can_be_invalidated(self, bench: Bench, spoil: Callable[[Bench], None]) -> None:
         question = bench.ask()
         bench.grant(question, "n2", "n3")
         spoil(bench)
-        assert not bench.election.stands(FOLLOWING)
+        assert not bench.election.pop_prevote_win(FOLLOWING)
 
     def test_a_round_of_another_term_does_not_count(self, bench: Bench) -> None:
         question = bench.ask()
         bench.grant(question, "n2", "n3")
-        assert not bench.election.stands(ElectionState(Role.FOLLOWER, 5, 9, 4))
+        assert not bench.election.pop_prevote_win(ElectionState(Role.FOLLOWER, 5, 9, 4))
 
     def test_pre_votes_count_once_per_voter_and_round(self) -> None:
         bench = Bench()
-        bench.voters.begin(dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), ""), is_founder=True)
+        bench.voters.set_initial(dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), ""), is_founder=True)
         former = bench.ask()
         latter = bench.ask()
         bench.grant(former, "n2", "n3", "n4")
         bench.grant(latter, "n2", "n2", "n9")
-        assert not bench.election.stands(FOLLOWING)
+        assert not bench.election.pop_prevote_win(FOLLOWING)
         bench.grant(latter, "n5")
-        assert bench.election.stands(FOLLOWING)
+        assert bench.election.pop_prevote_win(FOLLOWING)
 
     def test_a_refusal_is_no_vote(self, bench: Bench) -> None:
         question = bench.ask()
-        bench.election.answered("n2", wire.PreVoteAnswer(4, question.round_, granted=False))
-        assert not bench.election.stands(FOLLOWING)
+        bench.election.on_prevote_response("n2", wire.PreVoteAnswer(4, question.round_, granted=False))
+        assert not bench.election.pop_prevote_win(FOLLOWING)
 
     def test_lost_pre_vote_does_not_block_other_candidate(self) -> None:
         """Two that missed the leader at nearly the same moment: the first asks too early, the second must not wait."""
         bench = Bench("n4")
         question = bench.ask()
-        bench.election.answered("n2", wire.PreVoteAnswer(4, question.round_, granted=False))
-        assert not bench.election.answer("n3", TestAnswering.QUESTION, FOLLOWING).granted, "n3 may still say yes"
-        bench.election.answered("n3", wire.PreVoteAnswer(4, question.round_, granted=False))
-        assert bench.election.answer("n3", TestAnswering.QUESTION, FOLLOWING).granted
+        bench.election.on_prevote_response("n2", wire.PreVoteAnswer(4, question.round_, granted=False))
+        assert not bench.election.answer_prevote("n3", TestAnswering.QUESTION, FOLLOWING).granted, (
+            "n3 may still say yes"
+        )
+        bench.election.on_prevote_response("n3", wire.PreVoteAnswer(4, question.round_, granted=False))
+        assert bench.election.answer_prevote("n3", TestAnswering.QUESTION, FOLLOWING).granted
 
     def test_pre_vote_waits_for_reachable_majority(self, bench: Bench) -> None:
         bench.clock.advance(MAXIMUM_MS)
-        assert bench.election.ask(FOLLOWING, frozenset()) is None
-        assert bench.election.ask(FOLLOWING, frozenset({"n3"})) is not None
+        assert bench.election.start_prevote_if_due(FOLLOWING, frozenset()) is None
+        assert bench.election.start_prevote_if_due(FOLLOWING, frozenset({"n3"})) is not None
 
     def test_leader_disconnect_shortens_election_timeout(self, bench: Bench) -> None:
-        bench.election.heard("n2")
-        bench.election.disconnected("n2")
+        bench.election.on_leader_message("n2")
+        bench.election.on_peer_disconnected("n2")
         bench.clock.advance(MINIMUM_MS - 1)
-        assert bench.election.ask(FOLLOWING, PEERS) is None
+        assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) is None
         bench.clock.advance(1 + SETTINGS.lost_leader_spread_ms)
-        assert bench.election.ask(FOLLOWING, PEERS) is not None
+        assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) is not None
 
 
 class TestAnswering:
     QUESTION = wire.PreVote(4, 7, 9, 4)
 
     def test_pre_vote_is_denied_while_leader_is_heard(self, bench: Bench) -> None:
-        bench.election.heard("n2")
+        bench.election.on_leader_message("n2")
         bench.clock.advance(MINIMUM_MS - 1)
-        assert not bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
+        assert not bench.election.answer_prevote("n3", self.QUESTION, FOLLOWING).granted
         bench.clock.advance(1)
-        assert bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
+        assert bench.election.answer_prevote("n3", self.QUESTION, FOLLOWING).granted
 
     def test_leader_is_forgotten_after_maximum_timeout(self, bench: Bench) -> None:
-        assert not bench.election.hears("n2")
-        bench.election.heard("n2")
+        assert not bench.election.is_leader_alive("n2")
+        bench.election.on_leader_message("n2")
         bench.clock.advance(MAXIMUM_MS - 1)
-        assert bench.election.hears("n2")
-        assert not bench.election.hears("n3")
+        assert bench.election.is_leader_alive("n2")
+        assert not bench.election.is_leader_alive("n3")
         bench.clock.advance(1)
-        assert not bench.election.hears("n2")
+        assert not bench.election.is_leader_alive("n2")
 
     def test_pre_vote_of_own_leader_is_granted(self, bench: Bench) -> None:
-        bench.election.heard("n2")
-        assert bench.election.answer("n2", self.QUESTION, FOLLOWING).granted
+        bench.election.on_leader_message("n2")
+        assert bench.election.answer_prevote("n2", self.QUESTION, FOLLOWING).granted
 
     def test_freshly_started_node_denies_pre_vote(self, bench: Bench) -> None:
         bench.clock.advance(MINIMUM_MS - 1)
-        assert not bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
+        assert not bench.election.answer_prevote("n3", self.QUESTION, FOLLOWING).granted
 
     @pytest.mark.parametrize(
         ("state", "granted"),
@@ -180,30 +187,30 @@ class TestAnswering:
     )
     def test_pre_vote_is_granted_only_if_vote_would_be(self, bench: Bench, state: ElectionState, granted: bool) -> None:
         bench.clock.advance(MINIMUM_MS)
-        answer = bench.election.answer("n3", self.QUESTION, state)
+        answer = bench.election.answer_prevote("n3", self.QUESTION, state)
         assert answer == wire.PreVoteAnswer(state.term, 7, granted)
 
     def test_higher_id_wins_simultaneous_pre_votes(self, bench: Bench) -> None:
         bench.ask()
-        assert bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
+        assert bench.election.answer_prevote("n3", self.QUESTION, FOLLOWING).granted
         other = Bench("n4")
         question = other.ask()
-        assert not other.election.answer("n3", self.QUESTION, FOLLOWING).granted
+        assert not other.election.answer_prevote("n3", self.QUESTION, FOLLOWING).granted
         other.grant(question, "n2")
-        assert other.election.stands(FOLLOWING)
+        assert other.election.pop_prevote_win(FOLLOWING)
 
     def test_granting_pre_vote_cancels_own_round(self, bench: Bench) -> None:
         question = bench.ask()
         bench.grant(question, "n2")
-        assert bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
-        assert not bench.election.stands(FOLLOWING)
+        assert bench.election.answer_prevote("n3", self.QUESTION, FOLLOWING).granted
+        assert not bench.election.pop_prevote_win(FOLLOWING)
 
     def test_repeated_grants_do_not_starve_own_pre_vote(self, bench: Bench) -> None:
-        bench.election.heard("n2")
+        bench.election.on_leader_message("n2")
         for _ in range(MAXIMUM_MS // 10 + SETTINGS.heartbeat_ms // 10 + 1):
             bench.clock.advance(10)
-            bench.election.answer("n3", self.QUESTION, FOLLOWING)
-        assert bench.election.ask(FOLLOWING, PEERS) is not None
+            bench.election.answer_prevote("n3", self.QUESTION, FOLLOWING)
+        assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) is not None
 
 
 class TestWithPysyncobj:
@@ -302,7 +309,7 @@ class TestWithPysyncobj:
     def test_disconnected_node_drops_election_request(self, stage: Stage) -> None:
         """pysyncobj alone would remember it."""
         node = stage.node("n1", connected=False)
-        node.consensus.stand()
+        node.consensus.start_election()
         node.connect("n2")
         node.tick()
         assert (node.consensus.role, node.consensus.term) == (Role.FOLLOWER, 0)
@@ -335,6 +342,6 @@ class TestWithPysyncobj:
     def test_one_peer_votes_once(self, stage: Stage) -> None:
         """pysyncobj counts votes, and does not look whose they are."""
         node = stage.node("n1")
-        node.consensus.stand()
+        node.consensus.start_election()
         node.hear("n2", wire.Vote(1), wire.Vote(1))
         assert node.refusals.counts["second vote"] == 1

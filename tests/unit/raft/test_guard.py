@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.errors import LogDiverged
-from garbagetruck.cluster.raft.transport import SentEntries, fit, rewind_to_match
+from garbagetruck.cluster.raft.transport import SentEntries, drop_known_entries, rewind_to_match
 from tests.unit.raft.stage import Stage, appending
 
 
@@ -35,39 +35,39 @@ def take_as_pysyncobj_does(log: Log, message: wire.AppendEntries) -> tuple[int |
 
 class TestFit:
     def test_a_repeated_message_cuts_nothing(self) -> None:
-        fitted = fit(appending(1, 1, 0, [1, 1]), Log([0, 1, 1, 1, 1]))
+        fitted = drop_known_entries(appending(1, 1, 0, [1, 1]), Log([0, 1, 1, 1, 1]))
         assert fitted.message == appending(1, 5, 1)
         assert fitted.verified_index is None
 
     def test_overlapping_message_keeps_new_entries(self) -> None:
-        fitted = fit(appending(1, 1, 0, [1, 1, 1]), Log([0, 1, 1]))
+        fitted = drop_known_entries(appending(1, 1, 0, [1, 1, 1]), Log([0, 1, 1]))
         assert fitted.message == appending(1, 3, 1, [1])
 
     def test_truncation_starts_at_first_conflict(self) -> None:
-        fitted = fit(appending(3, 1, 0, [1, 3, 3]), Log([0, 1, 2, 2, 2]))
+        fitted = drop_known_entries(appending(3, 1, 0, [1, 3, 3]), Log([0, 1, 2, 2, 2]))
         assert fitted.message == appending(3, 2, 1, [3, 3])
 
     @pytest.mark.parametrize("log", [[0], [0, 1], [0, 1, 1, 2]])
     def test_mismatched_message_is_passed_on_unchanged(self, log: list[int]) -> None:
         message = appending(3, 4, 3, [3])
-        assert fit(message, Log(log)).message == message
+        assert drop_known_entries(message, Log(log)).message == message
 
     def test_older_term_suffix_is_kept_but_unconfirmed(self) -> None:
         """It may be another leader's, and so wrong; or committed, and so not to be lost."""
-        fitted = fit(appending(3, 1, 0, [1], commit_index=9), Log([0, 1, 2, 2]))
+        fitted = drop_known_entries(appending(3, 1, 0, [1], commit_index=9), Log([0, 1, 2, 2]))
         assert fitted.message == appending(3, 4, 2, commit_index=2)
         answer = wire.NextIndex(3, 5, reset=False, success=True)
-        assert fitted.bound(answer).next_index == 3
+        assert fitted.limit_acknowledgement(answer).next_index == 3
 
     def test_heartbeat_acknowledges_current_term_suffix(self) -> None:
-        fitted = fit(appending(3, 2, 1, commit_index=4), Log([0, 1, 3, 3]))
+        fitted = drop_known_entries(appending(3, 2, 1, commit_index=4), Log([0, 1, 3, 3]))
         assert fitted.message == appending(3, 4, 3, commit_index=4)
         assert fitted.verified_index is None
 
     def test_a_refusal_is_not_bounded(self) -> None:
-        fitted = fit(appending(3, 1, 0, [1]), Log([0, 1, 2, 2]))
+        fitted = drop_known_entries(appending(3, 1, 0, [1]), Log([0, 1, 2, 2]))
         refusal = wire.NextIndex(3, 9, reset=True, success=False)
-        assert fitted.bound(refusal) == refusal
+        assert fitted.limit_acknowledgement(refusal) == refusal
 
 
 @st.composite
@@ -105,11 +105,11 @@ def test_matching_entries_survive_any_message_order(
             end = data.draw(st.integers(prev_index, len(leader_log)))
             message = appending(term, prev_index, leader_log[prev_index - 1], leader_log[prev_index:end], commit_index)
             matching = common_prefix(log.terms, leader_log)
-            fitted = fit(message, log)
+            fitted = drop_known_entries(message, log)
             acknowledged, committed = take_as_pysyncobj_does(log, fitted.message)
             assert common_prefix(log.terms, leader_log) >= matching
             if acknowledged is not None:
-                answer = fitted.bound(wire.NextIndex(term, acknowledged + 1, reset=False, success=True))
+                answer = fitted.limit_acknowledgement(wire.NextIndex(term, acknowledged + 1, reset=False, success=True))
                 assert answer.next_index - 1 <= common_prefix(log.terms, leader_log)
                 assert answer.next_index - 1 >= message.end_index
                 assert committed <= common_prefix(log.terms, leader_log)
@@ -131,14 +131,14 @@ class TestRewindToMatch:
 class TestCarriage:
     def test_entries_already_sent_are_stripped(self) -> None:
         sent = SentEntries()
-        sent.strip(appending(1, 1, 0, [1, 1, 1]))
-        assert sent.strip(appending(1, 2, 1, [1, 1, 1])) == appending(1, 4, 1, [1])
-        assert sent.strip(appending(1, 2, 1, [1])) == appending(1, 5, 1)
+        sent.drop_already_sent(appending(1, 1, 0, [1, 1, 1]))
+        assert sent.drop_already_sent(appending(1, 2, 1, [1, 1, 1])) == appending(1, 4, 1, [1])
+        assert sent.drop_already_sent(appending(1, 2, 1, [1])) == appending(1, 5, 1)
 
     def test_new_term_resets_sent_entries(self) -> None:
         sent = SentEntries()
-        sent.strip(appending(1, 1, 0, [1, 1, 1]))
-        assert sent.strip(appending(2, 1, 0, [1, 2])) == appending(2, 1, 0, [1, 2])
+        sent.drop_already_sent(appending(1, 1, 0, [1, 1, 1]))
+        assert sent.drop_already_sent(appending(2, 1, 0, [1, 2])) == appending(2, 1, 0, [1, 2])
 
 
 class TestWithPysyncobj:

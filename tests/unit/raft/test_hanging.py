@@ -23,9 +23,9 @@ class TestTheMainLoop:
         assert bench.consensus.role is Role.LEADER
         bench.turn_for(2 * SETTINGS.heartbeat_ms, main_loop_turns=False)
         assert (bench.consensus.role, bench.consensus.term) == (Role.FOLLOWER, 5)
-        assert bench.exchange.watchdog.loop_hangs
+        assert bench.exchange.watchdog.is_main_loop_hung
         bench.answer()
-        assert not bench.exchange.watchdog.loop_hangs
+        assert not bench.exchange.watchdog.is_main_loop_hung
 
     def test_leader_stays_while_main_loop_runs(self, bench: Bench) -> None:
         bench.turn_for(5 * self.SILENCE_MS, main_loop_turns=True)

@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cluster.raft import transport, wire
 from garbagetruck.cluster.raft.snapshots.format import COMMAND
-from garbagetruck.cluster.raft.transport import in_parts, starts_at_snapshot_placeholder
+from garbagetruck.cluster.raft.transport import split_append_entries, starts_at_snapshot_placeholder
 from tests.unit.raft.stage import SnapshotsToSend, Stage, StageNode, appending, opened
 
 
@@ -59,11 +59,11 @@ def test_term_opening_entry_is_not_placeholder() -> None:
 
 def test_split_message_is_contiguous_and_complete() -> None:
     whole = appending(3, 9, 2, [2, 2, 3, 3, 3])
-    parts = [*in_parts(whole, 2)]
+    parts = [*split_append_entries(whole, 2)]
     assert [(each.prev_index, each.prev_term, len(each.entries)) for each in parts] == [
         (9, 2, 2),
         (11, 2, 2),
         (13, 3, 1),
     ]
     assert [entry for each in parts for entry in each.entries] == whole.entries
-    assert [*in_parts(whole, 5)] == [whole]
+    assert [*split_append_entries(whole, 5)] == [whole]

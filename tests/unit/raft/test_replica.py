@@ -114,11 +114,11 @@ class TestTheReplicasRounds:
         """Answering a cancelled future would end the node."""
         replica, engine = leading
         cancelled, passed = threading.Event(), threading.Event()
-        engine.loop.call_in(cancelled.wait)
+        engine.loop.call_soon_threadsafe(cancelled.wait)
         reading = asyncio.create_task(replica.cursor.read(1))
         await asyncio.sleep(0)
         reading.cancel()
         await asyncio.wait({reading})
         cancelled.set()
-        engine.loop.call_in(passed.set)
+        engine.loop.call_soon_threadsafe(passed.set)
         await eventually(passed.is_set)

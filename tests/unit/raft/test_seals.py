@@ -19,7 +19,7 @@ def test_seal_commits_without_changing_voters(stage: Stage) -> None:
     assert node.journal.voter_changes_after(last_index), "it is an entry like every change"
     acknowledge(node, "n2")
     write(node)
-    assert changer.advance(node.consensus) == Changed(1)
+    assert changer.poll_outcome(node.consensus) == Changed(1)
     assert (node.consensus.otherNodes, node.voters.ids, node.voters.votes) == (others, voters, True)
     node.propose(b"x")
     acknowledge(node, "n3")

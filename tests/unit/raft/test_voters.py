@@ -32,7 +32,7 @@ class TestVoters:
 
     def test_learner_cannot_form_majority(self) -> None:
         learner = Voters("n4", "disk-n4")
-        learner.begin(TRIO, is_founder=False)
+        learner.set_initial(TRIO, is_founder=False)
         assert (learner.votes, learner.is_certain) == (False, False)
         assert not learner.is_majority({"n1", "n2", "n3"})
         learner.apply(5, adding("n4", FOUR))
@@ -40,9 +40,9 @@ class TestVoters:
 
     def test_a_node_alone_is_a_majority(self) -> None:
         voters = voting("n1", "n2")
-        assert (voters.is_alone, voters.is_majority(set())) == (False, False)
+        assert (voters.is_sole_voter, voters.is_majority(set())) == (False, False)
         voters.apply(5, removing("n2", {"n1": "disk-n1", "n2": "disk-n2"}))
-        assert voters.is_alone
+        assert voters.is_sole_voter
         assert voters.is_majority(set())
 
     def test_own_removal_is_permanent(self) -> None:
@@ -56,7 +56,7 @@ class TestVoters:
     def test_a_name_on_another_disk_is_another_node(self) -> None:
         """It applies what was so before its time: that a node of its name voted, and was removed."""
         successor = Voters("n3", "second")
-        successor.begin(dict.fromkeys(("n1", "n2"), ""), is_founder=False)
+        successor.set_initial(dict.fromkeys(("n1", "n2"), ""), is_founder=False)
         successor.apply(5, adding("n4", FOUR))
         assert not successor.votes
         successor.apply(7, removing("n3", FOUR, "disk-n3"))
@@ -71,7 +71,7 @@ class TestVoters:
 
     def test_learner_missing_from_snapshot_is_not_removed(self) -> None:
         learner = Voters("n4", "disk-n4")
-        learner.begin(TRIO, is_founder=False)
+        learner.set_initial(TRIO, is_founder=False)
         learner.restore(20, KNOWN)
         assert not learner.removed
         assert learner.is_certain
@@ -86,30 +86,30 @@ class TestVoters:
         voters = voting("n1", "n2", "n3")
         voters.apply(5, adding("n4", FOUR))
         voters.apply(9, removing("n2", FOUR))
-        assert [sorted(voters.at(index)) for index in (4, 5, 8, 9)] == [
+        assert [sorted(voters.configuration_at(index)) for index in (4, 5, 8, 9)] == [
             ["n1", "n2", "n3"],
             ["n1", "n2", "n3", "n4"],
             ["n1", "n2", "n3", "n4"],
             ["n1", "n3", "n4"],
         ]
         voters.forget_before(7)
-        assert voters.at(7) == FOUR
+        assert voters.configuration_at(7) == FOUR
         with pytest.raises(StopIteration):
-            voters.at(4)
+            voters.configuration_at(4)
 
 
 class TestSnapshots:
     def test_snapshot_omits_voters_before_first_change(self) -> None:
         """So nodes at feature level 1 can read it."""
         voters = voting("n1", "n2", "n3")
-        assert voters.to_store(9) is None
+        assert voters.configuration_for_snapshot(9) is None
         voters.restore(20, None)
-        assert voters.to_store(30) is None
+        assert voters.configuration_for_snapshot(30) is None
         voters.apply(31, adding("n4", FOUR))
-        assert voters.to_store(31) == FOUR
-        assert voters.to_store(30) is None
+        assert voters.configuration_for_snapshot(31) == FOUR
+        assert voters.configuration_for_snapshot(30) is None
         voters.apply(33, removing("n4", {**TRIO, "n4": ""}))
-        assert voters.to_store(33) == TRIO, "a node that joined does not know the founders"
+        assert voters.configuration_for_snapshot(33) == TRIO, "a node that joined does not know the founders"
 
     def test_snapshot_header_fits_largest_voter_list(self) -> None:
         disks = {f"{i:02}".ljust(NAME_CHARS_MAX, "x"): "d" * NAME_CHARS_MAX for i in range(VOTERS_MAX)}
@@ -232,7 +232,7 @@ class TestDisks:
     def test_learner_pins_no_disks_of_unverified_voters(self, tmp_path: Path) -> None:
         """Whom it was told of may have joined as well; when the log says who founded it, they count no more."""
         met, learner = PeerDisks(tmp_path / "peers.json"), Voters("n5", "disk-n5")
-        learner.begin(TRIO, is_founder=False)
+        learner.set_initial(TRIO, is_founder=False)
         disks = VoterDisks(learner, met, NO_RECORD.__getitem__)
         assert disks.accepts_disk("n3", "second", is_founder=False)
         assert met.load() == {}

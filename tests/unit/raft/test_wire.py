@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.pysyncobj import from_stock, to_stock
+from garbagetruck.cluster.raft.pysyncobj import to_pysyncobj_message, to_wire_message
 from tests.unit.raft.stage import appending
 
 TRANSFER = wire.RequestVote(3, 6, 2, transfer=True)
@@ -39,7 +39,7 @@ def test_message_round_trips(message: wire.Message) -> None:
     "message", [m for m in MESSAGES if isinstance(m, wire.RaftMessage) and m != TRANSFER], ids=repr
 )
 def test_message_round_trips_through_pysyncobj_form(message: wire.RaftMessage) -> None:
-    assert from_stock(to_stock(message), term=3) == message
+    assert to_wire_message(to_pysyncobj_message(message), term=3) == message
 
 
 class Exploit:
@@ -76,17 +76,17 @@ def test_invalid_frame_is_refused(frame: bytes) -> None:
 
 def test_forwarded_command_is_dropped() -> None:
     """Hazard 16."""
-    assert from_stock({"type": "apply_command", "command": b"\0x"}, term=1) is None
-    assert from_stock({"type": "apply_command_response", "request_id": 1}, term=1) is None
+    assert to_wire_message({"type": "apply_command", "command": b"\0x"}, term=1) is None
+    assert to_wire_message({"type": "apply_command_response", "request_id": 1}, term=1) is None
 
 
 def test_chunked_or_unknown_message_is_bug() -> None:
     """Hazard 11: proposals are bounded far below the size at which it does."""
     part = {"type": "append_entries", "transmission": "start", "data": b"", "term": 1, "commit_index": 1}
     with pytest.raises(AssertionError):
-        from_stock(part, term=1)
+        to_wire_message(part, term=1)
     with pytest.raises(AssertionError):
-        from_stock({"type": "status"}, term=1)
+        to_wire_message({"type": "status"}, term=1)
 
 
 def test_missing_previous_entry_is_sent_as_zero() -> None:
@@ -98,4 +98,4 @@ def test_missing_previous_entry_is_sent_as_zero() -> None:
         "prevLogIdx": None,
         "prevLogTerm": None,
     }
-    assert from_stock(stock, term=1) == wire.AppendEntries(1, 1, 0, 0, [])
+    assert to_wire_message(stock, term=1) == wire.AppendEntries(1, 1, 0, 0, [])

@@ -17,7 +17,7 @@ ADD_4, ADD_5 = VoterChange("add", "n4", "disk-n4", FOUR), VoterChange("add", "n5
 class Unmet:
     """Knows no disks, except that n9's was removed."""
 
-    def disk_of(self, node_id: str) -> str:
+    def get_disk_id(self, node_id: str) -> str:
         return f"disk-{node_id}"
 
     def was_removed(self, node_id: str, _disk_id: str) -> bool:
@@ -56,7 +56,7 @@ def ask(node: StageNode, change: Change, changer: VoterChanger | None = None, *,
 
     def between() -> None:
         request = ChangeVoters(1, change, term)
-        answers.append(changer.take(request, node.consensus, node.guard, is_transferring=False))
+        answers.append(changer.propose(request, node.consensus, node.guard, is_transferring=False))
 
     node.between = between
     node.tick()

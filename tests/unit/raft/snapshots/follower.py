@@ -78,7 +78,7 @@ class Later:
     def __init__(self) -> None:
         self._waiting: deque[Callable[[], None]] = deque()
 
-    def call_in(self, callback: Callable[[], None]) -> None:
+    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         self._waiting.append(callback)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
@@ -166,7 +166,7 @@ class Follower:
         """Run all pending work, and check the messages that were sent."""
         for _ in range(3):
             self._loop.run()
-            self.engine.turn()
+            self.engine.run_turn()
             while self.engine.journal.writer.write_pending():
                 pass
             self.engine.journal.process_completed_writes()

@@ -26,7 +26,7 @@ def compaction_of(node: Follower) -> Compaction:
 def test_hazard_19_success_is_reported_only_once(node: Follower) -> None:
     compaction = compaction_of(node)
     assert compaction.checkSerializing() == (SERIALIZER_STATE.SERIALIZING, None)
-    compaction.forget_before(5)
+    compaction.compact_before(5)
     assert compaction.checkSerializing() == (SERIALIZER_STATE.SUCCESS, 5)
     assert compaction.checkSerializing() == (SERIALIZER_STATE.SERIALIZING, None)
 

@@ -37,7 +37,7 @@ def taking(forgot: list[int], journal: SimpleNamespace) -> SnapshotSchedule:
         settings=RaftSettings(),
         store=cast("SnapshotStore", SimpleNamespace(newest=HEADER, keep_from=40)),
         journal=cast("Journal", journal),
-        compaction=cast("Compaction", SimpleNamespace(forget_before=forgot.append)),
+        compaction=cast("Compaction", SimpleNamespace(compact_before=forgot.append)),
         voters=cast("Voters", SimpleNamespace(is_certain=True, forget_before=lambda _: None)),
         random=random.Random(1),
         monotonic_ns=lambda: 7,
