@@ -135,7 +135,7 @@ class IncarnationKeeper:
         return self.superseded or self.confirmation.is_overdue
 
     @property
-    def current_incarnation(self) -> Incarnation | None:
+    def present(self) -> Incarnation | None:
         """The cluster's current incarnation according to the log, or None if it has no id yet."""
         machine = self.machine
         return Incarnation(machine.incarnation, machine.incarnation_id) if machine.incarnation_id else None
@@ -163,7 +163,7 @@ class IncarnationKeeper:
                 )
             naming = NameIncarnation(self.random.randbytes(ID_BYTES).hex())
             await self.queue.submit((naming,), timeout_s=SUBMIT_TIMEOUT_S)
-        incarnation = self.current_incarnation
+        incarnation = self.present
         if incarnation is None:
             raise IncarnationNotReady("the cluster's incarnation has no id yet")
         # This call does not count as a confirmation, because it succeeds again even when a later incarnation exists.
@@ -596,7 +596,7 @@ class Archiver(LeadershipObserver):
 
     async def _poll_archive_progress(self) -> None:
         """As a follower, read how far the leader has archived, so that this node can compact its log."""
-        incarnation = self.keeper.current_incarnation
+        incarnation = self.keeper.present
         await self.sample_applied_index()
         if incarnation is None:
             return

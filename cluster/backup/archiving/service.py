@@ -188,7 +188,7 @@ class StorageService:
 
     async def create_snapshot(self) -> StoredSnapshot:
         """Take a new snapshot and copy it to the storage. Raises NothingToCopy, StorageError and RaftError."""
-        incarnation = self._archiver.keeper.current_incarnation
+        incarnation = self._archiver.keeper.present
         if not self._open or incarnation is None:
             raise StorageUnreachable("the storage has not been reached yet")
         return await self._archiver.copier.copy(incarnation, fresh=True)
