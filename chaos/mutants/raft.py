@@ -161,10 +161,10 @@ def restart_trusts_unsynced_entries(patch: Patch) -> None:
 )
 def returning_node_never_dials(patch: Patch) -> None:
     """A node never reconnects if all members that it knew were replaced while it was away."""
-    original = Peering._dial
+    original = Peering._set_dial_targets
     patch.setattr(
         Peering,
-        "_dial",
+        "_set_dial_targets",
         lambda self, peers: original(self, [each for each in peers if each.node_id < self._identity.node_id]),
     )
 

@@ -33,7 +33,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
-from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
+from garbagetruck.cluster.raft.tls import describe_handshake_error, includes_or_issued_ca, load, run_test_handshake
 from garbagetruck.cluster.store_comparison import find_duplicate_handlers
 
 MEMBER_TIMEOUT_S = 3.0
@@ -101,7 +101,7 @@ def check_authorities(of_nodes: Path | None, of_clients: Path | None) -> Iterato
     A node also runs this check when it starts.
     """
     with suppress(OSError):  # other checks report unusable files
-        if of_nodes and of_clients and vouches_for(of_nodes, of_clients):
+        if of_nodes and of_clients and includes_or_issued_ca(of_nodes, of_clients):
             problem = "raft.tls_authority accepts the same certificates, so a client could pass for a node"
             yield Problem("api_tls.client_authority", problem, f"use another authority for clients; {_TLS_INIT_HINT}")
 
@@ -232,9 +232,10 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
     if unreadable:
         return
     try:
-        shown = names_shown(load(files))
+        shown = run_test_handshake(load(files))
     except ssl.SSLCertVerificationError as error:
-        problem = f"raft.tls_authority does not vouch for {' or '.join(certificates.values())}: {explain(error)}"
+        reason = describe_handshake_error(error)
+        problem = f"raft.tls_authority does not vouch for {' or '.join(certificates.values())}: {reason}"
         yield Problem("raft.tls_certificate", problem, "have it signed anew by the authority of all nodes")
     except OSError as error:
         yield Problem("raft.tls_certificate", str(error), f"use PEM files that belong together; {_TLS_INIT_HINT}")
@@ -242,7 +243,7 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
         cluster_id = settings.cluster.id
         node_id = settings.node.id
         for (key, certificate), names in zip(certificates.items(), shown, strict=False):
-            if names is None or not names.speak_for(cluster_id=cluster_id, node_id=node_id):
+            if names is None or not names.identify_node(cluster_id=cluster_id, node_id=node_id):
                 problem = f"{certificate} does not speak for node {node_id} of cluster {cluster_id}"
                 yield Problem(key, problem, f"use one that does: garbagetruck tls init {cluster_id} --node {node_id}")
 

@@ -12,7 +12,7 @@ Invariants:
 - When two nodes dial each other at once, the attempt of the lesser id is refused.
 - At most `outgoing_bytes_max` wait for a peer.
 - A *stranger* has not greeted yet. There are at most `strangers_max`, each for at most `handshake_ms_max`.
-- A *guest* is admitted without being a known member (`Admission.listens_to`). There are at most `GUESTS_MAX`.
+- A *guest* is admitted without being a known member (`Admission.is_allowed_sender`). There are at most `GUESTS_MAX`.
 
 Each object may be used only on the thread of its event loop.
 """
@@ -32,7 +32,7 @@ from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwor
 from garbagetruck.cluster.raft.probes import PROBE_BYTES_MAX, Probe
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, is_address_allowed
 from garbagetruck.cluster.raft.storage import Origin
-from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain
+from garbagetruck.cluster.raft.tls import Credentials, PeerNames, describe_handshake_error
 from garbagetruck.cluster.raft.voters import VOTERS_MAX, Voters
 from garbagetruck.cluster.raft.wire import FORMAT, PROTOCOL, RAFT, Frame, FrameRefusedError, Hello, WireFormat
 
@@ -112,7 +112,7 @@ class Admission:
     def peer_ids(self) -> frozenset[str]:
         return self._peer_ids
 
-    def hello(self, *, to: str) -> Hello:
+    def build_hello(self, *, to: str) -> Hello:
         own = self._identity
         since = 0 if self._voters is None else self._voters.voting_since
         return Hello(
@@ -135,7 +135,7 @@ class Admission:
         """
         return hello.node_id > self._identity.node_id
 
-    def counts(self, hello: Hello) -> bool:
+    def should_count_responses(self, hello: Hello) -> bool:
         """Return True if the sender is a known peer with an acceptable disk, so that its votes and acknowledgements
         count.
 
@@ -145,7 +145,7 @@ class Admission:
             return False
         return self._disks.accepts_disk(hello.node_id, hello.disk_id, is_founder=hello.founding != "")
 
-    def listens_to(self, hello: Hello) -> bool:
+    def is_allowed_sender(self, hello: Hello) -> bool:
         """Return True if the sender is a peer or a voter, or claims a promotion that this node has not applied yet."""
         if hello.node_id == self._identity.node_id:
             return False
@@ -169,9 +169,9 @@ class Admission:
         mismatch = self._cluster_mismatch(hello)
         if mismatch is not None:
             return mismatch
-        if not self.listens_to(hello):
+        if not self.is_allowed_sender(hello):
             return NO_LONGER if hello.node_id in self._former else "not a member"
-        if names is not None and not names.speak_for(cluster_id=own.cluster_id, node_id=hello.node_id):
+        if names is not None and not names.identify_node(cluster_id=own.cluster_id, node_id=hello.node_id):
             return "certificate of another node"
         if expected is not None and expected != hello.node_id:
             return "another node at this address"
@@ -183,7 +183,7 @@ class Admission:
         is_different_log = origin is not None and origin.is_different_log(hello.origin)
         if is_different_log and not self._disks.has_different_disk(hello.node_id, hello.disk_id):
             return FOUNDED_APART
-        if not is_different_log and (self._claims_unapplied_promotion(hello) or self.counts(hello)):
+        if not is_different_log and (self._claims_unapplied_promotion(hello) or self.should_count_responses(hello)):
             return None
         if hello.founding == "":
             return JOINED_AS_ANOTHER
@@ -192,7 +192,7 @@ class Admission:
 
     def on_refusal(self, reason: str, by: str, names: PeerNames | None) -> None:
         """Handle the peer `by` refusing this node. Raises FoundedTwice if the reason means that this node must exit."""
-        is_authenticated = names is None or names.speak_for(cluster_id=self._identity.cluster_id, node_id=by)
+        is_authenticated = names is None or names.identify_node(cluster_id=self._identity.cluster_id, node_id=by)
         if reason == FOUNDED_ANEW and self._origin is not None and is_authenticated:
             self._origin.on_duplicate_bootstrap(by)
 
@@ -311,7 +311,7 @@ class Connections:
                 self._send_refusal(connection, NO_LONGER)
 
     def _is_still_allowed(self, connection: PeerConnection) -> bool:
-        return connection.hello is not None and self._admission.listens_to(connection.hello)
+        return connection.hello is not None and self._admission.is_allowed_sender(connection.hello)
 
     def recheck_admission(self) -> None:
         """Check every established connection again, after the voters or their disk ids have changed.
@@ -324,7 +324,7 @@ class Connections:
             if not self._is_still_allowed(connection):
                 self._send_refusal(connection, NO_LONGER)
                 continue
-            counts = self._admission.counts(connection.hello)
+            counts = self._admission.should_count_responses(connection.hello)
             if counts and not connection.counts:
                 connection.counts = True
                 self.connected |= {connection.peer_id}
@@ -359,7 +359,7 @@ class Connections:
         if link.waiting_bytes > self._settings.outgoing_bytes_max:
             self._abort_connection(connection, "peer does not read")
 
-    def check(self) -> None:
+    def check_timeouts(self) -> None:
         """Close connections whose handshake or peer has timed out, and send keep-alives. Call this at least every
         `tick_ms`.
         """
@@ -374,7 +374,7 @@ class Connections:
             elif now_ns - connection.sent_ns >= settings.keep_alive_ms * NS_PER_MS:
                 self.send(connection, wire.Alive())
 
-    def check_links(self, number: int) -> dict[str, int]:
+    def send_health_checks(self, number: int) -> dict[str, int]:
         """Send the health check `number` to each peer, at most once.
 
         Return the last check that each peer has answered.
@@ -413,7 +413,7 @@ class Connections:
         self._greeting[link] = self._by_link[link] = connection
         if connection.peer_id is not None:
             self.vacant[connection.peer_id].clear()
-            self.send(connection, self._admission.hello(to=connection.peer_id))
+            self.send(connection, self._admission.build_hello(to=connection.peer_id))
 
     def on_message(self, link: Link, message: Frame) -> None:
         connection = self._by_link.get(link)
@@ -422,7 +422,7 @@ class Connections:
                 link.send(message)
         elif connection.peer_id is None and isinstance(message, wire.Alive) and message.asks:
             self._remove_connection(connection)
-            link.allow(PROBE_BYTES_MAX)
+            link.set_frame_limit(PROBE_BYTES_MAX)
             self._probe_links.append(link)
             if len(self._probe_links) > GUESTS_MAX:
                 self._probe_links.pop(0).abort()
@@ -536,16 +536,16 @@ class Connections:
             self._remove_connection(former)
             former.link.abort()
         del self._greeting[connection.link]
-        connection.link.allow(self._wire_format.frame_bytes_max)
+        connection.link.set_frame_limit(self._wire_format.frame_bytes_max)
         self._established[peer_id] = connection
         if peer_id in self.vacant:
             self._recently_connected.add(peer_id)
             self.vacant[peer_id].clear()
-        connection.counts = self._admission.counts(hello)
+        connection.counts = self._admission.should_count_responses(hello)
         if connection.counts:
             self.connected |= {peer_id}
         if greet:
-            self.send(connection, self._admission.hello(to=peer_id))
+            self.send(connection, self._admission.build_hello(to=peer_id))
         if self._established.get(peer_id) is connection:
             self._listener.on_connected(connection)
 
@@ -561,7 +561,7 @@ class Peering:
     `members` are all nodes, voters or not, including this one. A member whose address is unsafe without TLS is left out
     and logged. `make_admission` builds the admission for a set of peers. `on_bug` receives unexpected exceptions.
 
-    The node with the greater id dials first. The other node dials too after `unheard_ms_max`, because its
+    The node with the greater id dials first. The other node dials too after `fallback_dial_delay_ms`, because its
     peer may have a wrong address for it, or none.
     """
 
@@ -635,17 +635,17 @@ class Peering:
         await network.listen(self._own, self.connections)
         self._is_listening = True
         self._began_s = asyncio.get_running_loop().time()
-        self._dial(self._peers)
+        self._set_dial_targets(self._peers)
 
     def set_members(self, members: Iterable[RaftMember]) -> None:
         """Replace the members, at any time. A change of this node's own address takes effect at the next start."""
         _, self._peers = self._split_members(members)
         self.connections.set_peers(self._peer_ids)
-        self._dial(self._peers)
+        self._set_dial_targets(self._peers)
 
-    async def leave(self) -> None:
+    async def stop_connecting(self) -> None:
         """Stop dialling peers and accepting connections. Open connections are not affected. Idempotent."""
-        self._dial([])
+        self._set_dial_targets([])
         self._is_listening = False
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._network is not None:
@@ -655,13 +655,13 @@ class Peering:
         """Abort the open connections."""
         self.connections.close()
 
-    def check_links(self, number: int) -> dict[str, int]:
+    def send_health_checks(self, number: int) -> dict[str, int]:
         """Send the health check `number` to each peer, and return the last check that each peer has answered.
 
         A peer that this node has dialled must also echo a large message on a separate probe connection. The dialling
         side runs the probe, because it is known to be able to reach the other side.
         """
-        answered = self.connections.check_links(number)
+        answered = self.connections.send_health_checks(number)
         timeout_ns = self._settings.connection_timeout_ms * NS_PER_MS
         for peer in self._dialling:
             found = self.connections.get(peer.node_id)
@@ -676,7 +676,7 @@ class Peering:
                 answered[peer.node_id] = min(found.answered, probe.answered)
         return answered
 
-    def _dial(self, peers: list[RaftMember]) -> None:
+    def _set_dial_targets(self, peers: list[RaftMember]) -> None:
         """Start a dial task for each of `peers`, and cancel all other dial tasks. Established connections stay open."""
         if self._network is None or not self._is_listening:
             return
@@ -703,13 +703,15 @@ class Peering:
         while True:
             await vacancy.wait()
             if peer.node_id > self._identity.node_id:
-                await asyncio.sleep(max(0, settings.unheard_ms_max - self._time_without_connection_ms(peer)) / 1_000)
+                await asyncio.sleep(
+                    max(0, settings.fallback_dial_delay_ms - self._time_without_connection_ms(peer)) / 1_000
+                )
                 if not vacancy.is_set():
                     continue
             try:
                 await network.dial(peer, self.connections)
             except ssl.SSLError as error:
-                self._refusals.refuse("TLS handshake failed", peer.node_id, why=explain(error))
+                self._refusals.refuse("TLS handshake failed", peer.node_id, why=describe_handshake_error(error))
             except OSError as error:
                 _log.debug(
                     f"{self._wire_format.name}_cannot_connect",

@@ -31,7 +31,7 @@ from typing_extensions import override
 from garbagetruck.base.addresses import listening_host
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
 from garbagetruck.cluster.raft.settings import RaftMember
-from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain, get_peer_names
+from garbagetruck.cluster.raft.tls import Credentials, PeerNames, describe_handshake_error, get_peer_names
 from garbagetruck.cluster.raft.wire import (
     GREETING_BYTES_MAX,
     RAFT,
@@ -39,7 +39,7 @@ from garbagetruck.cluster.raft.wire import (
     FrameReader,
     FrameRefusedError,
     WireFormat,
-    frame_of,
+    encode_frame,
 )
 
 try:
@@ -103,14 +103,14 @@ class Link(asyncio.Protocol):
     def waiting_bytes(self) -> int:
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
-    def allow(self, frame_bytes_max: int) -> None:
+    def set_frame_limit(self, frame_bytes_max: int) -> None:
         self._reader.frame_bytes_max = frame_bytes_max
 
     def send(self, message: Frame) -> None:
         if self._transport is None or self._transport.is_closing():
             return
         try:
-            self._transport.write(frame_of(message, self._wire_format))
+            self._transport.write(encode_frame(message, self._wire_format))
         except RuntimeError:
             # uvloop may have closed the socket before `is_closing` shows it. `connection_lost` follows.
             self._transport.abort()
@@ -389,7 +389,7 @@ class TcpNetwork:
                     **self._tls_options(None if self._tls is None else self._tls.contexts().server, server=True),
                 )
         except ssl.SSLError as error:
-            self._refuse("TLS handshake failed", address, explain(error))
+            self._refuse("TLS handshake failed", address, describe_handshake_error(error))
         except TimeoutError:
             self._refuse("TLS handshake too slow", address, "")
         except OSError as error:

@@ -59,7 +59,7 @@ class Probe:
 
     def on_open(self, link: Link) -> None:
         self.link = link
-        link.allow(PROBE_BYTES_MAX)
+        link.set_frame_limit(PROBE_BYTES_MAX)
         link.send(Alive(asks=self.asked))
         link.send(Alive(asks=self.asked, padding=LARGER_THAN_JUMBO_FRAME))
 

@@ -637,7 +637,7 @@ class Engine:
             await self._loop.ended
         finally:
             self._loop.end()
-            await self.peering.leave()
+            await self.peering.stop_connecting()
             self.peering.close()
             self.consensus.destroy()
 
@@ -657,7 +657,7 @@ class Engine:
             self.journal.writer.measure_space()
             self.journal.store_commit_index(even_if_same=True)
             self.journal.call_when_durable(partial(setattr, self.vitals, "synced", number))
-        self.vitals.answered = self.peering.check_links(number)
+        self.vitals.answered = self.peering.send_health_checks(number)
         followers: set[str] = set()
         if self.consensus.role is Role.LEADER:
             followers = self.vitals.answered.keys() & self.consensus.voters.others

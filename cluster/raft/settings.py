@@ -163,7 +163,7 @@ class RaftSettings:
         return self.connection_timeout_ms // 4
 
     @property
-    def unheard_ms_max(self) -> int:
+    def fallback_dial_delay_ms(self) -> int:
         """How long this node waits for a peer to connect to it, before dialling that peer itself.
 
         This is the longest possible time between two of the peer's connection attempts.

@@ -58,7 +58,7 @@ class PeerNames:
     uris: frozenset[str]
     dns: frozenset[str]
 
-    def speak_for(self, *, cluster_id: str, node_id: str) -> bool:
+    def identify_node(self, *, cluster_id: str, node_id: str) -> bool:
         """Return True if one of the certificate's names identifies the node `node_id` of the cluster `cluster_id`."""
         return node_id in self.dns or any(_parse_spiffe_id(uri) == (cluster_id, node_id) for uri in self.uris)
 
@@ -88,7 +88,7 @@ def load(files: TlsFiles) -> TlsContexts:
     return TlsContexts(_build_context(files, ssl.PROTOCOL_TLS_CLIENT), _build_context(files, ssl.PROTOCOL_TLS_SERVER))
 
 
-def names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | None]:
+def run_test_handshake(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | None]:
     """Run an in-memory handshake between the two contexts, and return the names in the server and client certificates.
 
     Raises `ssl.SSLError` if a peer with the same CAs would reject either certificate.
@@ -110,10 +110,10 @@ def _validate_contexts(contexts: TlsContexts) -> TlsContexts:
     A certificate that is not valid yet is accepted, because it soon will be.
     """
     try:
-        names_shown(contexts)
+        run_test_handshake(contexts)
     except ssl.SSLError as error:
         if getattr(error, "verify_code", 0) != _NOT_YET_VALID:
-            raise OSError(f"no peer would accept the certificate: {explain(error)}") from error
+            raise OSError(f"no peer would accept the certificate: {describe_handshake_error(error)}") from error
     return contexts
 
 
@@ -177,7 +177,7 @@ def _refuse_passphrase() -> Never:
     raise OSError("the key has a passphrase; remove it with `openssl pkey -in KEY -out NEW_KEY`")
 
 
-def explain(error: ssl.SSLError) -> str:
+def describe_handshake_error(error: ssl.SSLError) -> str:
     """Return a human-readable reason for a failed TLS handshake."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return error.reason or str(error)
@@ -189,7 +189,7 @@ def explain(error: ssl.SSLError) -> str:
     return error.verify_message
 
 
-def vouches_for(authorities: Path, others: Path) -> bool:
+def includes_or_issued_ca(authorities: Path, others: Path) -> bool:
     """Return True if a CA in the file `authorities` is also in the file `others`, or has issued a CA in it.
 
     Raises OSError if either file is unusable.

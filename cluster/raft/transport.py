@@ -269,7 +269,7 @@ class GuardedTransport(StockTransport):
     def tick(self) -> None:
         """Check the timeouts, start an election if one is due, and run one tick of pysyncobj."""
         consensus = self._consensus
-        self.connections.check()
+        self.connections.check_timeouts()
         self.snapshots.on_tick()
         for peer_id in sorted(self._paused):
             connection = self.connections.get(peer_id)

@@ -319,7 +319,7 @@ class FrameReader:
             del buffer[:begin]
 
 
-def frame_of(message: Frame, wire_format: WireFormat = RAFT) -> bytes:
+def encode_frame(message: Frame, wire_format: WireFormat = RAFT) -> bytes:
     """Encode `message` as a frame. Raises AssertionError when it is larger than a peer would accept."""
     payload = wire_format.encode(message)
     assert len(payload) <= wire_format.frame_bytes_max, (

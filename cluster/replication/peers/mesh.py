@@ -147,7 +147,7 @@ class PeerMesh(ConnectionListener):
             wire_format=PEER,
         )
         self._connections = self._peering.connections
-        self.check_links = self._peering.check_links
+        self.check_links = self._peering.send_health_checks
         self.run = f"{random.getrandbits(128):032x}"
         """A random id for this process, by which peers detect a copied data folder. See `PeerRuns`."""
         self._runs = PeerRuns()
@@ -206,7 +206,7 @@ class PeerMesh(ConnectionListener):
         if not self._is_started:
             return
         self._is_started = False
-        await self._peering.leave()
+        await self._peering.stop_connecting()
         await asyncio.gather(*(each.wait(STOP_GRACE_S) for each in self._serving.values()))
         if self._timer is not None:
             self._timer.cancel()
@@ -223,7 +223,7 @@ class PeerMesh(ConnectionListener):
             # This process was paused, so messages may be waiting unread. Do not mistake that for silent peers.
             self._connections.extend_timeouts()
         else:
-            self._connections.check()
+            self._connections.check_timeouts()
         self._schedule_timeout_check()
 
     def request(self, node_id: str, build: Callable[[int], Frame]) -> asyncio.Future[Frame]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.wire import Frame, frame_of
+from garbagetruck.cluster.raft.wire import Frame, encode_frame
 from garbagetruck.cluster.replication.peers.mesh import MemberDisks
 from garbagetruck.cluster.replication.peers.wire import FRAME_BYTES_MAX, PEER, StatusRequest, SubmitRequest
 from tests.integration.node.peer_nodes import (
@@ -38,7 +38,7 @@ async def call(address: str, *messages: Frame) -> bytes:
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     for message in messages:
-        writer.write(frame_of(message, PEER))
+        writer.write(encode_frame(message, PEER))
     try:
         return await reader.read()
     except ConnectionError:
@@ -75,7 +75,7 @@ async def test_oversize_or_invalid_frame_closes_connection() -> None:
     await node.mesh.start()
     for rest in ((FRAME_BYTES_MAX + 1).to_bytes(4, "big"), b"\0\0\0\x01\xc1"):
         reader, writer = await asyncio.open_connection("127.0.0.1", members[0].port)
-        writer.write(frame_of(hello(), PEER) + rest)
+        writer.write(encode_frame(hello(), PEER) + rest)
         async with asyncio.timeout(20):
             with contextlib.suppress(ConnectionError):
                 await reader.read()

@@ -18,7 +18,7 @@ import structlog
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.network import Link
-from garbagetruck.cluster.raft.wire import FRAME_BYTES_MAX, GREETING_BYTES_MAX, frame_of
+from garbagetruck.cluster.raft.wire import FRAME_BYTES_MAX, GREETING_BYTES_MAX, encode_frame
 from tests.integration.raft.replicas import CALM, IDS, PATIENCE_S, Trio, trio
 
 SETTINGS = replace(CALM, strangers_max=8)
@@ -77,13 +77,13 @@ async def working(folder: Path) -> AsyncIterator[tuple[Trio, str]]:
 
 
 REFUSED: dict[str, list[Callable[[], bytes]]] = {
-    "another cluster": [lambda: frame_of(hello("n3", "n1", cluster_id="other"))],
-    "another incarnation of the cluster": [lambda: frame_of(hello("n3", "n1", incarnation=2))],
-    "another protocol": [lambda: frame_of(hello("n3", "n1", protocol=wire.PROTOCOL + 1))],
-    "not a member": [lambda: frame_of(hello("n9", "n1"))],
-    "meant for another node": [lambda: frame_of(hello("n3", "n2"))],
-    "another disk than before": [lambda: frame_of(hello("n3", "n1", disk_id="wiped"))],
-    "no greeting": [lambda: frame_of(wire.RequestVote(99, 99, 99, transfer=True))],
+    "another cluster": [lambda: encode_frame(hello("n3", "n1", cluster_id="other"))],
+    "another incarnation of the cluster": [lambda: encode_frame(hello("n3", "n1", incarnation=2))],
+    "another protocol": [lambda: encode_frame(hello("n3", "n1", protocol=wire.PROTOCOL + 1))],
+    "not a member": [lambda: encode_frame(hello("n9", "n1"))],
+    "meant for another node": [lambda: encode_frame(hello("n3", "n2"))],
+    "another disk than before": [lambda: encode_frame(hello("n3", "n1", disk_id="wiped"))],
+    "no greeting": [lambda: encode_frame(wire.RequestVote(99, 99, 99, transfer=True))],
     "oversize frame": [
         lambda: (2**32 - 1).to_bytes(4, "big"),
         lambda: (GREETING_BYTES_MAX + 1).to_bytes(4, "big") + b"x" * 100,
@@ -137,7 +137,7 @@ async def test_slow_handshake_times_out(tmp_path: Path) -> None:
     async with working(tmp_path) as (nodes, victim):
         reader, writer = await asyncio.open_connection("127.0.0.1", nodes.port(victim))
 
-        frame = frame_of(hello("n3", "n1"))
+        frame = encode_frame(hello("n3", "n1"))
 
         async def greet() -> None:
             for byte in frame:
@@ -163,7 +163,7 @@ async def test_oversize_frame_is_refused_before_buffering(tmp_path: Path) -> Non
         too_much = (FRAME_BYTES_MAX + 1).to_bytes(4, "big") + b"x" * 650_000
         with keeping_little_memory():
             for _ in range(20):
-                assert b"hello" in await say(nodes.port("n1"), frame_of(hello("n3", "n1")), after_answer=too_much)
+                assert b"hello" in await say(nodes.port("n1"), encode_frame(hello("n3", "n1")), after_answer=too_much)
         assert nodes.replicas["n1"].refusals["oversize frame"] == 20
         await nodes.leader()
 
@@ -186,14 +186,14 @@ async def test_send_buffer_to_stalled_member_is_bounded(tmp_path, monkeypatch) -
         with socket.socket() as deaf:
             deaf.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
             deaf.connect(("127.0.0.1", nodes.port(leader)))
-            deaf.sendall(frame_of(hello("n3", leader)))
+            deaf.sendall(encode_frame(hello("n3", leader)))
             await nodes.bell.until(lambda: "n3" in nodes.replicas[leader].status.connected)
             payload = b"x" * 500_000
             for number in range(60):  # 30 MB, of which n3 takes none
                 nodes.propose(leader, payload + b"%d" % number)
                 await nodes.applied(payload + b"%d" % number, by=[leader])
                 with suppress(OSError):
-                    deaf.sendall(frame_of(wire.Alive()))
+                    deaf.sendall(encode_frame(wire.Alive()))
             replica = nodes.replicas[leader]
             assert settings.outgoing_bytes_max // 4 < max(buffered) <= settings.outgoing_bytes_max
         await nodes.bell.until(lambda: "n3" not in replica.status.connected)

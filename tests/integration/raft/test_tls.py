@@ -12,7 +12,7 @@ import pytest
 from garbagetruck.cluster.access.issuing import ensure_authority, make_api, make_node, renew, write
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.tls import Credentials, TlsFiles, load
-from garbagetruck.cluster.raft.wire import frame_of
+from garbagetruck.cluster.raft.wire import encode_frame
 from tests.integration.raft.authorities import certificates
 from tests.integration.raft.replicas import CALM, IDS, Trio, trio
 from tests.support.waiting import eventually
@@ -32,7 +32,7 @@ async def call(port: int, context: ssl.SSLContext | None, *messages: wire.Messag
         "127.0.0.1", port, ssl=context, server_hostname="" if context else None
     )
     for message in messages:
-        writer.write(frame_of(message))
+        writer.write(encode_frame(message))
     try:
         return await reader.read()
     except (ConnectionError, ssl.SSLError):

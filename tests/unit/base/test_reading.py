@@ -68,10 +68,10 @@ def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has
     files = [tmp_path / name for name in ("n1.pem", "n1.key", "ca.pem")]
     certificate, key, authority = (saved(each, each.read_text(), encoding) for each in files)
 
-    assert tls.names_shown(tls.load(tls.TlsFiles(certificate, key, authority)))[0].speak_for(
+    assert tls.run_test_handshake(tls.load(tls.TlsFiles(certificate, key, authority)))[0].identify_node(
         cluster_id="c", node_id="n1"
     )
-    assert tls.vouches_for(authority, authority)
+    assert tls.includes_or_issued_ca(authority, authority)
     assert load_certificates(ApiTls(certificate, key)).chain.split() == plain.split()
     assert isinstance(Certificate(certificate, key).context(), ssl.SSLContext)
     assert Credentials(token="", tls=Tls(authority, certificate, key)).uses_tls

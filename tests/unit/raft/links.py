@@ -67,7 +67,7 @@ class FakeLink:
     def waiting_bytes(self) -> int:
         return self.unread_bytes
 
-    def allow(self, frame_bytes_max: int) -> None:
+    def set_frame_limit(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
 
     def send(self, message: Frame) -> None:

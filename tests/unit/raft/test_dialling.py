@@ -69,12 +69,12 @@ async def test_peer_with_alternating_addresses_is_dialled(
     network, bugs = NobodyAnswers(), list[BaseException]()
     calling = await dialler(stage, network, bugs)
     places = {"127.0.0.1:1", "127.0.0.1:2"}
-    turn_ms = QUICK.unheard_ms_max // 2
+    turn_ms = QUICK.fallback_dial_delay_ms // 2
     for place, _ in zip(cycle(sorted(places)), range(8), strict=False):
         calling.set_members([RaftMember("n3", place)])
         await asyncio.sleep(turn_ms / 1_000)
         stage.clock.advance(turn_ms)
-    await calling.leave()
+    await calling.stop_connecting()
     assert (network.called, bugs) == (places, [])
 
 
@@ -84,5 +84,5 @@ async def test_slow_start_still_waits_for_higher_id_to_dial(stage: Stage) -> Non
     calling.set_members([RaftMember("n1", "127.0.0.1:1"), RaftMember("n3", "127.0.0.1:3")])
     for _ in range(TURNS):
         await asyncio.sleep(0)
-    await calling.leave()
+    await calling.stop_connecting()
     assert (network.called, bugs) == ({"127.0.0.1:1"}, []), "the lesser one at once, the greater one not yet"

@@ -19,7 +19,7 @@ from garbagetruck.cluster.raft.network import Link, TcpNetwork
 from garbagetruck.cluster.raft.pysyncobj import NoPoller
 from garbagetruck.cluster.raft.settings import APPEND_BATCH_BYTES, PROPOSAL_BYTES_MAX, RaftMember
 from garbagetruck.cluster.raft.transport import ENTRIES_MAX
-from garbagetruck.cluster.raft.wire import RAFT, Frame, FrameReader, FrameRefusedError, frame_of
+from garbagetruck.cluster.raft.wire import RAFT, Frame, FrameReader, FrameRefusedError, encode_frame
 from tests.support.waiting import eventually
 from tests.unit.raft.stage import Stage, appending
 
@@ -29,7 +29,7 @@ class TestFrames:
 
     @given(st.lists(st.integers(1, 7), max_size=200))
     def test_frames_survive_any_stream_split(self, cuts: list[int]) -> None:
-        stream = b"".join(frame_of(message) for message in self.MESSAGES)
+        stream = b"".join(encode_frame(message) for message in self.MESSAGES)
         reader, begin = FrameReader(4_096), 0
         read: list[Frame] = []
         for cut in [*cuts, len(stream)]:
@@ -45,7 +45,7 @@ class TestFrames:
         assert caught.value.cause == "oversize frame"
 
     def test_frames_before_malformed_one_are_delivered(self) -> None:
-        feed = FrameReader(4_096).feed(frame_of(wire.Vote(3)) + (1).to_bytes(4, "big") + b"\xc1")
+        feed = FrameReader(4_096).feed(encode_frame(wire.Vote(3)) + (1).to_bytes(4, "big") + b"\xc1")
         assert next(feed) == wire.Vote(3)
         with pytest.raises(FrameRefusedError) as caught:
             next(feed)
@@ -56,7 +56,7 @@ class TestFrames:
         far = 2**62
         entries = [(bytes(size_bytes), far + number, far) for number in range(1, ENTRIES_MAX)]
         entries.append((b"\0" * (PROPOSAL_BYTES_MAX + 1), far + ENTRIES_MAX, far))
-        frame_of(wire.AppendEntries(far, far, far, far, entries))
+        encode_frame(wire.AppendEntries(far, far, far, far, entries))
 
 
 class Host:

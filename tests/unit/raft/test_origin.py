@@ -46,17 +46,17 @@ class Node:
     def refuses(self, other: "Node") -> str | None:
         """Why it refuses that node, which called it or was called."""
         expected = other.node_id if other.node_id < self.node_id else None
-        return self.admission.reason_to_refuse(other.admission.hello(to=self.node_id), expected, None)
+        return self.admission.reason_to_refuse(other.admission.build_hello(to=self.node_id), expected, None)
 
 
 class TestWhichLog:
     def test_origin_comes_from_first_entry_and_persists(self, tmp_path: Path) -> None:
         node = Node(tmp_path, "n1")
-        assert node.admission.hello(to="n2").origin == ""
+        assert node.admission.build_hello(to="n2").origin == ""
         origin = node.apply().apply(FIRST, Entry(4, b"x")).membership.origin.name
         assert origin
-        assert node.apply(Entry(5, b"y")).admission.hello(to="n2").origin == origin
-        assert Node(tmp_path, "n1").admission.hello(to="n2").origin == origin, "it is on the disk"
+        assert node.apply(Entry(5, b"y")).admission.build_hello(to="n2").origin == origin
+        assert Node(tmp_path, "n1").admission.build_hello(to="n2").origin == origin, "it is on the disk"
         assert Node(tmp_path, "n3").apply(FIRST).membership.origin.name == origin
         assert Node(tmp_path, "n2").apply(OTHER_FIRST).membership.origin.name not in ("", origin)
 
@@ -64,10 +64,10 @@ class TestWhichLog:
         leader, joined = Node(tmp_path, "n1").apply(FIRST), Node(tmp_path, "n4", founders=None)
         joined.membership.on_snapshot(50, None, leader.membership.origin.name)
         joined.apply(Entry(51, b"x"))
-        assert joined.admission.hello(to="n1").origin == leader.membership.origin.name
+        assert joined.admission.build_hello(to="n1").origin == leader.membership.origin.name
         untold = Node(tmp_path, "n4", "of a version before", founders=None)
         untold.membership.on_snapshot(50, None, "")
-        assert untold.apply(Entry(51, b"x")).admission.hello(to="n1").origin == ""
+        assert untold.apply(Entry(51, b"x")).admission.build_hello(to="n1").origin == ""
 
     def test_i3_nodes_of_two_origins_refuse_each_other(self, tmp_path: Path) -> None:
         first, second = Node(tmp_path, "n1").apply(FIRST), Node(tmp_path, "n3").apply(OTHER_FIRST)
@@ -77,7 +77,7 @@ class TestWhichLog:
 
     def test_i3_unknown_voter_of_other_origin_is_refused(self, tmp_path: Path) -> None:
         first, second = Node(tmp_path, "n1").apply(FIRST), Node(tmp_path, "n3").apply(OTHER_FIRST)
-        hello = replace(second.admission.hello(to="n1"), voting_since=9)
+        hello = replace(second.admission.build_hello(to="n1"), voting_since=9)
         assert first.admission.reason_to_refuse(hello, None, None) == FOUNDED_APART
 
     def test_node_without_origin_is_admitted(self, tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ class TestAFounderThatWasFoundedAgain:
         connections = connections_of(again.admission, clock)
         link = FakeLink(connections, clock, expected="n1").open()
         if established:
-            link.hear(first.admission.hello(to="n2"))
+            link.hear(first.admission.build_hello(to="n2"))
         with pytest.raises(FoundedTwice):
             link.hear(wire.Refused(FOUNDED_ANEW))
 

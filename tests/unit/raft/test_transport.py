@@ -29,7 +29,7 @@ class TestAdmission:
 
     def test_greeting_announces_entry_format(self, tmp_path: Path) -> None:
         identity, disks = Identity("c", "n2", "disk-n2"), PeerDisks(tmp_path / "peers.json")
-        assert Admission(identity, frozenset(), disks, entry_format=2).hello(to="n1").format == 2
+        assert Admission(identity, frozenset(), disks, entry_format=2).build_hello(to="n1").format == 2
 
     def test_a_peer_is_let_in(self, admission: Admission) -> None:
         assert admission.reason_to_refuse(HELLO, None, None) is None

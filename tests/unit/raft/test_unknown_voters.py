@@ -27,7 +27,7 @@ class TestAdmission:
         voters = voting("n2", "n1", "n3")
         admission, hello = self.admission(tmp_path, voters), self.hello("n4", 5)
         assert admission.reason_to_refuse(hello, None, None) is None
-        assert not admission.counts(hello)
+        assert not admission.should_count_responses(hello)
         assert admission.reason_to_refuse(self.hello("n4", 0), None, None) == "not a member"
         assert admission.reason_to_refuse(self.hello("n2", 5), None, None) == "not a member", (
             "it bears this node's own name"
@@ -39,10 +39,10 @@ class TestAdmission:
         voters = voting("n2", "n1", "n3")
         admission, hello = self.admission(tmp_path, voters), self.hello("n4", 5)
         voters.apply(5, adding("n4", FOUR))
-        assert admission.counts(hello)
+        assert admission.should_count_responses(hello)
         assert admission.reason_to_refuse(hello, None, None) is None
         voters.apply(7, removing("n4", FOUR))
-        assert not admission.listens_to(hello)
+        assert not admission.is_allowed_sender(hello)
         assert admission.reason_to_refuse(hello, None, None) == "not a member"
 
 
