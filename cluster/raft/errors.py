@@ -87,7 +87,7 @@ class SnapshotDamaged(_Damaged):
     The node must not start without the snapshot's state, because it could be elected leader with an empty state.
     """
 
-    risk = "its journal no longer has what the snapshot held"
+    risk = "its journal no longer has the entries that the snapshot covered"
 
 
 class SnapshotUnfit(RaftError):
@@ -135,11 +135,11 @@ class FoundedTwice(RaftError):
 
     def __init__(self, cluster_id: str, node_id: str, by: str) -> None:
         super().__init__(
-            f"{by} knows node {node_id} of cluster {cluster_id} by another disk: this folder was bootstrapped to replace "
-            "one that was lost with its votes and entries. The node exits, because it might "
-            "begin a second history under the name of the first. Never bootstrap a node again: remove it "
-            f"(`garbagetruck member remove {node_id}`), add it again (`garbagetruck member add {node_id}`), and start it with "
-            "--join and an empty folder. Where a majority of the disks is gone, see "
+            f"{by} knows node {node_id} of cluster {cluster_id} by another disk: the node lost its data folder, with "
+            "its votes and log entries, and was then bootstrapped again. The node exits, because it could start a "
+            "second, conflicting log for the cluster. Never bootstrap a node again: remove it "
+            f"(`garbagetruck member remove {node_id}`), add it again (`garbagetruck member add {node_id}`), and start "
+            "it with --join and an empty folder. If a majority of the disks is lost, see "
             "docs/operations/disaster-recovery.md"
         )
         self.by = by

@@ -212,7 +212,7 @@ class VoterChanger:
         if _has_unapplied_voter_change(consensus):
             raise ChangeRefused("another change is under way")
         if any(transport.connections.get_hello(each).format < MEMBERSHIP_FORMAT for each in transport.connected):
-            raise ChangeRefused("a connected node is of a version that does not know changes of the voters")
+            raise ChangeRefused("a connected node runs an old version that does not support voter changes")
         disks = {each: disk or self._known.get_disk_id(each) for each, disk in consensus.voters.disks.items()}
         if isinstance(change, AddVoter):
             if self._known.was_removed(change.node_id, change.disk_id):
@@ -228,7 +228,7 @@ class VoterChanger:
         reachable = 1 + len(transport.connected & proposed.voters.keys())
         if reachable * 2 <= len(proposed.voters):
             raise ChangeRefused(
-                f"of the {len(proposed.voters)} voters that there would be, only {reachable} are connected"
+                f"only {reachable} of the resulting {len(proposed.voters)} voters are connected; a majority is needed"
             )
         return proposed
 
@@ -238,9 +238,9 @@ class VoterChanger:
         Raise ChangeRefused if it is not a voter, or is this leader.
         """
         if node_id not in disks:
-            raise ChangeRefused(f"{node_id} does not vote")
+            raise ChangeRefused(f"{node_id} is not a voter")
         if node_id == self._node_id:
-            raise ChangeRefused(f"{node_id} leads; another must lead before it can be removed")
+            raise ChangeRefused(f"{node_id} is the leader; transfer the leadership before removing it")
         return disks[node_id]
 
 
@@ -261,11 +261,11 @@ def _check_promotion(
     """
     node_id = change.node_id
     if node_id in disks:
-        raise ChangeRefused(f"{node_id} votes already")
+        raise ChangeRefused(f"{node_id} is already a voter")
     if len(disks) >= VOTERS_MAX:
         raise ChangeRefused(f"there are {len(disks)} voters, and {VOTERS_MAX} is the limit")
     if max(len(node_id), len(change.disk_id)) > NAME_CHARS_MAX:
-        raise ChangeRefused(f"the id of a voter, and of its disk, have at most {NAME_CHARS_MAX} characters")
+        raise ChangeRefused(f"a voter's node id and disk id may each have at most {NAME_CHARS_MAX} characters")
     if not change.disk_id:
         raise ChangeRefused(f"it is not known which disk {node_id} has")
     if node_id not in transport.connected:

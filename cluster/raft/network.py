@@ -214,7 +214,7 @@ class ResolvingLoop(Loop):
         query = (host, port, family, type, proto, flags)
         if query not in self._lookups:
             if len(self._lookups) >= LOOKUPS_MAX:
-                raise socket.gaierror(socket.EAI_AGAIN, f"{LOOKUPS_MAX} other look-ups wait for the resolver")
+                raise socket.gaierror(socket.EAI_AGAIN, f"{LOOKUPS_MAX} other DNS lookups are still pending")
             try:
                 self._make_thread(partial(self._look_up, query), f"resolve-{host}").start()
             except RuntimeError as error:  # the process cannot start another thread

@@ -113,16 +113,16 @@ class RaftSettings:
     def __post_init__(self) -> None:
         too_often = "more frequent snapshots leave no time for other work"
         minimums = {
-            "heartbeat_ms": (10, "more frequent heartbeats waste processor time"),
-            "connection_retry_ms": (10, "more frequent attempts waste processor time"),
+            "heartbeat_ms": (10, "more frequent heartbeats waste CPU time"),
+            "connection_retry_ms": (10, "more frequent attempts waste CPU time"),
             "connection_retry_ms_max": (self.connection_retry_ms, "the delay starts at connection_retry_ms and grows"),
             "segment_bytes": (64 * 1024, "smaller segments are created and deleted all the time"),
-            "free_bytes_alarm": (0, "it is a size"),
+            "free_bytes_alarm": (0, "a size cannot be negative"),
             "snapshot_entries": (8, too_often),
             "snapshot_log_bytes": (1_024, too_often),
             "snapshot_interval_ms": (1_000, too_often),
-            "strangers_max": (4, "peers count as strangers until they have greeted"),
-            "proposal_bytes_max": (1_024, "a smaller log entry holds no batch"),
+            "strangers_max": (4, "every peer needs one of these slots while it connects"),
+            "proposal_bytes_max": (1_024, "a smaller log entry cannot hold a batch of operations"),
             "proposals_waiting_max": (2, "two batches may be in flight"),
             "outgoing_bytes_max": (4 * APPEND_BATCH_BYTES, "a lagging peer needs four messages of entries to catch up"),
         }
@@ -140,7 +140,7 @@ class RaftSettings:
                 reason = f"that is {rule.factor} x {rule.other}; otherwise {rule.harm}"
                 raise self._out_of_bounds_error(rule.name, f"{rule.limit} {bound_ms}", reason)
         if self.tls is not None and self.insecure_plaintext:
-            raise ValueError("raft insecure_plaintext is set, and so is tls: remove one; with TLS nothing is plaintext")
+            raise ValueError("raft insecure_plaintext is set, and so is tls: remove one of them, since they conflict")
 
     def _out_of_bounds_error(self, name: str, bound: str, reason: str) -> ValueError:
         return ValueError(f"raft {name} is {getattr(self, name)}, and must be {bound}: {reason}")
@@ -268,7 +268,7 @@ def check_members(identity: Identity, members: Sequence[RaftMember], settings: R
         raise ValueError(
             f"raft address of {exposed[0].node_id}: {exposed[0].address} is not on the loopback interface, and without "
             "TLS whoever reaches it could read and write the cluster's state; give every node a certificate "
-            "(`garbagetruck tls init`), or set insecure_plaintext if the network itself keeps strangers out"
+            "(`garbagetruck tls init`), or set insecure_plaintext if only trusted hosts can reach the network"
         )
 
 

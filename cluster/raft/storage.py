@@ -134,7 +134,7 @@ def open_founding(
         verify_checksum(path, founding, stored.checksum)
         return founding
     if has_log:
-        raise JournalDamaged(path, "it is gone, and every node writes it before its log")
+        raise JournalDamaged(path, "the file is missing, although the folder contains a log")
     if founders is not None and node_id not in founders:
         raise ValueError(f"the founders of a log, {[*founders]}, do not include the node that begins it, {node_id}")
     if founders is None:
@@ -515,7 +515,7 @@ def _read_journal(storage: Storage, owner: Owner, header: SnapshotHeader | None)
     if header is not None and not _log_continues_snapshot(replay, header):
         known_index = min(replay.tip.next_index - 1, replay.tip.metadata.commit_index)
         if header.index <= known_index:
-            raise JournalDamaged(folder, f"a committed entry, {header.index}, contradicts the snapshot of it")
+            raise JournalDamaged(folder, f"a committed entry, {header.index}, contradicts the snapshot")
     return replay
 
 

@@ -52,9 +52,9 @@ class VoterChange(msgspec.Struct, frozen=True, array_like=True):
 
     def __post_init__(self) -> None:
         if not self.voters:
-            raise ValueError("a configuration without a voter")
+            raise ValueError("a voter change must leave at least one voter")
         if (self.node_id in self.voters) is not (self.kind == "add"):
-            raise ValueError(f"a change that is to {self.kind} {self.node_id}, and does not")
+            raise ValueError(f"a change should {self.kind} {self.node_id}, but its new voters do not reflect that")
 
 
 _decoder = msgspec.msgpack.Decoder(VoterChange)

@@ -81,9 +81,9 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="append"):
         for command, index, _ in self.entries:
             expected += 1
             if index != expected:
-                raise ValueError(f"entry {index} where {expected} belongs")
+                raise ValueError(f"expected entry {expected}, but got entry {index}")
             if not command or command[0] not in (REGULAR, NO_OP, MEMBERSHIP):
-                raise ValueError(f"entry {index} is of a kind that this cluster does not write")
+                raise ValueError(f"entry {index} has an unknown kind of command")
             if command[0] == MEMBERSHIP:
                 decode_change(command[1:])
 
@@ -323,6 +323,6 @@ def encode_frame(message: Frame, wire_format: WireFormat = RAFT) -> bytes:
     """Encode `message` as a frame. Raises AssertionError when it is larger than a peer would accept."""
     payload = wire_format.encode(message)
     assert len(payload) <= wire_format.frame_bytes_max, (
-        f"a message of {len(payload)} bytes must be cut up before it is sent"
+        f"a message of {len(payload)} bytes exceeds the frame limit, and must be split"
     )
     return len(payload).to_bytes(_LENGTH_BYTES, "big") + payload

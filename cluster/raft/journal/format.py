@@ -146,7 +146,7 @@ def decode_header(page: bytes) -> tuple[SegmentHeader, int]:
         raise ValueError(f"it ends after {len(page)} bytes, within its header")
     magic, found, length = _PREFIX.unpack_from(page)
     if magic != SEGMENT_MAGIC:
-        raise ValueError("its header does not begin as a segment's does")
+        raise ValueError("its header lacks the magic bytes of a journal segment")
     end = _PREFIX.size + length
     if end + _CRC.size > HEADER_BYTES or crc32(page[:end]) != _CRC.unpack_from(page, end)[0]:
         raise ValueError("the checksum of its header is wrong")
@@ -233,7 +233,9 @@ class Tip:
                 self.metadata = self._decode_metadata(index, term, payload)
             case RecordKind.TRUNCATE:
                 if index > self.next_index or term > self.previous_term:
-                    raise InvalidRecord(f"a cut at entry {index} of a log that ends with entry {self.next_index - 1}")
+                    raise InvalidRecord(
+                        f"a truncation at entry {index} of a log that ends with entry {self.next_index - 1}"
+                    )
                 self.next_index = index
                 self.previous_term = term
             case RecordKind.RESET:

@@ -219,7 +219,7 @@ def recover(site: Site, *, keep_from: int) -> tuple[Replay, Segments]:
             if site.disk.make_folder(site.folder):
                 site.disk.sync_folder(site.folder.parent)
         except FileExistsError as error:
-            raise JournalDamaged(site.folder, "it is a file, and should be a folder of segments") from error
+            raise JournalDamaged(site.folder, "it is a file, but should be a folder of journal segments") from error
         names = site.disk.list_names(site.folder)
         found = _open_segments(site, names, opened)
         replay, sealed, end = _replay_all_segments(found, keep_from)
@@ -255,11 +255,11 @@ def missing_entries_error(folder: Path, first_index: int, snapshot_index: int) -
     A `snapshot_index` of 0 means that there is no snapshot.
     """
     if first_index == snapshot_index + 1:
-        problem = f"should have the last of the snapshot, {snapshot_index}"
+        problem = f"should also contain the snapshot's last entry, {snapshot_index}"
     else:
-        problem = "what comes before is in no snapshot"
+        problem = "no snapshot covers the entries before that"
         if snapshot_index:
-            problem += f" after entry {snapshot_index}"
+            problem += f" (the snapshot ends with entry {snapshot_index})"
     return JournalDamaged(folder, f"it begins with entry {first_index}, and {problem}")
 
 
@@ -297,7 +297,7 @@ def _read_header(file: DiskFile, owner: Owner) -> _OpenSegment:
         raise JournalTooNew(path, found=error.found, known=FORMAT) from error
     if path.name != segment_file_name(header.sequence, header.first_index):
         raise JournalDamaged(
-            path, f"by its header its name is {segment_file_name(header.sequence, header.first_index)}", 0
+            path, f"its header says that its name should be {segment_file_name(header.sequence, header.first_index)}", 0
         )
     if (header.cluster_id, header.disk_id) != (owner.cluster_id, owner.disk_id):
         raise JournalForeign(
@@ -320,11 +320,11 @@ def _replay_sealed_segment(found: _OpenSegment, successor: SegmentHeader, replay
     """Replay a completed segment, and check that it ends exactly where the next segment's header says."""
     end = _replay_segment(found, replay, until=successor.previous_end)
     if (end.offset, end.chain) != (successor.previous_end, successor.previous_chain):
-        raise JournalDamaged(found.path, "a record is not what was written, and more was written after it", end.offset)
+        raise JournalDamaged(found.path, "a record is corrupt, and later data follows it", end.offset)
     if (replay.tip.next_index, replay.tip.previous_term) != (successor.first_index, successor.previous_term):
         raise JournalDamaged(
             found.path,
-            f"it ends with entry {replay.tip.next_index - 1}, and its successor begins with {successor.first_index}",
+            f"it ends with entry {replay.tip.next_index - 1}, but the next segment begins with {successor.first_index}",
         )
     return Segment(found.path, found.header.sequence, end.offset, replay.highest_index)
 
@@ -334,18 +334,18 @@ def _replay_last_segment(found: _OpenSegment, replay: Replay) -> SegmentEnd:
     end = _replay_segment(found, replay)
     if end.offset <= HEADER_BYTES + MARK_BYTES:
         # This cannot be a torn write, because the first record is synced before the file gets its final name.
-        raise JournalDamaged(found.path, "its first record is not what was written", HEADER_BYTES)
+        raise JournalDamaged(found.path, "its first record is corrupt", HEADER_BYTES)
     later_mark = scan_remainder(found.file, end, found.seed).later_mark
     if later_mark is not None:
         raise JournalDamaged(
             found.path,
-            f"a record is not what was written, and more was written after it, at offset {later_mark}",
+            f"a record is corrupt, and later data follows it at offset {later_mark}",
             end.offset,
         )
     if replay.is_sealed:
         raise JournalDamaged(
             found.path.parent,
-            f"segment {found.header.sequence + 1} is missing: {found.path.name} was sealed when that one was begun",
+            f"segment {found.header.sequence + 1} is missing: {found.path.name} records that it was created",
         )
     return end
 

@@ -160,7 +160,7 @@ class Segments:
 
     def free_bytes(self) -> int:
         """Return the free space on the journal's file system. Raises DiskFailed."""
-        with convert_disk_errors("asking for the free space of", self._site.folder):
+        with convert_disk_errors("measuring the free space of", self._site.folder):
             return self._site.disk.free_bytes(self._site.folder)
 
     def close(self) -> None:
@@ -203,7 +203,7 @@ def begin_segment(site: Site, header: SegmentHeader, tip: Tip) -> Active:
     unfinished = path.with_name(path.name + UNFINISHED)
     end = HEADER_BYTES + len(group)
     allocated = max(site.segment_bytes, end)
-    with convert_disk_errors("beginning", path):
+    with convert_disk_errors("creating", path):
         file = site.disk.create(unfinished)
         try:
             file.allocate(allocated)

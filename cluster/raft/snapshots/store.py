@@ -88,7 +88,7 @@ class SnapshotStore:
             header, _ = self._read_header(file)
             name = snapshot_file_name(header)
             if path.name != name:
-                raise SnapshotDamaged(path, f"by its header its name is {name}")
+                raise SnapshotDamaged(path, f"its header says that its name should be {name}")
             return self.verify(file, decode)
 
     def load_newest_intact(
@@ -112,7 +112,7 @@ class SnapshotStore:
         Any newer files must be damaged, and are renamed to `*.damaged`. Unfinished files are deleted, and so are all
         older snapshots except one.
         """
-        with convert_disk_errors("clearing", self._folder):
+        with convert_disk_errors("cleaning up", self._folder):
             found = self.list_files()
             self._disk.sync_folder(self._folder)  # the newest file's name may not be durable yet
             older = [path for path in found if newest is not None and path.name < snapshot_file_name(newest)]
@@ -147,9 +147,9 @@ class SnapshotStore:
     def create_writer(self, header: SnapshotHeader) -> "SnapshotWriter":
         """Start writing a snapshot file. Its index must be higher than that of the newest stored snapshot."""
         assert header.cluster_id == self._cluster_id
-        assert self.newest is None or header.index > self.newest.index, "an older snapshot in the place of a newer"
+        assert self.newest is None or header.index > self.newest.index, "an older snapshot must not replace a newer one"
         path = self._folder / (snapshot_file_name(header) + UNFINISHED)
-        with convert_disk_errors("beginning", path):
+        with convert_disk_errors("creating", path):
             return SnapshotWriter(self, header, self._disk.create(path))
 
     def create_incoming_file(self, snapshot_id: str) -> DiskFile:
@@ -158,7 +158,7 @@ class SnapshotStore:
         Afterwards, either `verify` and `finish` the file, or `abandon` it.
         """
         path = self._folder / f"{RECEIVED}{snapshot_id}{UNFINISHED}"
-        with convert_disk_errors("beginning", path):
+        with convert_disk_errors("creating", path):
             return self._disk.create(path)
 
     def verify(self, file: DiskFile, decode: Callable[[Iterator[bytes]], StateT]) -> tuple[SnapshotHeader, StateT]:

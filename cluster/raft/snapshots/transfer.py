@@ -156,7 +156,8 @@ class Receiver:
             try:
                 header, state = self._store.verify(file, self._decode)
                 if (header.snapshot_id, header.index) != (offer.snapshot_id, offer.index):
-                    raise SnapshotDamaged(file.path, f"it is {header.snapshot_id} of entry {header.index}", 0)
+                    problem = f"it holds snapshot {header.snapshot_id} of entry {header.index}, not the offered one"
+                    raise SnapshotDamaged(file.path, problem, 0)
             except StorageRefused as error:
                 self._store.abandon(file)
                 if isinstance(error, SnapshotTooNew):
@@ -366,7 +367,7 @@ class SnapshotTransfer(SnapshotListener):
 
     @override
     def start_transfer(self, peer_id: str) -> None:
-        assert self._store.newest is not None, "the log's beginning is gone, and no snapshot is there"
+        assert self._store.newest is not None, "the log was compacted, but there is no snapshot"
         self._transport.mark_disconnected(peer_id)
         self._sender.start_transfer(peer_id)
 

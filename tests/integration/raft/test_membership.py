@@ -297,7 +297,7 @@ async def test_follower_or_stopped_node_refuses_voter_change(tmp_path: Path) -> 
             await nodes.replicas[follower].change_voters(RemoveVoter(leader), term=term)
         nodes.propose(leader, b"of its own")
         await nodes.applied(b"of its own")
-        with pytest.raises(ChangeRefused, match="n1 votes already"):
+        with pytest.raises(ChangeRefused, match="n1 is already a voter"):
             await nodes.replicas[leader].change_voters(AddVoter("n1", "disk-n1"), term=term)
         replica = nodes.replicas[follower]
         await nodes.stop(follower)

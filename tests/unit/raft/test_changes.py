@@ -75,13 +75,13 @@ class TestALeader:
     @pytest.mark.parametrize(
         ("change", "why"),
         [
-            (AddVoter("n3", "disk-n3"), "n3 votes already"),
+            (AddVoter("n3", "disk-n3"), "n3 is already a voter"),
             (AddVoter("n4", ""), "it is not known which disk n4 has"),
             (AddVoter("n4", "other"), "n4 is connected with the disk disk-n4, and not with other"),
             (AddVoter("n5", "disk-n5"), "n5 is not connected"),
             (AddVoter("n9", "disk-n9"), "the disk disk-n9 was removed; n9 needs an empty folder"),
-            (RemoveVoter("n4"), "n4 does not vote"),
-            (RemoveVoter("n1"), "n1 leads; another must lead before it can be removed"),
+            (RemoveVoter("n4"), "n4 is not a voter"),
+            (RemoveVoter("n1"), "n1 is the leader; transfer the leadership before removing it"),
         ],
     )
     def test_i11_invalid_change_leaves_log_unchanged(
@@ -97,7 +97,10 @@ class TestALeader:
     def test_change_needs_connected_majority(self, stage: Stage) -> None:
         node = leader(stage)
         node.disconnect("n3")
-        assert reason(ask(node, RemoveVoter("n2"))) == "of the 2 voters that there would be, only 1 are connected"
+        assert (
+            reason(ask(node, RemoveVoter("n2")))
+            == "only 1 of the resulting 2 voters are connected; a majority is needed"
+        )
         assert ask(node, RemoveVoter("n3")) is None
 
     def test_change_is_refused_with_old_format_peer(self, stage: Stage) -> None:
@@ -106,7 +109,7 @@ class TestALeader:
         assert connection is not None
         assert connection.hello is not None
         connection.hello = replace(connection.hello, format=1)
-        assert "does not know changes" in reason(ask(node, RemoveVoter("n3")))
+        assert "does not support voter changes" in reason(ask(node, RemoveVoter("n3")))
 
     def test_change_is_refused_in_old_term_or_transfer(self, stage: Stage) -> None:
         node = leader(stage)

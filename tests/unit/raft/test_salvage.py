@@ -148,10 +148,10 @@ def test_gap_between_snapshot_and_log_is_refused(folder: Folder) -> None:
     segments = sorted((folder.path / "journal").glob("*.seg"))
     assert len(segments) > 3
     segments[0].unlink()
-    with pytest.raises(JournalDamaged, match="what comes before is in no snapshot"):
+    with pytest.raises(JournalDamaged, match="no snapshot covers the entries before"):
         folder.read()
     folder.snapshot(2)
-    with pytest.raises(JournalDamaged, match="in no snapshot after entry 2"):
+    with pytest.raises(JournalDamaged, match="the snapshot ends with entry 2"):
         folder.read()
 
 

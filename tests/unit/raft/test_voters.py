@@ -179,13 +179,13 @@ class TestTheFounding:
 
     def test_founder_refuses_missing_founding_file(self, tmp_path: Path) -> None:
         told = ("n1", "n2", "n3")
-        with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: it is gone"):
+        with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: the file is missing"):
             open_founding(REAL_DISK, tmp_path, node_id="n2", members=told, founders=told, has_log=True)
         assert not [*tmp_path.iterdir()]
 
     def test_joined_node_refuses_missing_founding_file(self, tmp_path: Path) -> None:
         """It would count votes by an unverified list, and exit at the removal of an earlier node of its name."""
-        with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: it is gone"):
+        with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: the file is missing"):
             open_founding(REAL_DISK, tmp_path, node_id="n4", members=("n1", "n4"), founders=None, has_log=True)
         assert not [*tmp_path.iterdir()]
 

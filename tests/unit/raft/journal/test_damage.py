@@ -125,7 +125,7 @@ def test_a_missing_segment_is_refused(which: int) -> None:
     names = disk.list_names(FOLDER)
     assert len(names) > 4
     disk.unlink(FOLDER / names[which])
-    with pytest.raises(JournalDamaged, match=r"missing|in no snapshot"):
+    with pytest.raises(JournalDamaged, match=r"missing|no snapshot covers"):
         reopened(disk)
 
 
@@ -133,7 +133,7 @@ def test_a_journal_that_begins_after_its_snapshot_is_refused() -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk)
     disk.unlink(FOLDER / disk.list_names(FOLDER)[0])
-    with pytest.raises(JournalDamaged, match="in no snapshot after entry 3"):
+    with pytest.raises(JournalDamaged, match="the snapshot ends with entry 3"):
         reopened(disk, snapshot_index=3)
 
 
@@ -144,7 +144,7 @@ def test_i2_journal_must_overlap_snapshot() -> None:
     first, second, *_ = disk.list_names(FOLDER)
     disk.unlink(FOLDER / first)
     first_index = int(second.removesuffix(".seg").split("-")[1])
-    with pytest.raises(JournalDamaged, match=f"it begins with entry {first_index}, and should have the last"):
+    with pytest.raises(JournalDamaged, match=f"it begins with entry {first_index}, and should also contain"):
         reopened(disk, snapshot_index=first_index - 1)
 
 
@@ -161,7 +161,7 @@ def test_a_segment_under_another_name_is_refused() -> None:
     filled(disk)
     names = disk.list_names(FOLDER)
     disk.rename(FOLDER / names[-1], FOLDER / writer.segment_file_name(9, 1))
-    with pytest.raises(JournalDamaged, match="by its header"):
+    with pytest.raises(JournalDamaged, match="its header says"):
         reopened(disk)
 
 
@@ -190,7 +190,7 @@ def write_segment(disk: SimulatedDisk, *records: Record) -> None:
         ([Record(1, 2, 1)], "entry 2 of term 1 follows entry 0"),
         ([Record(1, 1, 2)], "entry 1 of term 2"),
         ([Record(1, 1, 1), Record(1, 2, 0)], "entry 2 of term 0 follows entry 1 of term 1"),
-        ([Record(2, 4, 0)], "a cut at entry 4"),
+        ([Record(2, 4, 0)], "a truncation at entry 4"),
         ([Record(3, 0, 0)], "term 0 follows"),
         ([Record(3, 0, 1, b"n2")], "a vote for n2 in term 1 follows a vote for n1"),
         ([Record(3, 0, 2, b"\xff")], "a vote is not UTF-8"),
@@ -209,7 +209,7 @@ def test_records_that_contradict_each_other_are_refused(records: list[Record], r
     ("page", "reason"),
     [
         (lambda page: page[:100], "ends after 100 bytes"),
-        (lambda page: b"x" + page[1:], "does not begin as a segment's does"),
+        (lambda page: b"x" + page[1:], "lacks the magic bytes"),
         (lambda page: page[:40] + b"?" + page[41:], "checksum of its header"),
         (lambda page: page[:12] + b"\xff\xff\xff\xff" + page[16:], "checksum of its header"),
     ],

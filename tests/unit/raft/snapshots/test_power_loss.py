@@ -100,7 +100,7 @@ def test_hazard_7_detects_ack_before_snapshot_sync(tmp_path: Path, monkeypatch: 
 
     leaders_snapshot(SNAPSHOT_AT)  # is made as it should be
     monkeypatch.setattr(SnapshotStore, "rename_to_newest", adopt)
-    with pytest.raises(FOUND, match="in no snapshot"):
+    with pytest.raises(FOUND, match="no snapshot covers"):
         explore(tmp_path, 2)
 
 
@@ -116,5 +116,5 @@ def test_hazard_2_detects_compaction_before_sync(tmp_path: Path, monkeypatch: py
         return header
 
     monkeypatch.setattr(SnapshotSchedule, "build_header", hasty)
-    with pytest.raises(FOUND, match=r"acknowledged|in no snapshot"):
+    with pytest.raises(FOUND, match=r"acknowledged|no snapshot covers"):
         explore(tmp_path, 2)
