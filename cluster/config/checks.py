@@ -100,7 +100,7 @@ def warn_of(settings: NodeSettings) -> Iterator[str]:
     if outside and settings.access.mode != "enforce":
         yield (
             f"the API listens on {outside}, which can be reached from outside, and access.mode is"
-            f" {settings.access.mode}: every caller may have everything deleted; see `garbagetruck docs security`"
+            f" {settings.access.mode}: any caller can get anything deleted; see `garbagetruck docs security`"
         )
 
 
@@ -129,7 +129,7 @@ def _check_access(settings: NodeSettings) -> Iterator[Problem]:
         if needed and path is None:
             yield Problem(f"api_tls.{key}", f"it is missing, and {users} needs it", "`garbagetruck tls init` makes it")
         elif path is not None and not needed:
-            yield Problem(f"api_tls.{key}", "nothing uses it", f"set {users}, or remove it")
+            yield Problem(f"api_tls.{key}", "it is set, but nothing uses it", f"set {users}, or remove it")
 
 
 def _check_loopback(settings: NodeSettings) -> Iterator[Problem]:
@@ -141,7 +141,7 @@ def _check_loopback(settings: NodeSettings) -> Iterator[Problem]:
         " raft.tls_key and raft.tls_authority (`garbagetruck tls init` makes them); "
     )
     if settings.access.mode == "enforce":
-        remedy += "raft.insecure_plaintext does not count while access.mode is enforce"
+        remedy += "raft.insecure_plaintext is ignored while access.mode is enforce"
     else:
         remedy += "or set raft.insecure_plaintext = true where nobody else can reach it"
     for key, given in (("node.raft", settings.node.raft), ("node.peer", settings.node.peer)):
@@ -182,7 +182,7 @@ def _check_raft_tls(settings: NodeSettings) -> Iterator[Problem]:
     for key in files.keys() - given.keys():
         yield Problem(key, f"it is missing, while {', '.join(given)} is set", "give all of them, or none")
     if raft.insecure_plaintext:
-        yield Problem("raft.insecure_plaintext", "it is set, and so is TLS", "remove one of them")
+        yield Problem("raft.insecure_plaintext", "it conflicts with the TLS files in [raft]", "remove one of them")
 
 
 def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
@@ -193,7 +193,7 @@ def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
         try:
             raft_settings(settings)
         except ValueError as error:
-            yield Problem("raft", str(error), "change the key that is named")
+            yield Problem("raft", str(error), "correct that setting")
 
 
 def _check_timing(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
@@ -275,14 +275,14 @@ def _check_duplicate_listeners(settings: NodeSettings) -> Iterator[Problem]:
     ):
         other = seen.setdefault(address.place, key)
         if other != key:
-            yield Problem(key, f"{address} is {other} already", "give each listener its own port")
+            yield Problem(key, f"{address} is already used by {other}", "give each listener its own port")
 
 
 def check_storage(storage: StorageSection) -> Iterator[Problem]:
     """Yield a problem for every conflict within the `storage` section."""
     least_ms = max(PAUSE_AFTER_MS_MIN, PAUSE_AFTER_INTERVALS * storage.archive_interval_ms)
     if storage.cleanups_pause_after_ms and not storage.is_used:
-        yield Problem("storage.cleanups_pause_after", "no storage is configured", "name one, or use 0s")
+        yield Problem("storage.cleanups_pause_after", "no storage is configured", "configure one, or use 0s")
     elif 0 < storage.cleanups_pause_after_ms < least_ms:
         reason = "it would pause the cleanups of an idle cluster, which writes rarely"
         yield Problem("storage.cleanups_pause_after", reason, f"use at least {format_duration(least_ms)}, or 0s")
@@ -305,7 +305,7 @@ def check_storage(storage: StorageSection) -> Iterator[Problem]:
         try:
             postgres_settings(storage)
         except ValueError as error:
-            yield Problem("storage", str(error), "change what it names")
+            yield Problem("storage", str(error), "correct that setting")
 
 
 def postgres_settings(storage: StorageSection, *, application_name: str = "garbagetruck") -> PostgresSettings:

@@ -178,7 +178,7 @@ def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, An
         raise SettingsError((Problem(str(file), "must hold [handlers.NAME] tables and nothing else"),))
     own = tables.get("file", {}) if has_file_handler else {}
     if not isinstance(own, dict) or "roots" in own or own.get("kind", "file") != "file":
-        problem = "[handlers.file] is the handler of the cluster's files, so here it takes only limits and options"
+        problem = "[handlers.file] is already defined, so this file cannot change its `roots` or `kind`"
         remedy = "give further roots to a handler of another name, or with `up --file-root`"
         raise SettingsError((Problem(str(file), problem, remedy),))
     return tables
@@ -351,7 +351,7 @@ def _resolve_secrets(key: str, value: object, environment: Mapping[str, str], at
         case list():
             return [_resolve_secrets(key, each, environment, f"{at}[{index}]") for index, each in enumerate(value)]
         case str() if _CREDENTIAL.search(key):
-            raise InvalidValueError("a secret is written in the configuration itself", remedy, at=at)
+            raise InvalidValueError("a secret must not be written in the configuration itself", remedy, at=at)
         case _:
             return value
 

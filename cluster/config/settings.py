@@ -83,7 +83,7 @@ class SkippedEntry:
 
 
 def _parse_skipped(raw: object) -> tuple[SkippedEntry, ...]:
-    remedy = 'write the list that the last line of the node names, as in ["1234:9af3c2d1"]'
+    remedy = 'copy the list from the last log line of the crashed node, as in ["1234:9af3c2d1"]'
     found: dict[int, SkippedEntry] = {}
     for row in list_of(raw, SKIPPED_MAX, remedy):
         matched = _SKIP.fullmatch(row) if isinstance(row, str) else None

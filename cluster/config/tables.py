@@ -76,7 +76,8 @@ def _parse_members(raw: object) -> tuple[MemberSettings, ...]:
             for part in _ADDRESSES:
                 address = getattr(member, part)
                 if owner := owners.get(address.place):
-                    raise InvalidValueError(f"{address} is {owner} address already", "give each its own", at=f".{part}")
+                    problem = f"{address} is {owner} address already"
+                    raise InvalidValueError(problem, "use a different address", at=f".{part}")
                 owners[address.place] = f"{member.id}'s {part}"
     if not members:
         raise InvalidValueError("the list is empty", remedy)

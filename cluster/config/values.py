@@ -281,7 +281,7 @@ def from_json(raw: object, remedy: str) -> object:
     except TextError as error:
         raise InvalidValueError(f"the text {error.problem}", remedy) from error
     except (ValueError, RecursionError) as error:
-        remedy = f"in a file {remedy}; elsewhere write the same as JSON"
+        remedy = f"in a file, {remedy}; in a variable or a flag, write the same as JSON"
         raise InvalidValueError("the text is not JSON", remedy) from error
     return value
 

@@ -63,7 +63,7 @@ class AddressBook:
         except (OSError, ValueError) as error:
             raise self._damaged_file_error(str(error)) from error
         if not isinstance(content, dict) or content.get("format") != BOOK_FORMAT:
-            raise self._damaged_file_error(f"it is not of format {BOOK_FORMAT}")
+            raise self._damaged_file_error(f"its format is not {BOOK_FORMAT}")
         index = content.get("index")
         rows = content.get("members")
         if content.get("crc32") != _checksum(index, rows):
@@ -71,7 +71,7 @@ class AddressBook:
         try:
             return msgspec.convert({"index": index, "places": rows}, SavedAddresses)
         except msgspec.ValidationError as error:
-            raise self._damaged_file_error(f"its fields are not those of members ({error})") from error
+            raise self._damaged_file_error(f"it has invalid or missing fields ({error})") from error
 
     def store(self, saved: SavedAddresses) -> None:
         """Replace the saved addresses atomically. Raise `DiskFailed` if the file cannot be written."""

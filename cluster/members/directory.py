@@ -147,11 +147,14 @@ class MemberDirectory(ApplyListener):
             return
         for node_id in sorted(known.keys() | named.keys()):
             if node_id not in known and node_id != self._own.id:
-                yield f"cluster.members names {node_id}, which is no member any more"
+                yield f"cluster.members names {node_id}, which is no longer a member"
             elif node_id not in named:
-                yield f"cluster.members does not name {node_id}, which is a member by now"
+                yield f"cluster.members does not name {node_id}, which has become a member"
             elif node_id != self._own.id and known[node_id] != named[node_id]:
-                yield f"cluster.members has other addresses of {node_id} than the cluster; the cluster's are used while it answers there"
+                yield (
+                    f"the addresses of {node_id} in cluster.members differ from the cluster's record; the recorded"
+                    " addresses are used while they work"
+                )
 
     async def run(self) -> None:
         """Write the address book to disk whenever it changes, until cancelled. Raise `DiskFailed` if a write fails."""

@@ -114,10 +114,11 @@ class DataFolder:
         vacant = bootstrap_disk_id is None and self._is_unused()
         if vacant and join_disk_id is None:
             raise IdentityError(
-                f"{self.path} holds no node: nothing was ever served from it. To begin a new cluster, start each of its members once"
-                " with --bootstrap; to add this node to an existing cluster, use --join. If it has served before, its disk is gone"
-                " or another one is mounted here: bring the folder back; do not bootstrap it. Where a majority of the cluster's disks is"
-                " gone for good, see `garbagetruck snapshot restore` (docs/operations/disaster-recovery.md)"
+                f"{self.path} holds no node's data. To begin a new cluster, start each of its members once with"
+                " --bootstrap; to add this node to an existing cluster, use --join. If this node has run before, its"
+                " disk is gone or another one is mounted here: bring the folder back; do not bootstrap it. If a"
+                " majority of the cluster's disks is permanently lost, see `garbagetruck snapshot restore`"
+                " (docs/operations/disaster-recovery.md)"
             )
         self._lock_exclusive()
         try:
@@ -158,8 +159,8 @@ class DataFolder:
         """
         if not self._is_unused():
             raise FolderTakenError(
-                f"{self.path} is not empty, and nothing is ever written over; name an empty folder. What was left by a"
-                f" restore that was interrupted has no {_IDENTITY}, and can be deleted"
+                f"{self.path} is not empty, and nothing is ever written over; name an empty folder. If the folder has"
+                f" no {_IDENTITY} and was left by an interrupted restore, it can be deleted"
             )
         self._lock_exclusive()
         try:
@@ -306,18 +307,20 @@ class DataFolder:
             )
         if found.removed:
             raise NodeRemovedError(
-                f"node {node_id} was removed from cluster {cluster_id}, and nothing is served from {self.path} any more; to bring it"
-                f" back, add it again with `garbagetruck member add {node_id}`, and start it with --join and an empty folder"
+                f"node {node_id} was removed from cluster {cluster_id}, so {self.path} cannot be used any more; to"
+                f" bring the node back, add it again with `garbagetruck member add {node_id}`, and start it with --join"
+                " and an empty folder"
             )
         if found.incarnation < join_incarnation:
             raise IdentityError(
-                f"{self.path} is of incarnation {found.incarnation}, below cluster.incarnation: --join that with an empty folder"
+                f"{self.path} has incarnation {found.incarnation}, below cluster.incarnation, so it dates from"
+                " before the cluster's last restore; start the node with --join and an empty folder"
             )
         # Raft would silently start a new journal. Votes are stored only in the journal, so the node could vote twice.
         if self.has_lost_journal(found):
             raise IdentityError(
-                f"the journal of node {node_id} is gone from {self.raft}, and with it what this node has promised and"
-                " voted; bring it back, or take this node out of the cluster and add a new one"
+                f"the journal of node {node_id} is gone from {self.raft}, so the node has lost its votes and"
+                " log entries; bring it back, or take this node out of the cluster and add a new one"
             )
         return found
 
@@ -359,7 +362,7 @@ def _decode_identity(content: Any, path: Path) -> NodeIdentity:
     Raise `IdentityError` for an unknown format or field.
     """
     if not isinstance(content, dict):
-        raise IdentityError(f"{path} is damaged: it holds no object; bring it back from a copy")
+        raise IdentityError(f"{path} is damaged: it is not a JSON object; bring it back from a copy")
     file_format = content.pop("format", None)
     if file_format not in range(1, IDENTITY_FORMAT + 1):
         raise IdentityError(
@@ -372,7 +375,7 @@ def _decode_identity(content: Any, path: Path) -> NodeIdentity:
             del types[name]
     has_expected_fields = set(content) == set(types)
     if not has_expected_fields or any(type(content[name]) is not kind for name, kind in types.items()):
-        raise IdentityError(f"{path} is damaged: its fields are not those of an identity; bring it back from a copy")
+        raise IdentityError(f"{path} is damaged: it has invalid or missing fields; bring it back from a copy")
     return NodeIdentity(**content)
 
 
@@ -384,6 +387,6 @@ def _flock(fd: int, kind: int, folder: Path) -> None:
         holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
         os.close(fd)
         raise FolderServedError(
-            f"{folder} is served by another process (pid {holder}); stop that one first. On NFS, the lock of a dead"
+            f"{folder} is in use by another process (pid {holder}); stop that one first. On NFS, the lock of a dead"
             " machine stays until the server frees it"
         ) from error

@@ -129,7 +129,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
                 self.waits = ""
                 await self._woken.wait()
             elif reason := await self._advance_change(member, epoch):
-                change = "leaves" if member.role is MemberRole.LEAVING else "joins"
+                change = "is leaving" if member.role is MemberRole.LEAVING else "is joining"
                 self.waits = f"{member.id} {change}: {reason}"
                 try:
                     async with asyncio.timeout(pauses.next_s()):
@@ -172,14 +172,15 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
     async def _promote_learner(self, member: MemberRecord, epoch: int) -> str:
         """Make a learner a Raft voter. Return the reason if it cannot be promoted yet, or else an empty string."""
         if not member.disk_id or not member.version:
-            return "no node has come under this name yet; unless it runs, start it with `garbagetruck serve --join`"
+            return "no node has registered with this id yet; start it with `garbagetruck serve --join`"
         level = self.machine.feature_level
         if member_level(member) < level:
             return (
-                f"it has feature level {member_level(member)}, and the cluster {level}: start it with a newer version"
+                f"it has feature level {member_level(member)}, but the cluster has level {level};"
+                " start it with a newer version"
             )
         if member.id not in self.log.status.connected:
-            return f"it is not connected to the leader, {self.node_id}; only its disk {member.disk_id} is admitted"
+            return f"it is not connected to the leader, {self.node_id}; it must use the disk {member.disk_id}"
         await self.log.change_voters(AddVoter(member.id, member.disk_id), term=epoch)
         return ""
 
@@ -351,7 +352,7 @@ class Enrolment(ApplyListener):
                 self._check_identity()
                 if self._identity.joined and self._get_stored_record() is None and not self._was_member:
                     refusal = None
-                    self._log_waiting("nobody has added it yet")
+                    self._log_waiting("this node has not been added to the cluster yet")
                     await asyncio.sleep(RETRY_S)
                     continue
                 if refusal is not None:

@@ -26,8 +26,8 @@ def main(disk: Disk = REAL_DISK, clocks: Clocks = SYSTEM_CLOCKS) -> int:
     parser = argparse.ArgumentParser(prog="garbagetruck.cluster.node", description="Run one node of a cluster.")
     parser.add_argument("--config", type=Path, required=True, help="TOML file; see docs/reference/configuration.md")
     begin = parser.add_mutually_exclusive_group()
-    begin.add_argument("--bootstrap", action="store_true", help="make this empty folder a node of a new cluster")
-    begin.add_argument("--join", action="store_true", help="make this empty folder a new node of an existing cluster")
+    begin.add_argument("--bootstrap", action="store_true", help="start a new cluster; the data folder must be empty")
+    begin.add_argument("--join", action="store_true", help="join an existing cluster, if the data folder is empty")
     arguments = parser.parse_args()
     try:
         loaded = load_settings(arguments.config, os.environ)

@@ -184,7 +184,7 @@ class NodeStatusBoard(PeerStatus):
         if vitals.is_full:
             failures.append(("find room or a free inode on its data disk", ""))
         if vitals.is_starved:
-            failures.append(("keep running: it stands still again and again, as if it lacked processor time", ""))
+            failures.append(("keep running: its process stalls repeatedly, probably for lack of CPU time", ""))
         return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)
 
     async def check_routinely(self, health: Health) -> None:
@@ -309,10 +309,10 @@ class MajorityWatch:
             needed=needed,
             of=voters,
             what_to_do=(
-                f"start the others with their own data folders: {needed} nodes must be up. Only if so many of their disks"
-                f" are lost that this is impossible: stop this node, and see `garbagetruck snapshot restore --from"
-                f" {self._data_dir}` (docs/operations/disaster-recovery.md). Never bootstrap them:"
-                " that would be another cluster"
+                f"start the other nodes with their own data folders: {needed} nodes must be up. Only if too many of"
+                " their disks are lost for that, stop this node, and see `garbagetruck snapshot restore --from"
+                f" {self._data_dir}` (docs/operations/disaster-recovery.md). Never bootstrap them,"
+                " because that would create another cluster"
             ),
         )
 

@@ -67,7 +67,7 @@ NOBODY_TO_JOIN = (
     " list` shows, and this node"
 )
 WITHOUT_ASSERTIONS = (
-    "Python runs without assertions, which end a node that has met a bug before it does harm; start it without `-O`, and"
+    "Python's assertions are disabled, but a node needs them to stop before a bug does harm; start it without `-O`, and"
     " without PYTHONOPTIMIZE in its environment"
 )
 BLOCKING_THREADS = 256
@@ -191,7 +191,7 @@ async def _run_node(
             raise
     if removed:
         reason = f"node {identity.node_id} was removed from cluster {identity.cluster_id}"
-        _log.critical("removed", reason=f"{reason}; nothing is served from {folder.path} any more")
+        _log.critical("removed", reason=f"{reason}, so {folder.path} cannot be used any more")
     else:
         _log.info("stopped")
     _flush_and_exit(EXIT_REMOVED if removed else EXIT_DONE)

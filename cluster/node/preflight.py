@@ -38,7 +38,7 @@ from garbagetruck.cluster.store_comparison import find_duplicate_handlers
 
 MEMBER_TIMEOUT_S = 3.0
 
-_TLS_INIT_HINT = "`garbagetruck tls init` makes one"
+_TLS_INIT_HINT = "`garbagetruck tls init` creates suitable files"
 
 
 def check_configuration(
@@ -123,7 +123,7 @@ def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
         return
     grants = parse_grants(read_grants(settings.access.grants))
     for warning in Spellings(configured_stores(settings.handlers)).with_routes(grants).warnings(grants):
-        moved = " (a store that has moved keeps its first targets; `access check` knows those)"
+        moved = " (a store that has moved keeps its original targets; `access check` takes those into account)"
         if warning.endswith(UNMATCHED):
             yield warning + moved
         else:
@@ -235,8 +235,8 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
         shown = run_test_handshake(load(files))
     except ssl.SSLCertVerificationError as error:
         reason = describe_handshake_error(error)
-        problem = f"raft.tls_authority does not vouch for {' or '.join(certificates.values())}: {reason}"
-        yield Problem("raft.tls_certificate", problem, "have it signed anew by the authority of all nodes")
+        problem = f"raft.tls_authority cannot verify {' or '.join(certificates.values())}: {reason}"
+        yield Problem("raft.tls_certificate", problem, "get a certificate that the nodes' authority has signed")
     except OSError as error:
         yield Problem("raft.tls_certificate", str(error), f"use PEM files that belong together; {_TLS_INIT_HINT}")
     else:
@@ -244,8 +244,10 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
         node_id = settings.node.id
         for (key, certificate), names in zip(certificates.items(), shown, strict=False):
             if names is None or not names.identify_node(cluster_id=cluster_id, node_id=node_id):
-                problem = f"{certificate} does not speak for node {node_id} of cluster {cluster_id}"
-                yield Problem(key, problem, f"use one that does: garbagetruck tls init {cluster_id} --node {node_id}")
+                problem = f"{certificate} is not valid for node {node_id} of cluster {cluster_id}"
+                yield Problem(
+                    key, problem, f"create a matching one: garbagetruck tls init {cluster_id} --node {node_id}"
+                )
 
 
 if __name__ == "__main__":

@@ -362,7 +362,8 @@ class CommitQueue:
                 self._room.withdraw(part.submission)
                 if not part.submission.future.done():
                     message = (
-                        "this node lost track of it when it caught up from a snapshot; it may or may not be applied"
+                        "this node installed a snapshot before it learned the operation's outcome;"
+                        " it may or may not be applied"
                     )
                     part.submission.future.set_exception(OutcomeUnknown(message))
             _fail_probes(batch.probes, _leadership_lost_error)
@@ -381,8 +382,8 @@ class CommitQueue:
         for nodes, what, error in self._alarms:
             if (low := nodes()) and any(isinstance(operation, BEGINNINGS) for operation in operations):
                 raise error(
-                    f"the {what} of {', '.join(sorted(low))} is almost full: no lease or session is begun until there"
-                    " is space again; renewals and releases go on; nothing was applied"
+                    f"the {what} of {', '.join(sorted(low))} is almost full, so new leases and sessions are refused"
+                    " until there is space again; renewals and releases still work; nothing was applied"
                 )
 
     def _schedule_next_batch(self) -> None:
@@ -460,7 +461,7 @@ class CommitQueue:
         try:
             sequence = self._proposer.propose(epoch=self._epoch, at_ms=at_ms, operations=operations)
         except RaftError as error:
-            message = f"the log did not take the batch: {error}; nothing was applied"
+            message = f"the Raft log did not accept the write: {error}; nothing was applied"
             self._fail_batch(batch, lambda: NotSealed(message))
             return
         self._stamped_ms = at_ms
@@ -522,7 +523,7 @@ class CommitQueue:
         if submission.future.done():
             return
         if submission.sealed:
-            message = "leadership was lost while a part of it was in flight; it may or may not be applied"
+            message = "leadership was lost while part of the request was in flight; it may or may not be applied"
             submission.future.set_exception(OutcomeUnknown(message))
         else:
             submission.future.set_exception(error())
@@ -536,10 +537,12 @@ class CommitQueue:
         self._room.withdraw(submission)
         if submission.sealed:
             error: OperatingError = OutcomeUnknown(
-                f"sealed into a batch, but no outcome within {timeout_s:.3f} s; it may or may not be applied"
+                f"the operation was proposed, but had no outcome within {timeout_s:.3f} s; it may or may not be applied"
             )
         else:
-            error = NotSealed(f"not sealed into a batch within {timeout_s:.3f} s; nothing was applied")
+            error = NotSealed(
+                f"the operation timed out in the leader's queue after {timeout_s:.3f} s; nothing was applied"
+            )
         submission.future.set_exception(error)
 
 
@@ -689,8 +692,8 @@ class WaitingRoom:
         bytes_max = int(self._bounds.batch_bytes_max * WAITING_BATCHES_MAX * share)
         if self.operations + operations > operations_max or self._size_bytes + size_bytes > bytes_max:
             raise Overloaded(
-                f"{self.operations} operations ({self._size_bytes} bytes) wait at the leader, which lets "
-                f"{operations_max} ({bytes_max} bytes) of this kind wait; nothing was applied"
+                f"the leader's queue is full: {self.operations} operations ({self._size_bytes} bytes) are waiting,"
+                f" and the limit for this kind of call is {operations_max} ({bytes_max} bytes); nothing was applied"
             )
 
     def _remove(self, part: Part) -> None:

@@ -230,7 +230,7 @@ class Leadership(ApplyListener):
         Raise `NotLeader` if this node does not lead, and `TransferFailed` if no other node took over.
         """
         if not self._epoch:
-            raise NotLeader("this node does not lead; nothing was handed over")
+            raise NotLeader("this node does not lead, so it cannot transfer leadership")
         if to == self._node_id:
             return to
         refused = self._find_transfer_problem(to)
@@ -248,9 +248,9 @@ class Leadership(ApplyListener):
         status = self._log.status
         others = status.voters - {self._node_id}
         if not others:
-            return "no other node has a vote"
+            return "no other node is a voter, so none can become the leader"
         if to and to not in others:
-            return f"{to} has no vote"
+            return f"{to} has no vote, so it cannot become the leader"
         if to and to not in status.connected:
             return f"{to} is not connected to the leader, {self._node_id}"
         if not to and not status.connected & others:

@@ -129,7 +129,7 @@ class InspectionInPieces:
         """Return the result of the inspection. Raise `SnapshotUnfit` if the snapshot is incomplete or invalid."""
         with _translate_decoding_errors():
             if self._buffer:
-                raise Unreadable("a snapshot ends within a chunk")
+                raise Unreadable("the snapshot is truncated in the middle of a chunk")
             self.found.finish()
         return self.found
 
@@ -178,7 +178,7 @@ def framed(parts: Iterable[bytes]) -> Iterator[bytes]:
         buffer += part
         yield from _pop_complete_chunks(buffer)
     if buffer:
-        raise Unreadable("a snapshot ends within a chunk")
+        raise Unreadable("the snapshot is truncated in the middle of a chunk")
 
 
 def _pop_complete_chunks(buffer: bytearray) -> Iterator[bytes]:
@@ -194,5 +194,5 @@ def _complete_chunk_length(buffer: bytearray) -> int | None:
         return None
     length = snapshot.PREFIX.size + int(snapshot.PREFIX.unpack_from(buffer)[0])
     if length > snapshot.CHUNK_BYTES_MAX:
-        raise Unreadable(f"a chunk of {length} bytes is larger than any that is written")
+        raise Unreadable(f"the snapshot has a chunk of {length} bytes, which exceeds the maximum size")
     return length if length <= len(buffer) else None

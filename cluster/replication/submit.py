@@ -151,7 +151,9 @@ class NodeGateway(Gateway):
                     self._check_transfer_supported(leader_id)
                     return await self._forwarder.transfer_leadership(leader_id, to)
             except TimeoutError as error:
-                raise OutcomeUnknown(f"{to or 'another node'} does not lead yet, and may do so soon") from error
+                raise OutcomeUnknown(
+                    f"{to or 'another node'} has not become the leader yet, but may still do so"
+                ) from error
 
         return await self.at_leader(request_transfer, timeout_s=timeout_s)
 
@@ -177,8 +179,8 @@ class NodeGateway(Gateway):
         if not self._machine.readable_features.leadership_transfer:
             needed = Features.leadership_transfer.level
             raise FeatureNotEnabled(
-                f"not every member has feature level {needed}, so leadership is handed over by the leader only:"
-                f" ask {leader_id} itself"
+                f"a leadership transfer cannot be forwarded until every member has feature level {needed};"
+                f" send the request directly to the leader, {leader_id}"
             )
 
     @override
@@ -198,7 +200,7 @@ class NodeGateway(Gateway):
                     return answer.commit_index, answer.clock_ms
             except TimeoutError as error:
                 if leader_id == self._node_id:
-                    raise NoQuorum("no majority answered this node, the leader, in time") from error
+                    raise NoQuorum("this node is the leader, but no majority answered it in time") from error
                 raise NoLeader(f"the leader, {leader_id}, did not answer in time") from error
             except OperatingError as error:
                 await self._wait_before_retry(leader_deadline_s, error)
@@ -210,7 +212,7 @@ class NodeGateway(Gateway):
                 await self._applier.wait_applied(index)
         except TimeoutError as error:
             raise Starting(
-                f"this node is catching up: it has applied {self._applier.applied_index} of {index}"
+                f"this node is catching up: it has applied {self._applier.applied_index} of {index} log entries"
             ) from error
 
     async def _find_leader(self, deadline_s: float) -> str:
@@ -236,7 +238,9 @@ class NodeGateway(Gateway):
         if not self._leadership.leading and self._applier.backlog_entries:
             backlog = self._applier.backlog_entries
             return Starting(f"this node was elected, and has {backlog} entries to apply first; nothing was applied")
-        return NoQuorum("no majority answers this node, the leader: too few nodes are up; nothing was applied")
+        return NoQuorum(
+            "this node is the leader, but no majority answers it: too few nodes are up; nothing was applied"
+        )
 
     async def _wait_before_retry(self, deadline_s: float, error: OperatingError) -> None:
         """Wait before a retry, for `RETRY_PAUSE_S` or until leadership changes. Raise `error` if no time is left.

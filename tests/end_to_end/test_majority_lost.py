@@ -114,7 +114,7 @@ async def test_restore_after_majority_loss_loses_nothing(
     run = Line(cluster)
     way = f"snapshot restore --from {cluster.nodes[LEFT].data_dir} --config {config}"
     _, told = run(f"{way} --yes", exits=5)
-    assert "served by another process" in told
+    assert "in use by another process" in told
     await cluster.drain(LEFT)
     _, told = run(way, exits=2)
     assert "add --yes to confirm" in told

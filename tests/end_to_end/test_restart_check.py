@@ -125,7 +125,7 @@ ALONE = "no_majority"
 FAULTS = {
     "expired node": (lambda site: site.put("node", expired(node_certificate(NODES_CA), NODES_CA)), "tls renew", ALONE),
     "expired CA": (lambda site: site.put("ca", expired(NODES_CA, NODES_CA)), "has expired", ALONE),
-    "other node": (lambda site: site.put("node", node_certificate(NODES_CA, "n2")), "does not speak for", ALONE),
+    "other node": (lambda site: site.put("node", node_certificate(NODES_CA, "n2")), "is not valid for", ALONE),
     "unknown CA": (change_ca_of_one_node, "n1 does not trust", ALONE),
     "lost key": (lambda site: site.file("node.key").unlink(), "raft.tls_key", EXITS),
     "bad API key": (lambda site: site.file("api.key").write_text("?"), "api_tls.key", EXITS),

@@ -222,7 +222,7 @@ class Forwarder:
         except OperatingError as error:
             if outcomes:
                 raise OutcomeUnknown(
-                    f"one part was applied, and the next failed: {error}", leader=error.leader
+                    f"one part of the request was applied, and the next failed: {error}", leader=error.leader
                 ) from error
             raise
         return outcomes
@@ -240,11 +240,13 @@ class Forwarder:
         try:
             response = self._link.request(leader_id, partial(TransferRequest, to=to))
         except PeerUnreachable as error:
-            raise NoLeader(f"the leader, {leader_id}, cannot be reached: {error}; nothing was handed over") from error
+            raise NoLeader(f"the leader, {leader_id}, cannot be reached: {error}; no transfer was started") from error
         try:
             return expect(TransferResponse, await response).leader_id
         except PeerUnreachable as error:
-            raise OutcomeUnknown(f"{leader_id} was asked to hand over, and did not answer: {error}") from error
+            raise OutcomeUnknown(
+                f"{leader_id} was asked to transfer leadership, but did not answer: {error}"
+            ) from error
 
     async def create_snapshot(self, node_id: str, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         """Ask the node `node_id`, which need not be the leader, to take a snapshot and copy it to the storage."""
@@ -279,7 +281,7 @@ class Forwarder:
         if call.kind not in (ForwardKind.RENEWALS, ForwardKind.RELEASES):
             calls_max -= calls_max // RENEWALS_SHARE
         if max(len(outbox.calls), outbox.unanswered) >= calls_max:
-            raise Overloaded(f"{calls_max} calls are on their way to the leader; no more are sent, nothing was applied")
+            raise Overloaded(f"{calls_max} forwarded calls are already waiting for the leader; nothing was applied")
         outbox.calls[call] = outbox.unsent[call.kind][call] = None
         self._start_sending(leader_id, outbox)
         timer = None

@@ -305,7 +305,9 @@ class PeerMesh(ConnectionListener):
             if len(serving) < self._outstanding_max:
                 serving.start(self._serve_request(connection, message), "peer-request")
             else:
-                error = Overloaded(f"the leader is serving {len(serving)} requests of this node; nothing was applied")
+                error = Overloaded(
+                    f"the leader is busy with {len(serving)} requests from this node; nothing was applied"
+                )
                 self._connections.send(connection, failure(message.id, error))
         elif isinstance(message, StatusRequest) and message.check:
             self._serving[connection].start(self._serve_health_check(connection, message), "peer-check")

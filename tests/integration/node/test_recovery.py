@@ -205,7 +205,7 @@ def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -
 
 async def test_folder_in_use_is_refused_as_source(disaster: Disaster, tmp_path: Path) -> None:
     async with running(disaster.place, bootstrap=False):
-        with pytest.raises(RestoreRefused, match=r"served by another process.*nothing to restore"):
+        with pytest.raises(RestoreRefused, match=r"in use by another process.*nothing to restore"):
             disaster.restore(tmp_path / "new")
     assert not (tmp_path / "new").exists()
 

@@ -223,8 +223,8 @@ def test_inline_store_secret_is_refused(config: Path) -> None:
         ("example", "n1.crt", "ca.pem", "raft.tls_certificate: {}/n1.crt cannot be read: No such file or directory"),
         ("example", "n2.pem", "ca.pem", "n2.pem with key {}/n1.key"),
         ("example", "n1.pem", "n1.key", "TLS authority {}/n1.key"),
-        ("example", "n1.pem", "n2.pem", "raft.tls_authority does not vouch for {}/n1.pem"),
-        ("another", "n1.pem", "ca.pem", "{}/n1.pem does not speak for node n1 of cluster example"),
+        ("example", "n1.pem", "n2.pem", "raft.tls_authority cannot verify {}/n1.pem"),
+        ("another", "n1.pem", "ca.pem", "{}/n1.pem is not valid for node n1 of cluster example"),
     ],
 )
 def test_check_reports_bad_raft_certificate(

@@ -53,7 +53,7 @@ def test_generated_and_renewed_certificates_pass(tmp_path):
         (f"{RAFT} {API} --api-tls-client-authority ca.pem", "a client could pass for a node"),
         (CLIENTS.replace("api-h.key", "n1.key"), "is not the key of"),
         (CLIENTS.replace("api-h", "client-me"), "no client could connect"),
-        (CLIENTS.replace("0.0.0.0:5", "localhost:1"), "is node.api already"),
+        (CLIENTS.replace("0.0.0.0:5", "localhost:1"), "is already used by node.api"),
         ("--console-tls true", "Error: api_tls.certificate: it is missing"),
         ("--access-mode observe", "Error: access.grants: it is missing"),
         ("--access-grants none.toml", "none.toml cannot be read"),
@@ -84,8 +84,8 @@ def test_server_only_certificate_needs_client_one(tmp_path):
     alone, calling = RAFT.replace("n1", "server"), "--raft-tls-client-certificate {0}.pem --raft-tls-client-key {0}.key"
     assert "raft.tls_client_certificate" in check(alone)
     assert "nothing is wrong" in check(f"{alone} {calling.format('n1')}")
-    assert "other.pem does not speak for node n1" in check(f"{alone} {calling.format('other')}")
-    assert "does not vouch" in check(f"{alone} {calling.format('client-me')}")
+    assert "other.pem is not valid for node n1" in check(f"{alone} {calling.format('other')}")
+    assert "cannot verify" in check(f"{alone} {calling.format('client-me')}")
     assert "raft.tls_client_key: it is missing" in check(f"{alone} --raft-tls-client-certificate n1.pem")
 
 

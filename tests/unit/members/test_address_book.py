@@ -135,9 +135,12 @@ def test_differing_configuration_is_reported(tmp_path: Path) -> None:
     moved = replace(place(2), api="10.0.0.2:7102")
     follower = Follower(tmp_path, own=1, configured=(1, 2, 3), saved=SavedAddresses(2, (place(1), moved, place(4))))
     assert list(follower.directory.differences()) == [
-        "cluster.members has other addresses of n2 than the cluster; the cluster's are used while it answers there",
-        "cluster.members names n3, which is no member any more",
-        "cluster.members does not name n4, which is a member by now",
+        (
+            "the addresses of n2 in cluster.members differ from the cluster's record; the recorded addresses are used"
+            " while they work"
+        ),
+        "cluster.members names n3, which is no longer a member",
+        "cluster.members does not name n4, which has become a member",
     ]
     assert list(Follower(tmp_path, own=1, configured=(1, 2)).directory.differences()) == []
 

@@ -103,7 +103,7 @@ def test_two_processes_never_share_a_folder(tmp_path: Path) -> None:
             [sys.executable, "-c", program, str(tmp_path)], capture_output=True, text=True, check=False
         )
         assert second.returncode != 0
-        assert "served by another process (pid " in second.stderr
+        assert "in use by another process (pid " in second.stderr
     assert serve(tmp_path).node_id == "n1"
 
 
@@ -138,7 +138,7 @@ def test_i2_a_folder_that_lost_its_journal_is_refused(tmp_path: Path, lost: str)
     [
         ("", "cannot be read"),
         ("{", "cannot be read"),
-        ("[]", "no object"),
+        ("[]", "not a JSON object"),
         ('{"format": 3}', "format 3"),
         ('{"format": true, "cluster_id": "tests"}', "damaged"),
         (

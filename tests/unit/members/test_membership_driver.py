@@ -15,9 +15,7 @@ from tests.support.machine_driver import member
 from tests.support.waiting import eventually
 from tests.unit.replication.rig import PEERS, Rig, turns
 
-NOBODY_CAME = (
-    "n4 joins: no node has come under this name yet; unless it runs, start it with `garbagetruck serve --join`"
-)
+NOBODY_CAME = "n4 is joining: no node has registered with this id yet; start it with `garbagetruck serve --join`"
 
 
 class Heard:
@@ -106,7 +104,7 @@ async def test_disconnected_learner_is_promoted_on_reconnect(stage: Stage) -> No
     await stage.add()
     await stage.queue.submit((RegisterMember(member(4, version="1", disk_id="disk-4")),), timeout_s=20)
     await turns()
-    assert stage.driver.waits == "n4 joins: it is not connected to the leader, n1; only its disk disk-4 is admitted"
+    assert stage.driver.waits == "n4 is joining: it is not connected to the leader, n1; it must use the disk disk-4"
     stage.log.connect(*PEERS, "n4")
     await turns(30)
     assert stage.role("n4") is MemberRole.VOTER
@@ -118,7 +116,7 @@ async def test_refused_change_is_reported_and_retried(stage: Stage) -> None:
     await stage.add()
     stage.log.change_error = ChangeRefused("it is 5000 entries behind")
     await stage.come()
-    assert stage.driver.waits == "n4 joins: it is 5000 entries behind"
+    assert stage.driver.waits == "n4 is joining: it is 5000 entries behind"
     stage.log.change_error = None
     await eventually(lambda: stage.role("n4") is MemberRole.VOTER)
     await stage.end()
@@ -179,7 +177,7 @@ async def test_removed_leader_stays_without_successor(stage: Stage) -> None:
     stage.log.connect()
     await stage.remove("n1")
     await eventually(lambda: bool(stage.driver.waits))
-    assert stage.driver.waits == "n1 leaves: it is the leader, and no other node has taken over"
+    assert stage.driver.waits == "n1 is leaving: it is the leader, and no other node has taken over"
     assert stage.leadership.leading
     await stage.end()
 
@@ -228,7 +226,7 @@ async def test_leaving_member_can_be_added_back(stage: Stage, *, votes: bool) ->
     await stage.begin()
     stage.log.change_error = ChangeRefused("of the 2 voters that there would be, only 1 are connected")
     await stage.remove("n3")
-    assert stage.driver.waits.startswith("n3 leaves: of the 2 voters")
+    assert stage.driver.waits.startswith("n3 is leaving: of the 2 voters")
     if not votes:
         stage.log.voters -= {"n3"}
     stage.log.change_error = None  # to let it go was refused, and nothing else

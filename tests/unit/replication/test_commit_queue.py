@@ -262,7 +262,7 @@ async def test_snapshot_catch_up_makes_outcome_unknown() -> None:
     await turns()
     rig.queue.close()
     rig.queue.lose_track()
-    with pytest.raises(OutcomeUnknown, match="caught up from a snapshot"):
+    with pytest.raises(OutcomeUnknown, match="installed a snapshot"):
         await task
     await rig.stop()
 

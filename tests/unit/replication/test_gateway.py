@@ -139,7 +139,7 @@ async def test_follower_forwards_transfer_to_leader(node: Node) -> None:
     record = replace(node.machine.members()[0], feature_level=1)
     await node.queue.submit((RegisterMember(record),), timeout_s=20)
     node.log.follow(2, "n2")
-    with pytest.raises(FeatureNotEnabled, match="ask n2 itself"):
+    with pytest.raises(FeatureNotEnabled, match="directly to the leader, n2"):
         await node.gateway.transfer_leadership("n3", timeout_s=20)
     await node.lead(3)
     await node.queue.submit((RegisterMember(replace(record, feature_level=2)),), timeout_s=20)
