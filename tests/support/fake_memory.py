@@ -21,7 +21,7 @@ class Process:
     def collect(self):
         self.collections += 1
 
-    def holdings(self):
+    def count_totals(self):
         return Holdings(leases=self.leases)
 
     def estimated_bytes(self):
