@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.keep_table import KEEP_WEIGHT
 from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, Framing, decode_header, read_chunks
-from garbagetruck.cluster.replication.machine_snapshots import decode_state, pieces
+from garbagetruck.cluster.replication.machine_snapshots import decode_state, encode_as_pieces
 
 
 def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> float:
@@ -35,6 +35,6 @@ def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> fl
     framing = Framing(header)
     with path.open("wb") as output:
         output.write(framing.page)
-        output.writelines(map(framing.frame, filter(None, pieces(state, header.index, header.term))))
+        output.writelines(map(framing.frame, filter(None, encode_as_pieces(state, header.index, header.term))))
         output.write(framing.frame(b""))
     return grown_mib

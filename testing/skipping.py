@@ -65,7 +65,7 @@ class SkippingClock(ClusterClock):
         return self._time.skipped_ms
 
     @override
-    def out_of_credit(self) -> bool:
+    def is_waiting_for_probe(self) -> bool:
         return True  # this keeps the node's ticker from scheduling a timer in real time
 
 

@@ -45,13 +45,13 @@ def stall_counts_as_cluster_time(patch: Patch) -> None:
 @mutant(guard="clock: the maximum drift is subtracted", breaks="I7", catcher=in_cluster(names="I7"))
 def the_drift_is_not_subtracted(patch: Patch) -> None:
     """Cluster time runs at the full rate of the leader's clock, with no allowance for that clock being fast."""
-    original = ClusterClock.lead
+    original = ClusterClock.start_at
 
-    def lead(self: ClusterClock, clock_ms: int) -> None:
+    def start_at(self: ClusterClock, clock_ms: int) -> None:
         self._rate_ppm = PPM
         original(self, clock_ms)
 
-    patch.setattr(ClusterClock, "lead", lead)
+    patch.setattr(ClusterClock, "start_at", start_at)
 
 
 @mutant(
@@ -59,8 +59,8 @@ def the_drift_is_not_subtracted(patch: Patch) -> None:
 )
 def election_adds_cluster_time(patch: Patch) -> None:
     """A new leader adds two seconds to cluster time for the election."""
-    original = ClusterClock.lead
-    patch.setattr(ClusterClock, "lead", lambda self, clock_ms: original(self, clock_ms + 2_000))
+    original = ClusterClock.start_at
+    patch.setattr(ClusterClock, "start_at", lambda self, clock_ms: original(self, clock_ms + 2_000))
 
 
 @mutant(
@@ -100,7 +100,7 @@ def leases_end_before_their_deadline(patch: Patch) -> None:
 )
 def idle_leader_logs_no_time(patch: Patch) -> None:
     """An idle leader does not write the cluster time to the log, so nothing expires until a client writes."""
-    patch.setattr(Ticker, "plan", lambda self: None)
+    patch.setattr(Ticker, "schedule_next_tick", lambda self: None)
 
 
 @mutant(
@@ -110,14 +110,14 @@ def leader_serves_before_catching_up(patch: Patch) -> None:
     """A newly elected leader serves requests before it has applied the entries of earlier leaders."""
 
     def enter(self: Leadership, term: int) -> None:
-        operations = (EnterEpoch(self._node_id), *self._opening())
+        operations = (EnterEpoch(self._node_id), *self._collect_first_operations())
         sequence = self._proposer.propose(epoch=term, at_ms=self._machine.clock_ms, operations=operations)
         self._entering = (term, sequence)
         if self._machine.cluster_id:
             applied: Any = SimpleNamespace(epoch=term, refused=None)
             self._start_leading(applied)
 
-    patch.setattr(Leadership, "_enter", enter)
+    patch.setattr(Leadership, "_propose_enter_epoch", enter)
 
 
 @mutant(
@@ -298,4 +298,4 @@ def reconnect_is_mistaken_for_a_clone(patch: Patch) -> None:
         seen_runs.add(run)
         return bool(run) and known
 
-    patch.setattr(PeerRuns, "is_second", is_second)
+    patch.setattr(PeerRuns, "detect_duplicate_process", is_second)

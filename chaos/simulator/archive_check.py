@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import INCARNATION_MAX, Succession
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.replication.machine_snapshots import framed
+from garbagetruck.cluster.replication.machine_snapshots import reassemble_chunks
 from garbagetruck.storage.memory import MemoryStorage
 from garbagetruck.storage.records import ArchivedEntry
 
@@ -91,7 +91,7 @@ class ArchiveCheck:
         """Rebuild the state as a restoring node would. Return it with the description of the next incarnation."""
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
         state, succession = restoring.read_without_succession(
-            framed(build_restored_snapshot(self.storage, source, wanted))
+            reassemble_chunks(build_restored_snapshot(self.storage, source, wanted))
         )
         assert succession is not None, "the snapshot was built with a succession"
         return state, succession

@@ -119,8 +119,8 @@ class SimulatedNode(RaftNode):
         self.machine = core.machine
         self.applier = core.applier
         self.leadership = core.leadership
-        self.applier.listen(_ApplyTap(self))
-        self.leadership.open_with(self._founding_operations)
+        self.applier.add_listeners(_ApplyTap(self))
+        self.leadership.add_first_batch_source(self._founding_operations)
         assert isinstance(core.log, SimulatedReplica)
         return core.log
 

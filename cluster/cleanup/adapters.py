@@ -347,7 +347,7 @@ class NodeLedger(Ledger, ApplyListener):
         try:
             if self._held():
                 return False  # reporting "not leading" keeps the executor from starting any deletion
-            return self._leadership.leading and self._clock.uncredited_ms() <= self._proved_within_ms
+            return self._leadership.leading and self._clock.ms_since_confirmed() <= self._proved_within_ms
         except NotLeadingError:
             return False  # another thread called this just as the leadership was lost
 

@@ -316,7 +316,7 @@ class MemberFinder:
         for node_id in sorted(self.connected()):
             try:
                 async with asyncio.timeout(ANSWER_S_MAX):
-                    answer = await self.peers.ask_status(node_id)
+                    answer = await self.peers.request_status(node_id)
             except (PeerUnreachable, TimeoutError):
                 continue
             if answer.is_second:

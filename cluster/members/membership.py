@@ -211,7 +211,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         try:
             async with asyncio.timeout(REMOVAL_APPLIED_S_MAX):
                 while True:
-                    status = await self.peers.ask_status(member.id)
+                    status = await self.peers.request_status(member.id)
                     if status.applied_index >= index:
                         return
                     await asyncio.sleep(REMOVAL_POLL_S)

@@ -191,7 +191,7 @@ class Core:
             monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
         )
-        self.leadership.open_with(self.enrolment.opening)
+        self.leadership.add_first_batch_source(self.enrolment.opening)
         self.digests = DigestWatch(
             node_id=identity.node_id,
             machine=self.machine,
@@ -226,20 +226,24 @@ class NodeParts:
         self._build_cleanup_components(settings, identity, core, world, tuning)
         self._build_peers(settings, identity, core, world)
         self._build_gateway(identity, core)
-        self.memory = MemoryAlarm(world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory)
+        self.memory = MemoryAlarm(
+            world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory_alarm
+        )
         self.majority_watch = MajorityWatch(
             node_id=identity.node_id,
             status=lambda: core.log.status,
             data_dir=settings.node.data_dir,
             monotonic_ns=world.clocks.monotonic_ns,
         )
-        core.leadership.observe(LeadershipLogger(), self.executor, self.membership)
+        core.leadership.add_observers(LeadershipLogger(), self.executor, self.membership)
         # Listeners are called in order. The digest check comes first, so that no listener acts on a diverged state.
         first = (core.digests, core.leadership, core.defaults, self.ledger)
-        core.applier.listen(*first, core.metrics.log, core.enrolment, core.directory, self.membership, self.memory)
+        core.applier.add_listeners(
+            *first, core.metrics.log, core.enrolment, core.directory, self.membership, self.memory
+        )
         self.clock_watch = ClockWatch(core.leadership, world.clocks.monotonic_ns)
         if world.make_clock is ClusterClock:  # the clock of a test cluster does not follow real time
-            core.applier.listen(self.clock_watch)
+            core.applier.add_listeners(self.clock_watch)
 
     def status(self) -> NodeStatus:
         """Return this node's status, from memory.
@@ -397,7 +401,7 @@ class NodeParts:
             queue=core.queue,
             leadership=core.leadership,
             api_addresses=core.directory.api_addresses,
-            on_report=core.digests.hear,
+            on_report=core.digests.on_forwarded_report,
             take_snapshot=self.snapshots.create_own,
             serve_work=lambda request: self._own_worker_calls.serve_relayed(request),  # noqa: PLW0108 - it is set later
         )
@@ -423,7 +427,7 @@ class NodeParts:
             mesh=self.mesh,
         )
         self.worker_calls: WorkerCalls = self._own_worker_calls
-        core.digests.report_through(self.gateway)
+        core.digests.set_report_gateway(self.gateway)
         self.board = board = NodeStatusBoard(identity.node_id, self.status, core.machine, self.mesh, core.log)
         self.health = Health(
             core.log, core.applier, core.enrolment, lambda node: node == identity.node_id or node in self.mesh.connected
@@ -436,7 +440,7 @@ class NodeParts:
             queue=core.queue,
             on_spelled=core.access.take_stores,
         )
-        self.mesh.serve(
+        self.mesh.set_request_handlers(
             self.forward_handler.handle, board.local_status, lambda: known_places(core.directory.places), board.checked
         )
 
@@ -579,7 +583,7 @@ def _build_storage_service(settings: NodeSettings, core: Core, world: World, tun
         monotonic_ns=world.clocks.monotonic_ns,
         wall_ms=wall_ms,
     )
-    core.leadership.observe(archiver)
+    core.leadership.add_observers(archiver)
     return StorageService(
         archiver,
         described(section),
@@ -609,5 +613,5 @@ def _build_history_recorder(
         monotonic_ns=world.clocks.monotonic_ns,
         wall_ms=world.clocks.wall_ms,
     )
-    core.applier.listen(recorder)
+    core.applier.add_listeners(recorder)
     return recorder

@@ -137,7 +137,7 @@ class NodeStatusBoard(PeerStatus):
     async def fetch_status(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
         nodes = (self.node_id, *self.peers.connected) if check_s else ()
         if member.id != self.node_id:
-            return (await self.peers.ask_status(member.id, nodes, check_s)).status(member.id)
+            return (await self.peers.request_status(member.id, nodes, check_s)).to_status(member.id)
         if not check_s:
             return self.local_status()
         return await self.checked(self.local_status(), nodes, check_s)

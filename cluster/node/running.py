@@ -96,11 +96,11 @@ class Node(NodeParts):
 
     def _watch_stores(self) -> None:
         self.world.handlers.on_seen = self.store_watch.compare
-        self.core.applier.listen(self.store_watch)
+        self.core.applier.add_listeners(self.store_watch)
         self.tasks.start(self.store_watch.run(), "store-watch")
         if self.world.has_lasting_roots:
             self.world.handlers.are_roots_clear = self.root_watch.are_roots_safe
-            self.core.leadership.observe(self.root_watch)
+            self.core.leadership.add_observers(self.root_watch)
             self.tasks.start(self.root_watch.run(), "root-watch")
 
     async def serve(

@@ -111,7 +111,7 @@ class Applier(LogListener):
         """The futures of pending `wait_applied` calls, each with the log index that it waits for."""
         self._next_event: asyncio.Future[None] | None = None
 
-    def listen(self, *listeners: ApplyListener) -> None:
+    def add_listeners(self, *listeners: ApplyListener) -> None:
         """Add listeners, which are called in the order given. Call this before the log starts."""
         for name, registered in self._listeners.items():
             default_callback = getattr(ApplyListener, name)

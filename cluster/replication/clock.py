@@ -74,7 +74,7 @@ class ClusterClock:
         """The shortest round-trip time among the recent probes, capped at one clock step."""
         return min(*self._recent_round_trips_ns, self._step_ns)
 
-    def lead(self, clock_ms: int) -> None:
+    def start_at(self, clock_ms: int) -> None:
         """Start the clock at `clock_ms`, which is the state machine's time after this leader's `EnterEpoch` entry."""
         assert not self._leading, "a clock leads one epoch at a time"
         self._leading = True
@@ -91,7 +91,7 @@ class ClusterClock:
         """Return the current cluster time in whole milliseconds. Raise `NotLeadingError` if this node does not lead."""
         return self._now_ns(self._monotonic_ns()) // NS_PER_MS
 
-    def out_of_credit(self) -> bool:
+    def is_waiting_for_probe(self) -> bool:
         """Return True if the clock has advanced as far as the last probe allows, and is stopped until the next one.
 
         Raise `NotLeadingError` if this node does not lead.
@@ -99,7 +99,7 @@ class ClusterClock:
         now_ns = self._monotonic_ns()
         return self._now_ns(now_ns) >= self._credited_ns + self._grant_ns
 
-    def uncredited_ms(self) -> int:
+    def ms_since_confirmed(self) -> int:
         """Return the milliseconds since a majority last confirmed that this node is the leader.
 
         Raise `NotLeadingError` if this node does not lead.
@@ -108,7 +108,7 @@ class ClusterClock:
         self._now_ns(now_ns)  # this raises if the node does not lead
         return (now_ns - self._proved_at_ns) // NS_PER_MS
 
-    def credit(self, sent_ns: int) -> bool:
+    def record_probe(self, sent_ns: int) -> bool:
         """Record a successful probe, which lets the clock advance further. `sent_ns` is when the probe was sent.
 
         Return False, and change nothing, if the probe is outdated. A probe is outdated if it was sent before the last

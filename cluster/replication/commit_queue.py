@@ -233,7 +233,7 @@ class CommitQueue:
         """The number of batches in the current epoch that have been proposed but not applied yet."""
         return len(self._in_flight)
 
-    def stamped_ms(self) -> int | None:
+    def latest_in_flight_ms(self) -> int | None:
         """Return the cluster time of the newest batch in flight, or None if no batch is in flight.
 
         The state machine's clock will advance to this time when that batch is applied.
@@ -352,7 +352,7 @@ class CommitQueue:
                 self._fail_batch(self._outcome_unknown.pop(sequence), _leadership_lost_error)
         self._schedule_next_batch()
 
-    def lose_track(self) -> None:
+    def fail_pending_after_snapshot(self) -> None:
         """Fail all proposed operations with `OutcomeUnknown`, after a snapshot that may include them was installed."""
         assert not self._in_flight, "a leader's log is never replaced"
         unknown = self._outcome_unknown
@@ -443,7 +443,7 @@ class CommitQueue:
         """
         self._batch_scheduled = False
         while self._can_propose_batch():
-            parts, probes = self._room.take()
+            parts, probes = self._room.take_batch()
             if parts or self._tick_wanted:
                 self._seal_and_propose(parts, probes)
             elif self._in_flight:
@@ -622,7 +622,7 @@ class WaitingRoom:
         pieces = [(operations, size_bytes)]
         piece_operations_max = min(self._bounds.batch_operations_max, SLICE_ITEMS)
         if len(operations) > piece_operations_max or size_bytes > self._batch_bytes_max:
-            pieces = cut(operations, piece_operations_max, self._batch_bytes_max)
+            pieces = split_operations(operations, piece_operations_max, self._batch_bytes_max)
         submission = Submission(len(operations), future)
         for piece, piece_bytes in pieces:
             piece_items = items if piece is operations else _count_work_items(piece)
@@ -645,7 +645,7 @@ class WaitingRoom:
         while submission.parts:
             self._remove(submission.parts[0])
 
-    def take(self) -> tuple[list[Part], list[Probe]]:
+    def take_batch(self) -> tuple[list[Part], list[Probe]]:
         """Remove and return the parts that fit into one batch, and the probes that have no heartbeat left ahead of
         them.
         """
@@ -723,7 +723,7 @@ def _count_work_items(operations: Iterable[Operation]) -> int:
     return items
 
 
-def cut(
+def split_operations(
     operations: tuple[OperationT, ...], operations_max: int, bytes_max: int
 ) -> list[tuple[tuple[OperationT, ...], int]]:
     """Split operations into non-empty pieces that respect both limits. Return each piece with its encoded size."""

@@ -33,13 +33,13 @@ from garbagetruck.cluster.replication.submit import NodeGateway
 
 EVERY_ENTRIES = 32
 """A digest is computed at every log index that is a multiple of this number. It must be the same on all nodes."""
-RING_MAX = 1_024
+OWN_DIGESTS_MAX = 1_024
 """The number of its own digests that a node stores. When there are more, the oldest is dropped."""
 NOTED_AFTER_ENTRIES = 1_024
 """The number of log entries after which the leader writes its next digest to the log."""
 NOTED_AFTER_MS = 30_000
 """The time after which the leader writes a newer digest to the log, even if there have been few entries."""
-HEARD_MS = 5_000
+REPORT_WAIT_MS = 5_000
 """How long the leader waits for another node's digest report to be applied, before proposing that report itself."""
 
 _log = structlog.get_logger(__name__)
@@ -90,7 +90,7 @@ class DigestWatch(ApplyListener):
         self.differences = 0
         """The number of digest mismatches that this process has seen."""
 
-    def report_through(self, reports: NodeGateway) -> None:
+    def set_report_gateway(self, reports: NodeGateway) -> None:
         """Set the gateway through which digest reports are sent to the leader. Call this before the log starts."""
         self._reports = reports
 
@@ -99,7 +99,7 @@ class DigestWatch(ApplyListener):
         """True if this node must not start cleanups, because its state or another node's state may have diverged."""
         return self._mismatch_index is not None
 
-    def hear(self, report: ReportDigest) -> None:
+    def on_forwarded_report(self, report: ReportDigest) -> None:
         """Handle a follower's digest report on the leader, before the report is in the log.
 
         If the report shows a mismatch, the leader stops its own cleanups immediately, which needs no majority. The
@@ -124,7 +124,7 @@ class DigestWatch(ApplyListener):
         if index % EVERY_ENTRIES:
             return
         self._own_digests[index] = self._machine.digest()
-        if len(self._own_digests) > RING_MAX:
+        if len(self._own_digests) > OWN_DIGESTS_MAX:
             del self._own_digests[next(iter(self._own_digests))]
 
     @override
@@ -153,7 +153,7 @@ class DigestWatch(ApplyListener):
                 report = ReportDigest(noted.index, self._node_id, own)
         report = report or self._find_overdue_report(notes)
         self._release_cleanups_if_resolved(notes)
-        if not self._proposal.free:
+        if not self._proposal.can_send:
             return
         if report is not None:
             _log.warning("reporting_digest", index=report.index, node=report.node_id, digest=f"{report.digest:016x}")
@@ -218,7 +218,7 @@ class DigestWatch(ApplyListener):
         return True
 
     def _find_overdue_report(self, notes: Sequence[DigestNote]) -> ReportDigest | None:
-        """Return the report that a follower forwarded, if it is still not in the log after `HEARD_MS`."""
+        """Return the report that a follower forwarded, if it is still not in the log after `REPORT_WAIT_MS`."""
         if self._forwarded_report is None:
             return None
         report, received_ns = self._forwarded_report
@@ -226,7 +226,7 @@ class DigestWatch(ApplyListener):
         if noted is None or report.node_id in dict(noted.reports):
             self._forwarded_report = None
             return None
-        is_overdue = self._monotonic_ns() - received_ns >= HEARD_MS * NS_PER_MS
+        is_overdue = self._monotonic_ns() - received_ns >= REPORT_WAIT_MS * NS_PER_MS
         return report if is_overdue else None
 
     def _should_report(self, noted: DigestNote, own: int) -> bool:

@@ -134,11 +134,11 @@ class Leadership(ApplyListener):
         self._changed: asyncio.Future[None] | None = None
         self._seen: tuple[int, str | None, int] = (0, None, 0)
 
-    def observe(self, *observers: LeadershipObserver) -> None:
+    def add_observers(self, *observers: LeadershipObserver) -> None:
         """Add observers that are notified when this node starts or stops leading. Call this before the log starts."""
         self._observers += observers
 
-    def open_with(self, opening: Callable[[], Sequence[Operation]]) -> None:
+    def add_first_batch_source(self, opening: Callable[[], Sequence[Operation]]) -> None:
         """Register a callback that supplies operations for a new leader's first batch, where they follow `EnterEpoch`.
 
         Call this before the log starts.
@@ -158,7 +158,7 @@ class Leadership(ApplyListener):
         return self._epoch
 
     @property
-    def in_touch(self) -> bool:
+    def has_recent_majority(self) -> bool:
         """True if this node leads and a majority has responded recently.
 
         This is only a hint for deciding whether to accept calls. It does not prove leadership.
@@ -176,7 +176,7 @@ class Leadership(ApplyListener):
         return self._clock.now_ms() if self._epoch else self._machine.clock_ms
 
     async def wait_changed(self) -> None:
-        """Wait until `leading`, `leader_id` or the term changes, or until `in_touch` becomes True again."""
+        """Wait until `leading`, `leader_id` or the term changes, or until `has_recent_majority` becomes True again."""
         if self._changed is None:
             self._changed = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._changed)
@@ -273,7 +273,7 @@ class Leadership(ApplyListener):
             self._stop_leading()
         entered_term = self._entering[0] if self._entering is not None else 0
         if leads_term and leads_term != entered_term and not (self._stopped or self._hand_over_task):
-            self._enter(leads_term)
+            self._propose_enter_epoch(leads_term)
         self._wake_waiters_if_changed()
 
     @override
@@ -290,20 +290,20 @@ class Leadership(ApplyListener):
     @override
     def on_restored(self) -> None:
         self._stop_leading()  # only a follower installs a snapshot
-        self._queue.lose_track()
+        self._queue.fail_pending_after_snapshot()
 
     @override
     def on_progress(self) -> None:
-        self._ticker.plan()
+        self._ticker.schedule_next_tick()
 
     # -- transitions ------------------------------------------------------------------------------------------
 
-    def _opening(self) -> list[Operation]:
+    def _collect_first_operations(self) -> list[Operation]:
         return [operation for opening in self._openings for operation in opening()]
 
-    def _enter(self, term: int) -> None:
+    def _propose_enter_epoch(self, term: int) -> None:
         """Propose the `EnterEpoch` batch for `term`. This node starts serving as the leader once it is applied."""
-        operations = (EnterEpoch(self._node_id), *self._opening())
+        operations = (EnterEpoch(self._node_id), *self._collect_first_operations())
         try:
             sequence = self._proposer.propose(epoch=term, at_ms=self._machine.clock_ms, operations=operations)
         except RaftError:
@@ -321,7 +321,7 @@ class Leadership(ApplyListener):
             return
         self._epoch = applied.epoch
         self._majority_contact_ns = self._monotonic_ns()
-        self._clock.lead(self._machine.clock_ms)
+        self._clock.start_at(self._machine.clock_ms)
         self._queue.open(self._epoch)
         self._ticker.start()
         self._probes.start(self._send_probes(self._epoch), f"clock-probes-{self._epoch}")
@@ -356,7 +356,7 @@ class Leadership(ApplyListener):
             self._wake_waiters()
 
     def _record_majority_contact(self, at_ns: int) -> None:
-        was_in_touch = self.in_touch
+        was_in_touch = self.has_recent_majority
         self._majority_contact_ns = max(self._majority_contact_ns, at_ns)
         if not was_in_touch:
             self._wake_waiters()
@@ -390,8 +390,8 @@ class Leadership(ApplyListener):
         else:
             if self._epoch == confirmation.term == epoch:
                 self._record_majority_contact(sent_ns)
-                if self._clients_can_connect() and self._clock.credit(sent_ns):
-                    self._ticker.plan()
+                if self._clients_can_connect() and self._clock.record_probe(sent_ns):
+                    self._ticker.schedule_next_tick()
 
 
 # -- Ticks -------------------------------------------------------------------------------------------------------------
@@ -419,19 +419,19 @@ class Ticker:
         self._queue = queue
         self._tick_ms = tick_ms
         self._running = False
-        self._plan_or_die = make_exceptions_fatal(self.plan, on_fatal)
+        self._schedule_or_die = make_exceptions_fatal(self.schedule_next_tick, on_fatal)
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         self._running = True
-        self.plan()
+        self.schedule_next_tick()
 
     def stop(self) -> None:
         """Stop ticking. This is idempotent."""
         self._running = False
         self._cancel_timer()
 
-    def plan(self) -> None:
+    def schedule_next_tick(self) -> None:
         """Tick now if a tick is due, or else schedule the next tick.
 
         Call this after entries were applied, and after a successful clock probe.
@@ -440,15 +440,15 @@ class Ticker:
             return
         self._cancel_timer()
         due_ms = self._next_tick_ms()
-        stamped_ms = self._queue.stamped_ms()
+        stamped_ms = self._queue.latest_in_flight_ms()
         if stamped_ms is not None and stamped_ms >= due_ms:
             return  # the batch in flight advances the clock far enough, and this runs again when it is applied
         now_ms = self._clock.now_ms()
         if now_ms >= due_ms:
             self._queue.tick()
-        elif not self._clock.out_of_credit():
+        elif not self._clock.is_waiting_for_probe():
             delay_s = (due_ms - now_ms) / 1_000
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._plan_or_die)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._schedule_or_die)
 
     def _next_tick_ms(self) -> int:
         """Return the cluster time at which the next tick is due."""
@@ -497,13 +497,13 @@ class BackgroundProposal:
         self._stopped = False
 
     @property
-    def free(self) -> bool:
+    def can_send(self) -> bool:
         """True if `send` may be called now: no proposal is in flight, and the pause after the last one is over."""
         return not self._stopped and not self._tasks and self._monotonic_ns() >= self._quiet_until_ns
 
     def send(self, submit: Callable[..., Awaitable[object]], operations: Sequence[Operation]) -> None:
         """Submit the operations in the background. `submit` is the method of the commit queue or of the gateway."""
-        assert self.free, "only one background proposal may be in flight"
+        assert self.can_send, "only one background proposal may be in flight"
 
         async def propose() -> None:
             try:
@@ -548,7 +548,7 @@ class LeaderDefaults(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        if self._leadership.leading and self._proposal.free and (operations := self._find_missing_defaults()):
+        if self._leadership.leading and self._proposal.can_send and (operations := self._find_missing_defaults()):
             self._proposal.send(self._queue.submit, operations)
 
     def _find_missing_defaults(self) -> Sequence[Operation]:

@@ -82,7 +82,7 @@ class MachineSnapshots(StateMachine):
             await asyncio.sleep(0)  # this yields to the event loop even if the previous part is already encoded
             if previous_encoding is not None:
                 buffer += await previous_encoding
-            for piece in cut(buffer):
+            for piece in pop_full_pieces(buffer):
                 yield piece
             if now_s() >= rest_at_s:
                 rested = asyncio.Event()
@@ -103,7 +103,7 @@ def decode_state(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
     Raise `SnapshotUnfit` if the snapshot is invalid, and `StateTooNew` if it needs a feature level above `level`.
     """
     with _translate_decoding_errors():
-        return restoring.read(framed(chunks), level)
+        return restoring.read(reassemble_chunks(chunks), level)
 
 
 class InspectionInPieces:
@@ -145,30 +145,30 @@ def _translate_decoding_errors() -> Iterator[None]:
         raise SnapshotUnfit(str(error)) from error
 
 
-def header_in(first_piece: bytes) -> Header:
+def parse_snapshot_header(first_piece: bytes) -> Header:
     """Parse a snapshot's header from its first piece. Raise `SnapshotUnfit` if the header is invalid."""
     with _translate_decoding_errors():
         buffer = bytearray(first_piece)
         return snapshot.decode_header(bytes(buffer[: _complete_chunk_length(buffer)]))
 
 
-def pieces(state: State, applied_index: int, term: int) -> Iterator[bytes]:
+def encode_as_pieces(state: State, applied_index: int, term: int) -> Iterator[bytes]:
     """Encode a state as a snapshot, and yield its pieces. The state must not change during the iteration."""
     buffer = bytearray()
     for chunk in snapshot.write(state, applied_index, term):
         buffer += chunk
-        yield from cut(buffer)
+        yield from pop_full_pieces(buffer)
     yield bytes(buffer)
 
 
-def cut(buffer: bytearray) -> Iterator[bytes]:
+def pop_full_pieces(buffer: bytearray) -> Iterator[bytes]:
     """Remove each full piece of `PIECE_BYTES` from the front of the buffer, and yield it."""
     while len(buffer) >= PIECE_BYTES:
         yield bytes(buffer[:PIECE_BYTES])
         del buffer[:PIECE_BYTES]
 
 
-def framed(parts: Iterable[bytes]) -> Iterator[bytes]:
+def reassemble_chunks(parts: Iterable[bytes]) -> Iterator[bytes]:
     """Reassemble a snapshot's length-prefixed chunks from `parts`, which may be split at any point.
 
     Raise `Unreadable` if the last chunk is incomplete.

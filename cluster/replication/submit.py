@@ -116,7 +116,7 @@ class NodeGateway(Gateway):
             return self._forwarder.submit(leader_id, group, timeout_s=remaining_s)
 
         try:
-            return await self.at_leader(submit_to_leader, timeout_s=timeout_s)
+            return await self.call_at_leader(submit_to_leader, timeout_s=timeout_s)
         except OperatingError as error:
             self._meter(type(error), len(group))
             error.leader = error.leader or self._get_leader_api_address()
@@ -155,9 +155,9 @@ class NodeGateway(Gateway):
                     f"{to or 'another node'} has not become the leader yet, but may still do so"
                 ) from error
 
-        return await self.at_leader(request_transfer, timeout_s=timeout_s)
+        return await self.call_at_leader(request_transfer, timeout_s=timeout_s)
 
-    async def at_leader(self, call: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float) -> AnswerT:
+    async def call_at_leader(self, call: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float) -> AnswerT:
         """Call `call` with the leader's id and the remaining seconds, and retry if that node cannot serve as the
         leader.
         """
@@ -223,7 +223,7 @@ class NodeGateway(Gateway):
         leadership = self._leadership
         while True:
             leader_id = leadership.leader_id
-            if leader_id is not None and (leader_id != self._node_id or leadership.in_touch):
+            if leader_id is not None and (leader_id != self._node_id or leadership.has_recent_majority):
                 return leader_id
             try:
                 async with asyncio.timeout_at(deadline_s):

@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.restoring import read_without_succession
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.storage import Storage
-from garbagetruck.cluster.replication.machine_snapshots import framed
+from garbagetruck.cluster.replication.machine_snapshots import reassemble_chunks
 from garbagetruck.storage.records import Incarnation
 
 RESTORED = Incarnation(2, "2" * 32)
@@ -73,7 +73,7 @@ class Disaster:
         pieces = build_restored_snapshot(
             storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id)
         )
-        state, _ = read_without_succession(framed(pieces))
+        state, _ = read_without_succession(reassemble_chunks(pieces))
         self._check.began_again(state, source.last_index)
         self._write_snapshot(founder, pieces, source.last_index + 1, source.term)
         for host in self._hosts:

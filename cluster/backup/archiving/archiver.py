@@ -38,7 +38,7 @@ from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHea
 from garbagetruck.cluster.raft.snapshots.store import snapshot_file_name
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import LeadershipObserver
-from garbagetruck.cluster.replication.machine_snapshots import header_in
+from garbagetruck.cluster.replication.machine_snapshots import parse_snapshot_header
 from garbagetruck.storage.errors import ArchiveDamaged, Fenced, IncarnationTaken, SnapshotUnknown, StorageError
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import (
@@ -343,7 +343,7 @@ class SnapshotCopier:
         try:
             pieces = self._read_verified_chunks(file, header)
             first = await anext(pieces)
-            state = header_in(first)
+            state = parse_snapshot_header(first)
             if state.succession is not None:
                 raise NothingToCopy("this node has no snapshot of its own yet")
             sink = await self.storage.snapshots.begin(
@@ -376,7 +376,7 @@ class SnapshotCopier:
         try:
             _, chain = decode_header(file.path, file.read(HEADER_BYTES, 0))
             first_chunk = next(read_chunks(file, chain))
-            return header_in(first_chunk)
+            return parse_snapshot_header(first_chunk)
         finally:
             file.close()
 

@@ -66,7 +66,7 @@ from garbagetruck.cluster.raft.errors import DiskFailed, StorageRefused
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, snapshot_file_name
 from garbagetruck.cluster.raft.storage import Storage as RaftFolder
-from garbagetruck.cluster.replication.machine_snapshots import cut, pieces
+from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces, pop_full_pieces
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage import errors as storage_errors
 from garbagetruck.storage.directory import PREFIX
@@ -212,7 +212,9 @@ def restore(
         # The restore changes the state, so it uses the next index. The same index must not name two different states.
         index = found.last_index + 1
         snapshot_id = random.randbytes(ID_BYTES).hex()
-        write_folder(folder, identity, Beginning(pieces(state, index, found.term), snapshot_id, index, found.term))
+        write_folder(
+            folder, identity, Beginning(encode_as_pieces(state, index, found.term), snapshot_id, index, found.term)
+        )
         return Restored(identity, folder, found, holds, wait_ms)
 
 
@@ -299,7 +301,7 @@ async def first_snapshot_pieces(
     former = build_header(State(), 0, 0) if source.found is None else source.found.header
     yield restoring.encode_header(former, index, source.term, succession)
     if source.snapshot is None:
-        for piece in pieces(State(), 0, 0):
+        for piece in encode_as_pieces(State(), 0, 0):
             yield piece
     else:
         async for piece in storage.snapshots.read(source.snapshot.header.snapshot_id):
@@ -309,7 +311,7 @@ async def first_snapshot_pieces(
     async for chunk in _encode_later_entries(storage, source, skips):
         count += 1
         buffer += chunk
-        for piece in cut(buffer):
+        for piece in pop_full_pieces(buffer):
             yield piece
     yield bytes(buffer + restoring.encode_end_marker(count))
 

@@ -30,7 +30,7 @@ from garbagetruck.cluster.gateway import PeerUnreachable, WorkerCalls, WorkerRef
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.replication.leadership import Leadership
-from garbagetruck.cluster.replication.peers.forwarding import expect
+from garbagetruck.cluster.replication.peers.forwarding import expect_response
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.replication.peers.wire import WorkRequest, WorkResponse
 from garbagetruck.cluster.replication.submit import NodeGateway
@@ -82,7 +82,7 @@ class NodeWorkerCalls(WorkerCalls):
                 return await self._serve_as_leader(request, grant, remaining_s)
             return await self._relay_to_leader(leader_id, request, grant, remaining_s)
 
-        return await self._gateway.at_leader(call_leader, timeout_s=timeout_s)
+        return await self._gateway.call_at_leader(call_leader, timeout_s=timeout_s)
 
     async def serve_relayed(self, relayed: WorkRequest) -> WorkResponse:
         """Serve, on the leader, a request that a follower has relayed. Raises `OperatingError`."""
@@ -171,7 +171,7 @@ class NodeWorkerCalls(WorkerCalls):
             await asyncio.wait((response, deposed), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if not response.done():
                 raise PeerUnreachable("it no longer leads" if deposed.done() else "the request timed out")
-            return expect(WorkResponse, response.result())
+            return expect_response(WorkResponse, response.result())
         finally:
             response.cancel()
             deposed.cancel()

@@ -54,8 +54,8 @@ from garbagetruck.cluster.replication.commit_queue import (
     HEARTBEATS,
     RENEWALS,
     CommitQueue,
-    cut,
     may_be_comeback,
+    split_operations,
 )
 from garbagetruck.cluster.replication.leadership import Leadership
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
@@ -73,8 +73,8 @@ from garbagetruck.cluster.replication.peers.wire import (
     TransferResponse,
     WorkRequest,
     WorkResponse,
-    error_of,
-    failure,
+    build_failure_response,
+    error_from_response,
 )
 
 ANSWER_MARGIN_MS = 50
@@ -212,7 +212,8 @@ class Forwarder:
         pieces = [(operations, encoded)]
         if len(operations) > bounds.operations_max or len(encoded) > bounds.bytes_max:
             pieces = [
-                (each, encode_operations(each)) for each, _ in cut(operations, bounds.operations_max, bounds.bytes_max)
+                (each, encode_operations(each))
+                for each, _ in split_operations(operations, bounds.operations_max, bounds.bytes_max)
             ]
         outcomes: tuple[Outcome, ...] = ()
         try:
@@ -242,7 +243,7 @@ class Forwarder:
         except PeerUnreachable as error:
             raise NoLeader(f"the leader, {leader_id}, cannot be reached: {error}; no transfer was started") from error
         try:
-            return expect(TransferResponse, await response).leader_id
+            return expect_response(TransferResponse, await response).leader_id
         except PeerUnreachable as error:
             raise OutcomeUnknown(
                 f"{leader_id} was asked to transfer leadership, but did not answer: {error}"
@@ -259,7 +260,7 @@ class Forwarder:
             raise MemberUnreachable(f"{node_id} cannot be reached from here: {error}; nothing was done") from error
         try:
             async with asyncio.timeout(timeout_s):
-                return expect(SnapshotResponse, await response).snapshot
+                return expect_response(SnapshotResponse, await response).snapshot
         except (PeerUnreachable, TimeoutError) as error:
             raise OutcomeUnknown(f"{node_id} was asked for a snapshot, and did not answer: {error}") from error
 
@@ -372,7 +373,7 @@ def _deliver_response(leader_id: str, calls: list[_Call], response: asyncio.Futu
         if call.future.done():
             continue
         if isinstance(result, FailureResponse):
-            call.future.set_exception(error_of(result))
+            call.future.set_exception(error_from_response(result))
         else:
             call.future.set_result(result)
 
@@ -382,21 +383,21 @@ def _split_response(calls: list[_Call], response: Frame) -> Sequence[object]:
     if isinstance(response, FailureResponse):
         return [response] * len(calls)
     if calls[0].kind is ForwardKind.READS:
-        return [expect(ReadIndexResponse, response)] * len(calls)
-    outcomes = decode_outcomes(expect(OutcomesResponse, response).outcomes)
+        return [expect_response(ReadIndexResponse, response)] * len(calls)
+    outcomes = decode_outcomes(expect_response(OutcomesResponse, response).outcomes)
     offsets = [0, *itertools.accumulate(len(call.operations) for call in calls)]
     if len(outcomes) != offsets[-1]:
         raise Unreadable(f"{len(outcomes)} outcomes for {offsets[-1]} operations")
     return [outcomes[start:end] for start, end in itertools.pairwise(offsets)]
 
 
-def expect(kind: type[ResponseT], response: Frame) -> ResponseT:
+def expect_response(kind: type[ResponseT], response: Frame) -> ResponseT:
     """Return the response if it has the type `kind`.
 
     For a `FailureResponse`, raise the error that it carries. For any other type, raise `PeerUnreachable`.
     """
     if isinstance(response, FailureResponse):
-        raise error_of(response)
+        raise error_from_response(response)
     if not isinstance(response, kind):
         raise PeerUnreachable("the peer sent the wrong kind of response")
     return response
@@ -444,7 +445,7 @@ class ForwardHandler:
                 return SnapshotResponse(
                     request.id, await self._take_snapshot(request.request_id, self._clamp_timeout_s(request))
                 )
-            if self._leadership.leading and not self._leadership.in_touch:
+            if self._leadership.leading and not self._leadership.has_recent_majority:
                 raise NoQuorum("no majority answers the leader; nothing was applied")
             if isinstance(request, WorkRequest):
                 return await self._serve_work(request)
@@ -460,11 +461,13 @@ class ForwardHandler:
             outcomes = await self._queue.submit(operations, timeout_s=self._clamp_timeout_s(request))
             return OutcomesResponse(request.id, encode_outcomes(outcomes))
         except Unreadable as error:
-            return failure(request.id, NotLeader(f"the request could not be read: {error}; nothing was applied"))
+            return build_failure_response(
+                request.id, NotLeader(f"the request could not be read: {error}; nothing was applied")
+            )
         except OperatingError as error:
             if error.leader is None:
                 error.leader = self._api_addresses.get(self._leadership.leader_id or "")
-            return failure(request.id, error)
+            return build_failure_response(request.id, error)
 
     def _clamp_timeout_s(self, request: SubmitRequest | SnapshotRequest) -> float:
         return min(max(1, request.timeout_ms), TIMEOUT_MS_MAX) / 1_000

@@ -43,7 +43,7 @@ from garbagetruck.cluster.replication.peers.wire import (
     StreamRequest,
     StreamResponse,
     WireAddresses,
-    failure,
+    build_failure_response,
 )
 from garbagetruck.cluster.status import NodeStatus
 
@@ -74,7 +74,7 @@ class PeerRuns:
     def __init__(self) -> None:
         self._runs: dict[str, list[str]] = {}
 
-    def is_second(self, disk_id: str, run: str) -> bool:
+    def detect_duplicate_process(self, disk_id: str, run: str) -> bool:
         """Record a request from the process `run`, and return True if another process also uses the disk `disk_id`.
 
         Each duplicate is reported only once, because the process that receives the report exits.
@@ -163,7 +163,7 @@ class PeerMesh(ConnectionListener):
         self._timer: asyncio.TimerHandle | None = None
         self._checked_ns = 0
 
-    def serve(
+    def set_request_handlers(
         self,
         handle: Callable[[PeerRequest], Awaitable[PeerResponse]],
         status: Callable[[], NodeStatus],
@@ -247,7 +247,7 @@ class PeerMesh(ConnectionListener):
         if (connection := self._connections.get(node_id)) is not None:
             await connection.link.drain()
 
-    async def ask_status(self, node_id: str, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusResponse:
+    async def request_status(self, node_id: str, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusResponse:
         """Request a peer's status. With `check`, the peer first checks itself and its links to those nodes.
 
         `check_s` limits the time for those checks. Raise `PeerUnreachable` on failure. The caller must apply a timeout.
@@ -266,7 +266,7 @@ class PeerMesh(ConnectionListener):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
         return response.sighting
 
-    def announce_memory(self, low: bool) -> None:
+    def announce_memory_alarm(self, low: bool) -> None:
         """Send the state of this node's memory alarm to every peer, so that a new leader already has it when
         elected.
         """
@@ -308,14 +308,14 @@ class PeerMesh(ConnectionListener):
                 error = Overloaded(
                     f"the leader is busy with {len(serving)} requests from this node; nothing was applied"
                 )
-                self._connections.send(connection, failure(message.id, error))
+                self._connections.send(connection, build_failure_response(message.id, error))
         elif isinstance(message, StatusRequest) and message.check:
             self._serving[connection].start(self._serve_health_check(connection, message), "peer-check")
         elif isinstance(message, StatusRequest):
             assert connection.hello is not None
             self._record_memory_alarm(connection.name, low=message.memory_low)
-            is_second = self._runs.is_second(connection.hello.disk_id, message.run)
-            status = StatusResponse.of(message.id, self._status(), self._get_addresses(), is_second=is_second)
+            is_second = self._runs.detect_duplicate_process(connection.hello.disk_id, message.run)
+            status = StatusResponse.from_status(message.id, self._status(), self._get_addresses(), is_second=is_second)
             self._connections.send(connection, status)
         elif isinstance(message, StreamRequest):
             sighting = self.own_streams.get_stream_state(message.session_id, message.latest_stream_id)
@@ -338,7 +338,7 @@ class PeerMesh(ConnectionListener):
     async def _serve_health_check(self, connection: PeerConnection, request: StatusRequest) -> None:
         """Run the health checks that a status request asks for, and send the resulting status."""
         status = await self._run_health_checks(self._status(), request.check, request.check_s)
-        self._connections.send(connection, StatusResponse.of(request.id, status, (), is_second=False))
+        self._connections.send(connection, StatusResponse.from_status(request.id, status, (), is_second=False))
 
     async def _serve_request(self, connection: PeerConnection, request: PeerRequest) -> None:
         try:
@@ -348,5 +348,5 @@ class PeerMesh(ConnectionListener):
             raise
         if isinstance(response, OutcomesResponse) and len(response.outcomes) > FRAME_BYTES_MAX - ENVELOPE_BYTES_MAX:
             text = f"the outcomes are too large to send ({len(response.outcomes)} bytes); the operations were applied"
-            response = failure(response.id, OutcomeUnknown(text))
+            response = build_failure_response(response.id, OutcomeUnknown(text))
         self._connections.send(connection, response)

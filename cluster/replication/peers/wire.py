@@ -137,13 +137,13 @@ FAILURES: dict[str, type[OperatingError]] = {
 """The error class for each `FailureResponse.reason`. The reasons are the same as those of the public API."""
 
 
-def failure(request_id: int, error: OperatingError) -> FailureResponse:
+def build_failure_response(request_id: int, error: OperatingError) -> FailureResponse:
     """Build the `FailureResponse` that reports `error` to the peer."""
     reason = OPERATING_ERRORS[type(error)].reason
     return FailureResponse(request_id, reason, str(error), error.leader or "", error.advice)
 
 
-def error_of(response: FailureResponse) -> OperatingError:
+def error_from_response(response: FailureResponse) -> OperatingError:
     """Convert a `FailureResponse` to an exception.
 
     A reason that this version does not know becomes `OutcomeUnknown`.
@@ -240,11 +240,13 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     discarding_handlers: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:
+    def from_status(
+        cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool
+    ) -> Self:
         copied = {name: getattr(status, name) for name in _SHARED_FIELDS}
         return cls(request_id, status.role.value, places=places, is_second=is_second, **copied)
 
-    def status(self, node_id: str) -> NodeStatus:
+    def to_status(self, node_id: str) -> NodeStatus:
         """Convert this response to a `NodeStatus`. Raise `PeerUnreachable` if this version does not know the role."""
         try:
             role = NodeRole(self.role)

@@ -103,7 +103,7 @@ class Node:
             on_fatal=self.fatal.append,
             network=None,
         )
-        self.mesh.serve(self.handler.handle, lambda: STATUS, tuple, None)
+        self.mesh.set_request_handlers(self.handler.handle, lambda: STATUS, tuple, None)
         self.forwarder = Forwarder(link=self.mesh, bounds=BOUNDS, on_fatal=self.fatal.append)
 
     async def stop(self) -> None:

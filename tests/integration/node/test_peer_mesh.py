@@ -83,7 +83,7 @@ async def test_unreachable_peer_fails_at_once() -> None:
         with pytest.raises(NoLeader, match="no connection"):
             await alone.forwarder.submit(node_id, (acquire(1),), timeout_s=20)
         with pytest.raises(PeerUnreachable):
-            await alone.mesh.ask_status(node_id)
+            await alone.mesh.request_status(node_id)
     await alone.stop()
 
 
@@ -145,7 +145,7 @@ async def test_i2_same_name_on_other_disk_is_no_copy() -> None:
         await asking.mesh.start()
         try:
             await asking.until_connected("n1")
-            return (await asking.mesh.ask_status("n1")).is_second
+            return (await asking.mesh.request_status("n1")).is_second
         finally:
             await asking.stop()
 
@@ -180,20 +180,20 @@ async def test_i2_copied_data_folder_is_detected(copied: str, asked: str) -> Non
 async def is_second(node: Node, asked: str) -> bool:
     """What `asked` says of it, if they are connected."""
     try:
-        return (await node.mesh.ask_status(asked)).is_second
+        return (await node.mesh.request_status(asked)).is_second
     except PeerUnreachable:
         return False
 
 
 async def test_memory_alarm_lasts_while_peer_is_connected():
     async with meshed() as (first, second):
-        second.mesh.announce_memory(True)
+        second.mesh.announce_memory_alarm(True)
         await eventually(lambda: first.mesh.low_on_memory == {"n2"})
-        second.mesh.announce_memory(False)
+        second.mesh.announce_memory_alarm(False)
         await eventually(lambda: not first.mesh.low_on_memory)
         await second.stop()
         again = Node("n2", second.members, SETTINGS)
-        again.mesh.announce_memory(True)
+        again.mesh.announce_memory_alarm(True)
         try:
             await again.mesh.start()
             await eventually(lambda: first.mesh.low_on_memory == {"n2"})

@@ -229,7 +229,7 @@ def test_i9_interrupted_restore_cannot_be_served(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(recovery, "pieces", interrupted)
+        patch.setattr(recovery, "encode_as_pieces", interrupted)
         with pytest.raises(KeyboardInterrupt):
             disaster.restore(tmp_path / "new")
     with pytest.raises(IdentityError, match=r"has no node\.json"):

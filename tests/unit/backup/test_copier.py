@@ -19,7 +19,7 @@ from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header
-from garbagetruck.cluster.replication.machine_snapshots import pieces
+from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces
 from garbagetruck.storage.errors import StorageUnreachable
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.protocol import SnapshotSink
@@ -57,7 +57,7 @@ def folder(tmp_path: Path) -> Path:
     state = State()
     state.cluster_id, state.incarnation = "c", 1
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=1, has_journal=False)
-    restore.write_folder(tmp_path / "n1", identity, restore.Beginning(pieces(state, 41, 7), "5nap", 41, 7))
+    restore.write_folder(tmp_path / "n1", identity, restore.Beginning(encode_as_pieces(state, 41, 7), "5nap", 41, 7))
     return tmp_path / "n1" / "raft" / "snapshots"
 
 
@@ -100,7 +100,7 @@ async def test_snapshot_written_by_restore_is_not_copied(
     """It holds only the inputs of the state, including entries of the previous incarnation."""
     header = build_header(State(), 0, 0)
     opening = restoring.encode_header(header, 41, 7, Succession(2, (), "a test"))
-    told = [opening, *pieces(State(), 0, 0), restoring.encode_end_marker(0)]
+    told = [opening, *encode_as_pieces(State(), 0, 0), restoring.encode_end_marker(0)]
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=2, has_journal=False)
     restore.write_folder(tmp_path / "n2", identity, restore.Beginning(told, "5nap", 41, 7))
     asked: list[Log] = []

@@ -26,7 +26,7 @@ from garbagetruck.cluster.machine.model import Session
 from garbagetruck.cluster.machine.operations import AcquireLease, Batch
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity
-from garbagetruck.cluster.replication.machine_snapshots import header_in, pieces
+from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces, parse_snapshot_header
 from garbagetruck.storage.errors import StillWriting
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.protocol import Storage, watch
@@ -52,8 +52,8 @@ async def store(
     state: State | None = None,
 ) -> None:
     """A whole snapshot, of an empty state unless one is given; one that is damaged ends too early."""
-    chunks = list(pieces(state or empty_state(), index, 1))
-    header = header_in(chunks[0])
+    chunks = list(encode_as_pieces(state or empty_state(), index, 1))
+    header = parse_snapshot_header(chunks[0])
     told = SnapshotHeader(
         snapshot_id=snapshot_id,
         incarnation=incarnation,
@@ -108,7 +108,9 @@ def test_stored_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) ->
 
 def test_local_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) -> None:
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=1, has_journal=False)
-    restore.write_folder(tmp_path / "n1", identity, restore.Beginning(pieces(empty_state(), 41, 7), "5nap", 41, 7))
+    restore.write_folder(
+        tmp_path / "n1", identity, restore.Beginning(encode_as_pieces(empty_state(), 41, 7), "5nap", 41, 7)
+    )
     (path,) = snapshots.find(tmp_path / "n1")
     for _ in range(5):
         found = snapshots.verify(path)

@@ -4,7 +4,7 @@ import tracemalloc
 
 from garbagetruck.chaos.planted_keeps import plant_keeps
 from garbagetruck.cluster.raft.snapshots.format import Framing, SnapshotHeader
-from garbagetruck.cluster.replication.machine_snapshots import pieces
+from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file
 from tests.unit.machine.lives import acquire
@@ -14,7 +14,7 @@ def test_planting_holds_no_earlier_versions_of_the_blocks(tmp_path):
     log, path = MachineDriver().begin(), tmp_path / "keeps.snap"
     acquire(log, "model", file("d/model"))
     framing = Framing(SnapshotHeader("cluster", 1, "snapshot", 9, 1, 1))
-    chunks = [*filter(None, pieces(state_of(log.machine), 9, 1)), b""]
+    chunks = [*filter(None, encode_as_pieces(state_of(log.machine), 9, 1)), b""]
     path.write_bytes(framing.page + b"".join(map(framing.frame, chunks)))
 
     tracemalloc.start()

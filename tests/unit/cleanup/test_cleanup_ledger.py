@@ -17,7 +17,7 @@ async def rig_with_ledger() -> tuple[Rig, NodeLedger]:
     """A leader of a cluster without grace."""
     rig = Rig()
     ledger = NodeLedger(machine=rig.machine, queue=rig.queue, leadership=rig.leadership, clock=rig.clock)
-    rig.applier.listen(ledger)
+    rig.applier.add_listeners(ledger)
     await rig.start()
     await rig.lead()
     await rig.create()
@@ -79,7 +79,7 @@ async def test_only_a_recent_call_counts_as_a_caller() -> None:
     called_ms = ledger.clock_ms()
     while ledger.clock_ms() < called_ms + adapters.CALLED_WITHIN_MS:
         rig.monotonic.advance_ms(100)
-        rig.clock.credit(rig.monotonic())
+        rig.clock.record_probe(rig.monotonic())
     (resource,) = ledger.waiting("file")["default"]
     await ledger.propose((claim(resource),))
     await rig.queue.submit((RenewLeases(0, "default", ("lease-a",)),), timeout_s=20)
@@ -112,7 +112,7 @@ async def test_i8_paused_leader_needs_new_majority_answer() -> None:
     rig.monotonic.advance_ms(adapters.PROVED_WITHIN_MS + 1)
     assert rig.leadership.leading
     assert not ledger.is_leading()
-    rig.clock.credit(rig.monotonic())
+    rig.clock.record_probe(rig.monotonic())
     assert ledger.is_leading()
     rig.log.follow(2, "n2")
     assert not ledger.is_leading()

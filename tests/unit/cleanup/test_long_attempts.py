@@ -41,7 +41,7 @@ async def elect(place):
 
 async def answer(place, worker, task_id, outcome, grant=EVERYTHING, **more):
     """As a node takes it."""
-    gateway = SimpleNamespace(at_leader=lambda ask, timeout_s: ask("n1", timeout_s))
+    gateway = SimpleNamespace(call_at_leader=lambda ask, timeout_s: ask("n1", timeout_s))
     parts = {"machine": place.machine, "executor": place.executor, "gateway": gateway, "mesh": None}
     calls = NodeWorkerCalls(node_id="n1", leadership=SimpleNamespace(leading=True), **parts)
     said = worker_pb2.TaskAnswer(task_id=task_id, outcome=f"TASK_OUTCOME_{outcome}", **more)

@@ -35,7 +35,9 @@ def starting_node():
     machine = Machine()
     registry = HandlerRegistry([Registered(SETTINGS, Moved(), built_in=True)])
     applier = Applier(machine=machine, monotonic_ns=lambda: 0, on_fatal=pytest.fail, meter=float, skip={})
-    applier.listen(StoreWatch(registry=registry, machine=machine, peers=None, leading=None, queue=None, on_spelled=len))
+    applier.add_listeners(
+        StoreWatch(registry=registry, machine=machine, peers=None, leading=None, queue=None, on_spelled=len)
+    )
     return registry, applier
 
 

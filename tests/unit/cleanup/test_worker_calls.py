@@ -36,7 +36,7 @@ class Follower:
     async def wait_changed(self):
         await self.changed.wait()
 
-    async def at_leader(self, ask, *, timeout_s):
+    async def call_at_leader(self, ask, *, timeout_s):
         return await ask(self.leader_id, timeout_s)
 
     def request(self, _node_id, build):

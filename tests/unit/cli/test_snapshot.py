@@ -21,7 +21,7 @@ from garbagetruck.cluster.backup.recovery.restore import Beginning
 from garbagetruck.cluster.config.values import parse_address
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
-from garbagetruck.cluster.replication.machine_snapshots import pieces
+from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.records import Incarnation
 from garbagetruck.storage.records import SnapshotHeader as StoredHeader
@@ -50,7 +50,9 @@ def folder(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     state = state_of(log.machine)
     identity = NodeIdentity(cluster_id="cluster-1", node_id="n3", disk_id="disk-3", incarnation=1, has_journal=False)
     restore.write_folder(
-        tmp_path / "n3", identity, Beginning(pieces(state, 41, 7), random.Random(0).randbytes(16).hex(), 41, 7)
+        tmp_path / "n3",
+        identity,
+        Beginning(encode_as_pieces(state, 41, 7), random.Random(0).randbytes(16).hex(), 41, 7),
     )
     return tmp_path / "n3"
 
@@ -162,7 +164,7 @@ async def store(place: Path, cluster_id: str, node_id: str, index: int, digest: 
             taken_at_ms=1_700_000_000_000,
         )
         sink = await storage.snapshots.begin(header)
-        for piece in pieces(state, index, 7):
+        for piece in encode_as_pieces(state, index, 7):
             await sink.write(piece)
         await sink.finish()
 

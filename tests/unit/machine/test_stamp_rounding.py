@@ -24,7 +24,7 @@ class Leading:
         self.now_ns = 0
         self.log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=GRACE_MS))
         self._clock = ClusterClock(monotonic_ns=lambda: self.now_ns, step_ms=1_000_000, drift_ppm=0)
-        self._clock.lead(self.log.at_ms)
+        self._clock.start_at(self.log.at_ms)
         self.pass_ns(fraction_ns)
 
     def pass_ns(self, span_ns: int) -> None:

@@ -201,7 +201,7 @@ async def test_leaderless_node_learns_addresses_from_peers(tmp_path: Path) -> No
     asked: list[str] = []
 
     class Peers:
-        async def ask_status(self, node_id: str) -> StatusResponse:
+        async def request_status(self, node_id: str) -> StatusResponse:
             asked.append(node_id)
             if node_id == "n1":
                 raise PeerUnreachable("it is gone")
@@ -245,5 +245,5 @@ def test_missing_member_is_tried_at_configured_address(tmp_path: Path) -> None:
 class Silent:
     """Peers that are not asked."""
 
-    async def ask_status(self, node_id: str) -> StatusResponse:
+    async def request_status(self, node_id: str) -> StatusResponse:
         raise PeerUnreachable("nobody asked")

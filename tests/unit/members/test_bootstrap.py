@@ -131,7 +131,7 @@ async def test_peer_address_is_registered_once_level_allows(node: Node, tmp_path
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(enrolling)
+    node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
     assert node.machine.members()[0].peer == ""
     assert node.machine.feature_level == LEVEL_NEWEST
@@ -157,7 +157,7 @@ async def test_refused_record_update_is_not_retried(node: Node, tmp_path: Path) 
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(enrolling)
+    node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
     keeping = asyncio.create_task(enrolling.keep(node.gateway))
     await committed(node, AddMember(node.machine.clock_ms, "", "op", replace(member(2), http="127.0.0.1:7501")))
@@ -171,7 +171,7 @@ async def test_i2_node_exits_if_folder_copy_is_served(node: Node, tmp_path: Path
     await node.lead()
     await node.create()
     places = [enrolment(node, tmp_path / f"{port}", cluster_id="c1", disk_id="disk", base_port=port) for port in PORTS]
-    node.applier.listen(*places)
+    node.applier.add_listeners(*places)
     keeping = []
     for each in places:
         await each.register(node.gateway)
@@ -188,7 +188,7 @@ async def test_readded_node_accepts_respelled_addresses(node: Node, tmp_path: Pa
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(enrolling)
+    node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
     keeping = asyncio.create_task(enrolling.keep(node.gateway))
     await committed(node, AddMember(node.machine.clock_ms, "", "op", member(2)))
@@ -215,7 +215,7 @@ async def test_deleted_member_record_signals_removal(node: Node, tmp_path: Path)
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(enrolling)
+    node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
     await committed(node, AddMember(node.machine.clock_ms, "", "op", member(2)))
     await committed(node, RegisterMember(member(2, version="1", disk_id="disk-2")), SettleMember("n2", "voter"))
@@ -233,7 +233,7 @@ async def test_readded_learner_ignores_earlier_removal(node: Node, tmp_path: Pat
     await node.create()
     await enrolment(node, tmp_path / "a", cluster_id="c1", disk_id="disk").register(node.gateway)
     enrolling = enrolment(node, tmp_path / "b", cluster_id="c1", disk_id="disk")
-    node.applier.listen(enrolling)
+    node.applier.add_listeners(enrolling)
     await go(node)
     assert enrolling.gone.is_set()
     assert not enrolling.removed.is_set(), "this may be of former days"

@@ -51,7 +51,7 @@ async def leading(*, level: int = LEVEL, error: Exception | None = None) -> Asyn
         clock=rig.clock,
         proposal=BackgroundProposal(monotonic_ns=rig.monotonic, on_fatal=rig.fatal.append),
     )
-    rig.applier.listen(defaults)
+    rig.applier.add_listeners(defaults)
     await rig.start()
     await rig.lead()
     await rig.create()

@@ -25,7 +25,7 @@ class Heard:
         self.applied: dict[str, int] = {}
         self.asked: list[str] = []
 
-    async def ask_status(self, node_id: str) -> StatusResponse:
+    async def request_status(self, node_id: str) -> StatusResponse:
         self.asked.append(node_id)
         if node_id not in self.applied:
             raise PeerUnreachable(node_id)
@@ -47,8 +47,8 @@ class Stage(Rig):
             peers=self.heard,
             on_fatal=self.fatal.append,
         )
-        self.leadership.observe(self.driver)
-        self.applier.listen(self.driver)
+        self.leadership.add_observers(self.driver)
+        self.applier.add_listeners(self.driver)
 
     async def begin(self) -> None:
         await self.start()

@@ -53,7 +53,7 @@ class Node:
             on_fatal=self.fatal.append,
             noted_after_entries=NOTED_AFTER_ENTRIES,
         )
-        watch.report_through(self)
+        watch.set_report_gateway(self)
         return watch
 
     def restart(self) -> None:
@@ -83,7 +83,7 @@ class Node:
             if isinstance(each, ReportDigest):
                 self.trio.reports.append(each)
                 if leader is not self:
-                    leader.watch.hear(each)
+                    leader.watch.on_forwarded_report(each)
         await self.trio.let_through.wait()
         return self.trio.commit(*operations)
 

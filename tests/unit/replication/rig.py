@@ -227,7 +227,7 @@ class Rig:
             on_fatal=self.fatal.append,
             clients_can_connect=lambda: True,
         )
-        self.applier.listen(self.leadership)
+        self.applier.add_listeners(self.leadership)
 
     async def start(self) -> None:
         await self.log.start(self.applier)

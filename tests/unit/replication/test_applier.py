@@ -114,7 +114,7 @@ async def test_waiter_is_answered_between_the_two_notices() -> None:
         await rig.applier.wait_applied(2)
         order.append("answer")
 
-    rig.applier.listen(Listener())
+    rig.applier.add_listeners(Listener())
     waiting = asyncio.create_task(caller())
     await turns()
     rig.entries(1, 3)
@@ -187,7 +187,7 @@ async def test_bug_is_fatal_and_stops_applying(raising: str) -> None:
 
         def on_status(self, status: LogStatus) -> None: ...
 
-    rig.applier.listen(Listener())
+    rig.applier.add_listeners(Listener())
     rig.applier.on_entries([Entry(1, b"bug" if raising == "apply" else payload(1)), Entry(2, payload(2))], 2)
     assert len(rig.fatal) == 1
     assert isinstance(rig.fatal[0], EntryNotApplied if raising == "apply" else AssertionError)

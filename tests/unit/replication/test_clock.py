@@ -30,59 +30,59 @@ def make(drift_ppm: int = 0) -> tuple[ClusterClock, Monotonic]:
 
 def test_starts_from_replicated_clock() -> None:
     clock, monotonic = make()
-    clock.lead(7_000)
+    clock.start_at(7_000)
     monotonic.advance_ms(40)
     assert clock.now_ms() == 7_040
 
 
 def test_without_credit_the_clock_stops_after_one_step() -> None:
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     monotonic.advance_ms(STEP_MS - 1)
-    assert not clock.out_of_credit()
+    assert not clock.is_waiting_for_probe()
     monotonic.advance_ms(10_000)
     assert clock.now_ms() == STEP_MS
-    assert clock.out_of_credit()
+    assert clock.is_waiting_for_probe()
 
 
 def test_i7_long_pause_counts_as_one_step() -> None:
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     sent_ns = monotonic()
     monotonic.advance_ms(30_000)
-    assert clock.credit(sent_ns)
+    assert clock.record_probe(sent_ns)
     assert clock.now_ms() == STEP_MS
 
 
 def test_i8_ack_before_pause_proves_no_leadership() -> None:
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     sent_ns = monotonic()
     monotonic.advance_ms(30_000)
-    assert clock.credit(sent_ns)
-    assert clock.uncredited_ms() == 30_000
-    assert clock.credit(monotonic())
-    assert clock.uncredited_ms() == 0
+    assert clock.record_probe(sent_ns)
+    assert clock.ms_since_confirmed() == 30_000
+    assert clock.record_probe(monotonic())
+    assert clock.ms_since_confirmed() == 0
 
 
 def test_probe_older_than_last_credit_is_ignored() -> None:
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     early_ns = monotonic()
     monotonic.advance_ms(100)
-    assert clock.credit(monotonic())
+    assert clock.record_probe(monotonic())
     monotonic.advance_ms(10_000)
-    assert not clock.credit(early_ns)
+    assert not clock.record_probe(early_ns)
     assert clock.now_ms() == 100 + STEP_MS
 
 
 def test_follows_real_time_minus_assumed_drift() -> None:
     clock, monotonic = make(drift_ppm=500)
-    clock.lead(0)
+    clock.start_at(0)
     for _ in range(100):
         sent_ns = monotonic()
         monotonic.advance_ms(100)
-        clock.credit(sent_ns)
+        clock.record_probe(sent_ns)
     assert clock.now_ms() == 9_995
 
 
@@ -92,20 +92,20 @@ def probe_steadily(clock, monotonic, *, took_ms, every_ms):
     before_ms = clock.now_ms()
     for _ in range(60_000 // every_ms):
         monotonic.advance_ms(every_ms)
-        clock.credit(monotonic() - took_ms * NS_PER_MS)
+        clock.record_probe(monotonic() - took_ms * NS_PER_MS)
     return (clock.now_ms() - before_ms) / 60_000
 
 
 def test_i12_clock_is_slow_while_renewals_queue_for_seconds():
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     assert probe_steadily(clock, monotonic, took_ms=3_000, every_ms=100) < 0.1
 
 
 @pytest.mark.parametrize(("took_ms", "granted_ms"), [(1, 250), (125, 250), (150, 300), (900, 500), (3_000, 250)])
 def test_i7_grant_is_two_round_trips_between_one_and_two_steps(took_ms, granted_ms):
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     probe_steadily(clock, monotonic, took_ms=took_ms, every_ms=took_ms)
     before_ms = clock.now_ms()
     monotonic.advance_ms(60_000)
@@ -114,20 +114,20 @@ def test_i7_grant_is_two_round_trips_between_one_and_two_steps(took_ms, granted_
 
 def test_i7_one_stall_does_not_widen_the_grant():
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     monotonic.advance_ms(900)
     for sent_ms_ago in range(900, 0, -100):
-        assert clock.credit(monotonic() - sent_ms_ago * NS_PER_MS)
+        assert clock.record_probe(monotonic() - sent_ms_ago * NS_PER_MS)
     monotonic.advance_ms(60_000)
     assert clock.now_ms() == 2 * STEP_MS
 
 
 def test_a_clock_that_does_not_lead_raises() -> None:
     clock, monotonic = make()
-    for read in (clock.now_ms, clock.out_of_credit, lambda: clock.credit(monotonic())):
+    for read in (clock.now_ms, clock.is_waiting_for_probe, lambda: clock.record_probe(monotonic())):
         with pytest.raises(NotLeadingError):
             read()
-    clock.lead(0)
+    clock.start_at(0)
     clock.stop()
     clock.stop()
     with pytest.raises(NotLeadingError):
@@ -136,11 +136,11 @@ def test_a_clock_that_does_not_lead_raises() -> None:
 
 def test_new_leadership_starts_from_cluster_time() -> None:
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     monotonic.advance_ms(200)
     clock.stop()
     monotonic.advance_ms(60_000)
-    clock.lead(150)
+    clock.start_at(150)
     assert clock.now_ms() == 150
 
 
@@ -160,7 +160,7 @@ def test_i7_never_runs_faster_than_real_time(script: list[tuple[str, int]], drif
     clock, monotonic = make(drift_ppm)
     rate_ppm = 1_000_000 + int(oscillator * drift_ppm)
     real_ns = 0
-    clock.lead(1_000)
+    clock.start_at(1_000)
     probes: list[int] = []
     reads: list[tuple[int, int]] = []
     for what, value in script:
@@ -170,7 +170,7 @@ def test_i7_never_runs_faster_than_real_time(script: list[tuple[str, int]], drif
         elif what == "probe":
             probes.append(monotonic())
         elif probes:
-            clock.credit(probes[value % len(probes)])
+            clock.record_probe(probes[value % len(probes)])
         reads.append((real_ns, clock.now_ms()))
     for earlier, later in itertools.pairwise(reads):
         assert later[1] >= earlier[1], "it never goes back"
@@ -183,7 +183,7 @@ def test_i7_never_runs_faster_than_real_time(script: list[tuple[str, int]], drif
 def test_i7_advances_at_most_one_step_per_credit(script: list[tuple[int, bool]]) -> None:
     """Or two, if all of the latest probes were slow."""
     clock, monotonic = make()
-    clock.lead(0)
+    clock.start_at(0)
     credited_ms = slow = 0
     for advance_ms, echo in script:
         sent_ns = monotonic()
@@ -191,5 +191,5 @@ def test_i7_advances_at_most_one_step_per_credit(script: list[tuple[int, bool]])
         assert clock.now_ms() <= credited_ms + STEP_MS * (1 if slow < RECENT_PROBES else 2)
         if echo:
             slow = slow + 1 if STEP_MS / 2 < advance_ms <= LATE_STEPS * STEP_MS else 0
-            clock.credit(sent_ns)
+            clock.record_probe(sent_ns)
             credited_ms = clock.now_ms()

@@ -261,7 +261,7 @@ async def test_snapshot_catch_up_makes_outcome_unknown() -> None:
     task = submit(rig, 1)
     await turns()
     rig.queue.close()
-    rig.queue.lose_track()
+    rig.queue.fail_pending_after_snapshot()
     with pytest.raises(OutcomeUnknown, match="installed a snapshot"):
         await task
     await rig.stop()

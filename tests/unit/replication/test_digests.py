@@ -173,9 +173,9 @@ async def test_i4_leader_unblocks_when_report_is_obsolete(
 ) -> None:
     """The reporter is no longer a member, so its report is refused. No other node differs."""
     trio = Trio()
-    monkeypatch.setattr(digests, "HEARD_MS", 1 << 40)
+    monkeypatch.setattr(digests, "REPORT_WAIT_MS", 1 << 40)
     await trio.until_noted()
-    trio.nodes["n1"].watch.hear(ReportDigest(trio.last_note, "n9", 7))
+    trio.nodes["n1"].watch.on_forwarded_report(ReportDigest(trio.last_note, "n9", 7))
     assert trio.held() == ["n1"]
     for _ in range(NOTES_MAX):
         assert trio.held() == ["n1"]
@@ -186,7 +186,7 @@ async def test_i4_leader_unblocks_when_report_is_obsolete(
 async def test_diverged_node_stays_blocked_past_old_digests() -> None:
     trio = Trio()
     trio.nodes["n3"].go_wrong()
-    trio.nodes["n3"].watch.report_through(trio.silent)
+    trio.nodes["n3"].watch.set_report_gateway(trio.silent)
     for _ in range(NOTES_MAX + 2):
         await trio.until_noted()
         assert trio.held() == ["n3"]
@@ -194,7 +194,7 @@ async def test_diverged_node_stays_blocked_past_old_digests() -> None:
 
 @pytest.mark.parametrize(("digests_taken", "compared"), [(3, True), (4, False)])
 async def test_a_node_keeps_only_its_latest_digests(monkeypatch, digests_taken, compared):
-    monkeypatch.setattr("garbagetruck.cluster.replication.digests.RING_MAX", 3)
+    monkeypatch.setattr("garbagetruck.cluster.replication.digests.OWN_DIGESTS_MAX", 3)
     trio = Trio()
     for _ in range(digests_taken * EVERY_ENTRIES):
         trio.commit()

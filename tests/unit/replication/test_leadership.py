@@ -30,7 +30,7 @@ async def test_leading_starts_once_own_entry_is_applied() -> None:
     """By then, everything that earlier leaders committed is applied."""
     rig = Rig(automatic=False)
     observer = Observer()
-    rig.leadership.observe(observer)
+    rig.leadership.add_observers(observer)
     await rig.start()
     rig.log.lead(3)
     await turns()

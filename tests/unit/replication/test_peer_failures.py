@@ -13,7 +13,7 @@ class OlderFailure(msgspec.Struct, array_like=True, tag="failure"):
     leader: str
 
 
-SENT = wire.failure(1, StorageAbsent("no storage", advice="snapshot save FILE"))
+SENT = wire.build_failure_response(1, StorageAbsent("no storage", advice="snapshot save FILE"))
 OLDER = OlderFailure(1, "STORAGE_ABSENT", "no storage", "")
 
 
@@ -22,9 +22,9 @@ def received(message, kind):
 
 
 def test_advice_is_forwarded():
-    assert wire.error_of(received(SENT, wire.FailureResponse)).advice == "snapshot save FILE"
+    assert wire.error_from_response(received(SENT, wire.FailureResponse)).advice == "snapshot save FILE"
 
 
 def test_versions_read_each_others_failures():
     assert received(SENT, OlderFailure) == OLDER
-    assert wire.error_of(received(OLDER, wire.FailureResponse)).advice == ""
+    assert wire.error_from_response(received(OLDER, wire.FailureResponse)).advice == ""

@@ -40,11 +40,11 @@ FIRST_RELEASE = msgspec.msgpack.encode(
 
 
 def sent() -> bytes:
-    return msgspec.msgpack.encode(StatusResponse.of(1, STATUS, PLACES, is_second=True))
+    return msgspec.msgpack.encode(StatusResponse.from_status(1, STATUS, PLACES, is_second=True))
 
 
 def received(frame: bytes) -> NodeStatus:
-    return msgspec.msgpack.decode(frame, type=StatusResponse).status("n1")
+    return msgspec.msgpack.decode(frame, type=StatusResponse).to_status("n1")
 
 
 def test_status_round_trips() -> None:
