@@ -216,7 +216,7 @@ def was_removed(node: LocalNode) -> bool:
     """Return True if the node's data folder records that the node was removed from the cluster."""
     try:
         with DataFolder(node.data_dir) as folder:
-            return folder.look().removed
+            return folder.lock_and_read_identity().removed
     except IdentityError:
         return False
 

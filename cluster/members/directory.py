@@ -44,7 +44,7 @@ AddressListener = Callable[[Sequence[MemberAddresses]], None]
 _log = structlog.get_logger(__name__)
 
 
-def merged(*lists: Iterable[MemberAddresses]) -> tuple[MemberAddresses, ...]:
+def merge_addresses(*lists: Iterable[MemberAddresses]) -> tuple[MemberAddresses, ...]:
     """Merge lists of members into one, sorted by id. If two entries share an id or an address, the earlier one wins."""
     found: dict[str, MemberAddresses] = {}
     taken: set[str] = set()
@@ -94,18 +94,18 @@ class MemberDirectory(ApplyListener):
         self.stored = asyncio.Event()
         """An event that is set while the address book on disk is up to date."""
         self.stored.set()
-        self.places = merged((self._own,), self._saved.places, configured)
+        self.places = merge_addresses((self._own,), self._saved.places, configured)
         """The addresses of this node, and of all nodes that it should connect to."""
         self.api_addresses = {each.id: each.api for each in self.places}
         """The API address of each member, by node id. It is updated in place, so others may keep a reference to it."""
 
-    def listen(self, listener: AddressListener) -> None:
+    def add_listener(self, listener: AddressListener) -> None:
         """Add a callback that is called when the members' addresses or disk ids change. Call this before the log
         starts.
         """
         self._listeners.append(listener)
 
-    def caught_up(self) -> None:
+    def mark_caught_up(self) -> None:
         """Record that this node has caught up with a leader, so that only the member records are trusted from now
         on.
         """
@@ -114,14 +114,14 @@ class MemberDirectory(ApplyListener):
         self._reported_by_peers = ()
         self.on_progress()
 
-    def hear(self, places: Sequence[MemberAddresses]) -> None:
+    def add_reported_addresses(self, places: Sequence[MemberAddresses]) -> None:
         """Add the members' addresses that a peer has reported. They are ignored while a leader is known."""
-        reported = merged(places, self._reported_by_peers)[:REPORTED_MEMBERS_MAX]
+        reported = merge_addresses(places, self._reported_by_peers)[:REPORTED_MEMBERS_MAX]
         if not self._leader_known and reported != self._reported_by_peers:
             self._reported_by_peers = reported
             self._refresh_addresses()
 
-    def look_elsewhere(self, missing: AbstractSet[str]) -> None:
+    def use_configured_addresses(self, missing: AbstractSet[str]) -> None:
         """Dial the members in `missing` at their configured addresses, and all others at their known addresses.
 
         This lasts until the next call. If all addresses changed at the same time, for example because the machines were
@@ -137,7 +137,7 @@ class MemberDirectory(ApplyListener):
             self.elsewhere = elsewhere
             self._notify_listeners()
 
-    def differences(self) -> Iterator[str]:
+    def find_configuration_mismatches(self) -> Iterator[str]:
         """Yield a warning for each difference between `cluster.members` and the address book, which takes
         precedence.
         """
@@ -194,16 +194,20 @@ class MemberDirectory(ApplyListener):
         recorded = self._addresses_from_records(records)
         if self._caught_up and records:
             own = next((each for each in recorded if each.id == self._own.id), self._own)
-            places = merged((own,), recorded)
+            places = merge_addresses((own,), recorded)
             if places != self._saved.places:
                 self._saved = SavedAddresses(self._applied_index(), places)
                 self.stored.clear()
                 self._needs_saving.set()
-            places = merged(places, self._reported_by_peers)
+            places = merge_addresses(places, self._reported_by_peers)
         elif self._applied_index() >= self._saved.index:
-            places = merged((self._own,), recorded, self._saved.places, self._configured, self._reported_by_peers)
+            places = merge_addresses(
+                (self._own,), recorded, self._saved.places, self._configured, self._reported_by_peers
+            )
         else:
-            places = merged((self._own,), self._saved.places, recorded, self._configured, self._reported_by_peers)
+            places = merge_addresses(
+                (self._own,), self._saved.places, recorded, self._configured, self._reported_by_peers
+            )
         if (places, disks) != (self.places, self.disks):
             self.places = places
             self.disks = disks
@@ -235,7 +239,7 @@ class MemberDirectory(ApplyListener):
         ]
 
 
-def members_at(
+def members_to_dial(
     own: RaftMember,
     places: Iterable[MemberAddresses],
     address_of: Callable[[MemberAddresses], str],
@@ -291,11 +295,11 @@ class MemberFinder:
         """Poll until cancelled. Raise `CopyServed` if a peer sees another process with a copy of this node's folder."""
         for number in itertools.count(1):
             await asyncio.sleep(ASK_EVERY_S)
-            self.look(elsewhere=number % ELSEWHERE_ONE_IN == 0)
+            self.choose_addresses(elsewhere=number % ELSEWHERE_ONE_IN == 0)
             if self.status().leader is None or number % COPY_CHECK_ONE_IN == 0:
-                await self.ask()
+                await self.poll_peers()
 
-    def look(self, *, elsewhere: bool) -> None:
+    def choose_addresses(self, *, elsewhere: bool) -> None:
         """Choose which address to dial for each disconnected member: the configured one if `elsewhere`, else the known
         one.
 
@@ -306,9 +310,9 @@ class MemberFinder:
         found = self.directory.elsewhere & connected
         missing = {each.id for each in self.directory.places} - connected
         at_configured_address = (found | missing) if elsewhere else found
-        self.directory.look_elsewhere(at_configured_address)
+        self.directory.use_configured_addresses(at_configured_address)
 
-    async def ask(self) -> None:
+    async def poll_peers(self) -> None:
         """Request the members' addresses from each connected peer, and skip peers that do not respond in time.
 
         Raise `CopyServed` if a peer sees another process with a copy of this node's data folder.
@@ -321,9 +325,9 @@ class MemberFinder:
                 continue
             if answer.is_second:
                 raise CopyServed(f"{node_id} sees another process with this disk id")
-            self.directory.hear([MemberAddresses(*each) for each in answer.places])
+            self.directory.add_reported_addresses([MemberAddresses(*each) for each in answer.places])
 
 
-def known_places(places: Iterable[MemberAddresses]) -> tuple[WireAddresses, ...]:
+def to_wire_addresses(places: Iterable[MemberAddresses]) -> tuple[WireAddresses, ...]:
     """Convert the members' addresses to the tuples that are sent to peers."""
     return tuple((each.id, each.api, each.http, each.raft, each.peer) for each in places)

@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.operations import SetNamespace
 
 
-def first_settings(cluster: ClusterSection) -> tuple[SetNamespace, ...]:
+def build_initial_settings(cluster: ClusterSection) -> tuple[SetNamespace, ...]:
     """Return the operations that apply `cluster.initial_grace_min` to the default namespace, if it is not the
     default.
     """

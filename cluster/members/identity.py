@@ -128,7 +128,7 @@ class DataFolder:
                 return self._create_identity(
                     cluster_id, node_id, join_disk_id, joined=True, incarnation=join_incarnation
                 )
-            return self.find(cluster_id, node_id, join_incarnation)
+            return self.read_and_check_identity(cluster_id, node_id, join_incarnation)
         except BaseException:
             self.unlock()
             raise
@@ -137,7 +137,7 @@ class DataFolder:
     def has_identity(self) -> bool:
         return (self.path / _IDENTITY).exists()
 
-    def look(self) -> NodeIdentity:
+    def lock_and_read_identity(self) -> NodeIdentity:
         """Take a shared lock on the folder of a stopped node, and return its identity. This changes nothing on disk.
 
         No node can start on the folder until `unlock` is called, unless the folder was never used and so has no lock
@@ -150,7 +150,7 @@ class DataFolder:
             self.unlock()
             raise
 
-    def found(self, identity: NodeIdentity, fill: Callable[[Path], None]) -> None:
+    def create(self, identity: NodeIdentity, fill: Callable[[Path], None]) -> None:
         """Create a data folder for `identity`, at a path that is empty or does not exist yet.
 
         `fill` is called with the Raft folder, and must write the Raft files durably. The identity is written last, so
@@ -175,7 +175,7 @@ class DataFolder:
         """Return True if this folder once had a Raft journal, but the journal's files are missing."""
         return identity.has_journal and not any((self.raft / JOURNAL).glob(f"*{SUFFIX}"))
 
-    def note_journal(self, identity: NodeIdentity) -> NodeIdentity:
+    def record_journal_created(self, identity: NodeIdentity) -> NodeIdentity:
         """Record in `node.json` that the journal exists, so that its loss can be detected.
 
         Return the updated identity.
@@ -186,23 +186,23 @@ class DataFolder:
         self._write_identity(noted)
         return noted
 
-    def note_removal(self, identity: NodeIdentity) -> None:
+    def record_removal(self, identity: NodeIdentity) -> None:
         """Record in `node.json` that this node was removed from the cluster, so that it cannot start on this folder
         again.
         """
         self._write_identity(replace(identity, has_journal=True, removed=True))
 
-    def note_reach(self, *, loopback_only: bool) -> None:
+    def record_api_exposure(self, *, loopback_only: bool) -> None:
         """Record that the API is reachable from other machines, unless it listens on loopback only.
 
         Raise `IdentityError` if the API was reachable before, but would now listen on loopback only.
         """
-        self.check_reach(loopback_only=loopback_only)
+        self.check_api_still_exposed(loopback_only=loopback_only)
         mark = self.path / _OPEN_API
         if not loopback_only and not mark.exists():
             self._replace_file_durably(mark, "")
 
-    def check_reach(self, *, loopback_only: bool) -> None:
+    def check_api_still_exposed(self, *, loopback_only: bool) -> None:
         """Raise `IdentityError` if the API was reachable from other machines before, but would now be loopback-only.
 
         Such a node would still report itself as ready. A rolling update would then make every node unreachable, and the
@@ -291,7 +291,7 @@ class DataFolder:
         self._write_identity(identity)
         return identity
 
-    def find(self, cluster_id: str, node_id: str, join_incarnation: int) -> NodeIdentity:
+    def read_and_check_identity(self, cluster_id: str, node_id: str, join_incarnation: int) -> NodeIdentity:
         """Read the identity without locking the folder.
 
         Raise `IdentityError` if the given node could not start on it.

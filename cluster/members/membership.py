@@ -33,7 +33,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember, SettleMember
 from garbagetruck.cluster.machine.outcomes import Refused
-from garbagetruck.cluster.members.founding import first_settings
+from garbagetruck.cluster.members.founding import build_initial_settings
 from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown, LogStopped, NotLeader
 from garbagetruck.cluster.raft.log import AddVoter, LogStatus, RemoveVoter, ReplicatedLog, SealVoters
@@ -313,7 +313,7 @@ class Enrolment(ApplyListener):
         """True if the cluster's record of this node is up to date, apart from the role and the peer address."""
         return self._machine.cluster_id == self._identity.cluster_id and self._is_record_up_to_date()
 
-    def opening(self) -> Sequence[Operation]:
+    def build_first_operations(self) -> Sequence[Operation]:
         """Return the operations for this node's first batch as leader: create the cluster and register this node, if
         needed.
 
@@ -325,7 +325,7 @@ class Enrolment(ApplyListener):
             own = replace(self.record, peer="")
             members = tuple(own if each == own.id else _build_initial_record(self._settings, each) for each in ids)
             operations.append(CreateCluster(self._identity.cluster_id, self._identity.incarnation, members))
-            operations += first_settings(self._settings.cluster)
+            operations += build_initial_settings(self._settings.cluster)
         if not self._is_record_up_to_date():
             operations.append(RegisterMember(self._build_supported_record()))
         return operations
@@ -366,7 +366,7 @@ class Enrolment(ApplyListener):
                 self._log_waiting(str(error))
                 await asyncio.sleep(RETRY_S)
 
-    async def keep(self, gateway: NodeGateway) -> None:
+    async def keep_record_current(self, gateway: NodeGateway) -> None:
         """Register this node's record again whenever it is out of date, for as long as the node runs.
 
         That happens when someone else has changed the record, or when the feature level first allows the peer address.

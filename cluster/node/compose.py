@@ -41,7 +41,7 @@ from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.config.tables import MemberSettings
 from garbagetruck.cluster.gateway import WorkerCalls
 from garbagetruck.cluster.members.address_book import MemberAddresses
-from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, known_places, members_at
+from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, members_to_dial, to_wire_addresses
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment, MembershipDriver, SettingsMemberCheck
 from garbagetruck.cluster.node.health import ClockWatch, Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
@@ -129,7 +129,7 @@ class Core:
         own = RaftMember(identity.node_id, str(settings.raft_listen))
 
         def to_raft_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
-            return members_at(own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks)
+            return members_to_dial(own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks)
 
         folder = DataFolder(settings.node.data_dir)
         self.log = world.make_replica(
@@ -150,7 +150,7 @@ class Core:
         )
         self.cursor = self.log.cursor
         self.snapshots_folder = Folder(folder.raft, world.read_only_disk).snapshots_folder
-        self.directory.listen(lambda places: self.log.set_members(to_raft_members(places)))
+        self.directory.add_listener(lambda places: self.log.set_members(to_raft_members(places)))
         self.enrolment = Enrolment(
             settings=settings, identity=identity, machine=self.machine, version=garbagetruck.__version__
         )
@@ -191,7 +191,7 @@ class Core:
             monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
         )
-        self.leadership.add_first_batch_source(self.enrolment.opening)
+        self.leadership.add_first_batch_source(self.enrolment.build_first_operations)
         self.digests = DigestWatch(
             node_id=identity.node_id,
             machine=self.machine,
@@ -362,7 +362,7 @@ class NodeParts:
         own = RaftMember(identity.node_id, str(settings.peer_listen))
 
         def to_peer_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
-            return members_at(own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks)
+            return members_to_dial(own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks)
 
         self.mesh = PeerMesh(
             identity=_to_raft_identity(identity),
@@ -375,7 +375,7 @@ class NodeParts:
             on_fatal=world.on_fatal,
             network=world.peer_network,
         )
-        core.directory.listen(lambda places: self.mesh.set_members(to_peer_members(places)))
+        core.directory.add_listener(lambda places: self.mesh.set_members(to_peer_members(places)))
         self.membership = MembershipDriver(
             node_id=identity.node_id,
             log=core.log,
@@ -441,7 +441,10 @@ class NodeParts:
             on_spelled=core.access.take_stores,
         )
         self.mesh.set_request_handlers(
-            self.forward_handler.handle, board.local_status, lambda: known_places(core.directory.places), board.checked
+            self.forward_handler.handle,
+            board.local_status,
+            lambda: to_wire_addresses(core.directory.places),
+            board.checked,
         )
 
 

@@ -144,7 +144,9 @@ def serve(
                     warn_of_reused_roots(settings)
                 _log.info("initialized", data_dir=str(folder.path))
                 return EXIT_DONE
-            folder.note_reach(loopback_only=all(each.is_loopback for each in settings.client_listeners.values()))
+            folder.record_api_exposure(
+                loopback_only=all(each.is_loopback for each in settings.client_listeners.values())
+            )
             with asyncio.Runner(loop_factory=lambda: ResolvingLoop(_make_thread)) as runner:
                 runner.run(_run_node(loaded, identity, folder, environ, disk, clocks))
     except HandlerSettingsError as error:
@@ -182,7 +184,7 @@ async def _run_node(
             assert real.memory is not None, "a process measures its memory"
             world = replace(real, disk=disk, clocks=clocks)
             node = ServerNode(fit_log_into(real.memory.limit_bytes(), settings), identity, world)
-        for difference in node.core.directory.differences():
+        for difference in node.core.directory.find_configuration_mismatches():
             _log.warning("settings", warning=difference)
         try:
             removed = await _start_and_serve(node, folder, Notifier(environ), loaded)
@@ -244,7 +246,7 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
     with notifier.starting():
         await reloader.record_file_versions()
         await node.start()
-        folder.note_journal(node.identity)
+        folder.record_journal_created(node.identity)
     node.tasks.start(notifier.ping_watchdog(), "watchdog")
     node.tasks.start(reloader.run(), "handler-files")
     restart_check = RestartCheck(loaded, node)
@@ -254,7 +256,7 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
         stop,
         on_ready=_freeze_heap,
         on_stopping=lambda: notifier.send("STOPPING=1"),
-        on_removed=lambda: folder.note_removal(node.identity),
+        on_removed=lambda: folder.record_removal(node.identity),
     )
 
 

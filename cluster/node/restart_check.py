@@ -158,8 +158,10 @@ class RestartCheck:
     def _folder_problems(self, settings: NodeSettings) -> Iterator[str]:
         folder = DataFolder(settings.node.data_dir)
         try:
-            folder.find(settings.cluster.id, settings.node.id, settings.cluster.incarnation)
-            folder.check_reach(loopback_only=all(each.is_loopback for each in settings.client_listeners.values()))
+            folder.read_and_check_identity(settings.cluster.id, settings.node.id, settings.cluster.incarnation)
+            folder.check_api_still_exposed(
+                loopback_only=all(each.is_loopback for each in settings.client_listeners.values())
+            )
             self._node.world.address_book.load()
         except IdentityError as error:
             yield str(error)

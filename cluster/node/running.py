@@ -151,8 +151,8 @@ class Node(NodeParts):
         Raise `IdentityError` if the node cannot register.
         """
         await self.core.enrolment.register(self.gateway)
-        self.core.directory.caught_up()
-        self.tasks.start(self.core.enrolment.keep(self.gateway), "member-record")
+        self.core.directory.mark_caught_up()
+        self.tasks.start(self.core.enrolment.keep_record_current(self.gateway), "member-record")
         while not self.health.ready:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(READY_POLL_S):

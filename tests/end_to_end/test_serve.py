@@ -100,7 +100,7 @@ def test_node_notifies_systemd(config):
 
 
 def test_i12_switch_to_loopback_only_is_refused(served):
-    DataFolder(served.parent / "n1").note_reach(loopback_only=False)
+    DataFolder(served.parent / "n1").record_api_exposure(loopback_only=False)
     code, told = serve(served)
     assert code == 1
     assert "other machines could reach it before" in told
@@ -109,7 +109,7 @@ def test_i12_switch_to_loopback_only_is_refused(served):
 @pytest.mark.long
 def test_a_removed_node_has_an_exit_code_of_its_own(served):
     with DataFolder(served.parent / "n1") as folder:
-        folder.note_removal(folder.look())
+        folder.record_removal(folder.lock_and_read_identity())
     assert serve(served)[0] == 69
 
 

@@ -106,7 +106,7 @@ def require_empty_destination(path: Path, *, source: Path | None) -> None:
 def write_folder(path: Path, identity: NodeIdentity, beginning: Beginning) -> None:
     """Create the restored node's data folder, with its identity and first snapshot. Raises RecoveryError."""
     try:
-        DataFolder(path).found(identity, lambda raft: _write_first_snapshot(raft, identity, beginning))
+        DataFolder(path).create(identity, lambda raft: _write_first_snapshot(raft, identity, beginning))
     except FolderTakenError as error:
         raise RestoreRefused(str(error)) from error
     except IdentityError as error:

@@ -107,7 +107,7 @@ def reading(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterato
         raise NothingToRestore(f"{path} is empty: no node ever served from it, or its disk was wiped")
     folder = DataFolder(path)
     try:
-        identity = folder.look()
+        identity = folder.lock_and_read_identity()
     except FolderServedError as error:
         raise RestoreRefused(
             f"{error}. A cluster is restored when a majority of its disks is gone: if this node still has one, there is"

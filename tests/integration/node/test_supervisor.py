@@ -142,7 +142,7 @@ async def test_removed_node_is_not_restarted(tmp_path: Path) -> None:
         await run.until("ready")
         pids = run.pids()
         with DataFolder(run.cluster.nodes[0].data_dir) as folder:
-            folder.note_removal(folder.open(cluster_id="c-1", node_id="n1", bootstrap_disk_id="d"))
+            folder.record_removal(folder.open(cluster_id="c-1", node_id="n1", bootstrap_disk_id="d"))
         os.kill(pids["n1"], signal.SIGTERM)
         await run.until("n1 was removed from the cluster; the others go on without it")
         assert is_alive(pids["n2"])

@@ -286,7 +286,7 @@ def test_i14_restore_warns_of_a_level_that_repeats_no_keeps(folder: Path, config
 def test_i2_restore_warns_of_missing_journal(folder: Path, config: Path) -> None:
     assert "journal" not in json.loads(run("restore", "--from", folder, *ALONE, config).stdout)["may_be_missing"]
     with DataFolder(folder) as opened:
-        opened.note_journal(opened.look())  # as its node did when it began one
+        opened.record_journal_created(opened.lock_and_read_identity())  # as its node did when it began one
     reported = json.loads(run("restore", "--from", folder, *ALONE, config, "--data-dir", folder.parent / "b").stdout)
     assert "Its journal is gone, so all writes after its snapshot are missing" in reported["may_be_missing"]
 

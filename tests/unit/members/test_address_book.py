@@ -14,7 +14,7 @@ from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember
 from garbagetruck.cluster.members.address_book import BOOK, AddressBook, MemberAddresses, SavedAddresses
-from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, known_places, merged
+from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, merge_addresses, to_wire_addresses
 from garbagetruck.cluster.members.identity import IdentityError
 from garbagetruck.cluster.raft.log import LogStatus, Role
 from garbagetruck.cluster.replication.peers.wire import StatusResponse
@@ -64,7 +64,7 @@ def test_damaged_book_error_names_file_and_fix(tmp_path: Path, damage: Callable[
 def test_merge_keeps_first_of_duplicate_members() -> None:
     moved = replace(place(2), raft="10.0.0.2:7302")
     follows = replace(place(5), api="localhost:7101")
-    assert merged((place(1), moved), (place(2), follows, place(3))) == (place(1), moved, place(3))
+    assert merge_addresses((place(1), moved), (place(2), follows, place(3))) == (place(1), moved, place(3))
 
 
 def at_once(call: Callable[[], T], /) -> "asyncio.Future[T]":
@@ -92,7 +92,7 @@ class Follower:
             book=self.book,
             run_blocking=at_once,
         )
-        self.directory.listen(lambda places: self.heard.append(tuple(each.id for each in places)))
+        self.directory.add_listener(lambda places: self.heard.append(tuple(each.id for each in places)))
 
     def apply(self, *operations: Operation) -> None:
         self.log.many(*operations)
@@ -112,7 +112,7 @@ def test_replayed_old_records_drop_no_peer(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=6, configured=(2, 5, 6))
     follower.apply(founded(1, 2, 3))
     assert follower.ids() == ("n1", "n2", "n3", "n5", "n6")
-    follower.directory.caught_up()
+    follower.directory.mark_caught_up()
     assert follower.ids() == ("n1", "n2", "n3", "n6"), "itself included, though it is no member yet"
     assert follower.heard == [("n1", "n2", "n3", "n5", "n6"), ("n1", "n2", "n3", "n6")]
 
@@ -134,7 +134,7 @@ def test_book_overrides_older_records(tmp_path: Path) -> None:
 def test_differing_configuration_is_reported(tmp_path: Path) -> None:
     moved = replace(place(2), api="10.0.0.2:7102")
     follower = Follower(tmp_path, own=1, configured=(1, 2, 3), saved=SavedAddresses(2, (place(1), moved, place(4))))
-    assert list(follower.directory.differences()) == [
+    assert list(follower.directory.find_configuration_mismatches()) == [
         (
             "the addresses of n2 in cluster.members differ from the cluster's record; the recorded addresses are used"
             " while they work"
@@ -142,7 +142,7 @@ def test_differing_configuration_is_reported(tmp_path: Path) -> None:
         "cluster.members names n3, which is no longer a member",
         "cluster.members does not name n4, which has become a member",
     ]
-    assert list(Follower(tmp_path, own=1, configured=(1, 2)).directory.differences()) == []
+    assert list(Follower(tmp_path, own=1, configured=(1, 2)).directory.find_configuration_mismatches()) == []
 
 
 async def test_book_is_saved_only_after_catch_up(tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ async def test_book_is_saved_only_after_catch_up(tmp_path: Path) -> None:
     keeping = asyncio.create_task(follower.directory.run())
     follower.apply(founded(1, 2, 3))
     assert follower.book.load() is None
-    follower.directory.caught_up()
+    follower.directory.mark_caught_up()
     follower.apply(follower.log.adding(member(4)))
     await turns()
     assert follower.book.load() == SavedAddresses(2, tuple(map(place, (1, 2, 3, 4))))
@@ -161,14 +161,14 @@ def test_missing_peer_address_uses_configuration(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=1, configured=(1, 2))
     old: tuple[MemberRecord, ...] = tuple(with_(member(number), peer="") for number in (1, 2))
     follower.apply(CreateCluster("c", 1, old))
-    follower.directory.caught_up()
+    follower.directory.mark_caught_up()
     assert follower.directory.places == (place(1), place(2))
 
 
 def test_listeners_are_notified_when_a_disk_is_recorded(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=1, configured=(1, 2))
     told: list[dict[str, str]] = []
-    follower.directory.listen(lambda _places: told.append({**follower.directory.disks}))
+    follower.directory.add_listener(lambda _places: told.append({**follower.directory.disks}))
     follower.apply(CreateCluster("c", 1, tuple(with_(member(number), peer="") for number in (1, 2))))
     follower.apply(RegisterMember(founder(2)))
     assert told == [{"n2": "disk-2"}]
@@ -181,17 +181,17 @@ def led_by(leader: str | None) -> LogStatus:
 def test_peer_hints_last_until_leader_is_on_record(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=9, configured=(1, 9))
     follower.apply(founded(1, 9))
-    follower.directory.caught_up()
-    follower.directory.hear([place(4), replace(place(1), raft="10.0.0.1:7301")])
+    follower.directory.mark_caught_up()
+    follower.directory.add_reported_addresses([place(4), replace(place(1), raft="10.0.0.1:7301")])
     assert follower.ids() == ("n1", "n4", "n9")
     assert follower.directory.places[0] == place(1), "what the records say counts before it"
     follower.directory.on_status(led_by("n4"))
-    follower.directory.hear([place(5)])
+    follower.directory.add_reported_addresses([place(5)])
     assert follower.ids() == ("n1", "n4", "n9"), "while a leader is known nobody else is needed"
     follower.apply(follower.log.adding(member(4)))
     assert follower.heard[-1] == ("n1", "n4", "n9")
     follower.directory.on_status(led_by(None))
-    follower.directory.hear([place(6)])
+    follower.directory.add_reported_addresses([place(6)])
     follower.directory.on_status(led_by("n4"))
     assert follower.ids() == ("n1", "n4", "n9")
 
@@ -205,12 +205,12 @@ async def test_leaderless_node_learns_addresses_from_peers(tmp_path: Path) -> No
             asked.append(node_id)
             if node_id == "n1":
                 raise PeerUnreachable("it is gone")
-            return StatusResponse(1, "follower", 1, 0, 0, "", 0, 0, places=known_places([place(4)]))
+            return StatusResponse(1, "follower", 1, 0, 0, "", 0, 0, places=to_wire_addresses([place(4)]))
 
     finder = MemberFinder(
         status=lambda: led_by(None), connected=lambda: {"n1", "n2"}, peers=Peers(), directory=follower.directory
     )
-    await finder.ask()
+    await finder.poll_peers()
     assert asked == ["n1", "n2"]
     assert follower.directory.places == tuple(map(place, (1, 2, 4, 9)))
 
@@ -221,7 +221,7 @@ def test_missing_member_is_tried_at_configured_address(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=3, configured=(1, 2, 3), at=moved.get)
     follower.apply(founded(1, 2, 3))
     told: list[list[str]] = []
-    follower.directory.listen(lambda places: told.append([each.raft for each in places]))
+    follower.directory.add_listener(lambda places: told.append([each.raft for each in places]))
     old, connected = [place(each).raft for each in (1, 2, 3)], frozenset({"n2"})
     finder = MemberFinder(
         status=lambda: replace(led_by(None), connected=connected),
@@ -229,16 +229,16 @@ def test_missing_member_is_tried_at_configured_address(tmp_path: Path) -> None:
         peers=Silent(),
         directory=follower.directory,
     )
-    finder.look(elsewhere=False)
+    finder.choose_addresses(elsewhere=False)
     assert told == []
-    finder.look(elsewhere=True)
+    finder.choose_addresses(elsewhere=True)
     assert told.pop()[:2] == [moved[1].raft, old[1]], "n2 is where it was"
     assert follower.directory.places[0] == place(1), "what others are told is what the records say"
-    finder.look(elsewhere=False)
+    finder.choose_addresses(elsewhere=False)
     assert told == [[*old[:2], moved[3].raft]]
-    finder.look(elsewhere=True)
+    finder.choose_addresses(elsewhere=True)
     connected = frozenset({"n1", "n2"})
-    finder.look(elsewhere=False)
+    finder.choose_addresses(elsewhere=False)
     assert told[-1][0] == moved[1].raft, "whoever was found there is not let go of"
 
 

@@ -109,12 +109,12 @@ async def committed(node: Node, *operations: Operation) -> None:
 async def test_a_node_that_joined_founds_no_cluster(node: Node, tmp_path: Path) -> None:
     founder = enrolment(node, tmp_path / "a", cluster_id="c1", disk_id="disk")
     joiner = enrolment(node, tmp_path / "b", cluster_id="c1", disk_id="disk", joined=True)
-    assert [type(each) for each in founder.opening()] == [CreateCluster, RegisterMember]
-    assert [type(each) for each in joiner.opening()] == [RegisterMember]
+    assert [type(each) for each in founder.build_first_operations()] == [CreateCluster, RegisterMember]
+    assert [type(each) for each in joiner.build_first_operations()] == [RegisterMember]
 
 
 async def test_founder_writes_only_level_1_operations(node: Node, tmp_path: Path) -> None:
-    opening = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk").opening()
+    opening = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk").build_first_operations()
     assert {level_of(each) for each in opening} == {1}
 
 
@@ -135,7 +135,7 @@ async def test_peer_address_is_registered_once_level_allows(node: Node, tmp_path
     await enrolling.register(node.gateway)
     assert node.machine.members()[0].peer == ""
     assert node.machine.feature_level == LEVEL_NEWEST
-    keeping = asyncio.create_task(enrolling.keep(node.gateway))
+    keeping = asyncio.create_task(enrolling.keep_record_current(node.gateway))
     await committed(node, acquire(1))
     await turns(30)
     assert node.machine.members()[0].peer == "127.0.0.1:7501"
@@ -159,7 +159,7 @@ async def test_refused_record_update_is_not_retried(node: Node, tmp_path: Path) 
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
     node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
-    keeping = asyncio.create_task(enrolling.keep(node.gateway))
+    keeping = asyncio.create_task(enrolling.keep_record_current(node.gateway))
     await committed(node, AddMember(node.machine.clock_ms, "", "op", replace(member(2), http="127.0.0.1:7501")))
     await turns(30)
     assert keeping.done()
@@ -175,7 +175,7 @@ async def test_i2_node_exits_if_folder_copy_is_served(node: Node, tmp_path: Path
     keeping = []
     for each in places:
         await each.register(node.gateway)
-        keeping.append(asyncio.create_task(each.keep(node.gateway)))
+        keeping.append(asyncio.create_task(each.keep_record_current(node.gateway)))
         await turns(30)
     ended = [each for each in keeping if each.done()]
     assert len(ended) == 1, "the other has the disk for itself then"
@@ -190,7 +190,7 @@ async def test_readded_node_accepts_respelled_addresses(node: Node, tmp_path: Pa
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
     node.applier.add_listeners(enrolling)
     await enrolling.register(node.gateway)
-    keeping = asyncio.create_task(enrolling.keep(node.gateway))
+    keeping = asyncio.create_task(enrolling.keep_record_current(node.gateway))
     await committed(node, AddMember(node.machine.clock_ms, "", "op", member(2)))
     await committed(node, RegisterMember(member(2, version="1", disk_id="disk-2")), SettleMember("n2", "voter"))
     for _ in range(3):

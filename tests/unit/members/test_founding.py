@@ -21,7 +21,7 @@ def opening(tmp_path):
 
     def of(grace):
         settings = load_settings(cluster.nodes[0].config, {"GARBAGETRUCK_CLUSTER_INITIAL_GRACE_MIN": grace}).settings
-        return Enrolment(settings=settings, identity=identity, machine=Machine(), version="1").opening()
+        return Enrolment(settings=settings, identity=identity, machine=Machine(), version="1").build_first_operations()
 
     return of
 

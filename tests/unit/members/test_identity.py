@@ -123,7 +123,7 @@ def test_i2_a_folder_that_lost_its_journal_is_refused(tmp_path: Path, lost: str)
         (folder.raft / "journal").mkdir()
         for name in ("founding.json", "journal/1.seg", "journal/2.seg.tmp"):
             (folder.raft / name).write_bytes(b"x")
-        assert folder.note_journal(identity).has_journal
+        assert folder.record_journal_created(identity).has_journal
     assert serve(tmp_path).has_journal
     if (tmp_path / lost).is_dir():
         shutil.rmtree(tmp_path / lost)
@@ -181,7 +181,7 @@ def test_inspection_locks_folder_without_changing_it(tmp_path: Path) -> None:
     made = bootstrap(tmp_path)
     before = contents(tmp_path)
     with DataFolder(tmp_path) as folder:
-        assert folder.look() == made
+        assert folder.lock_and_read_identity() == made
         with pytest.raises(FolderServedError, match="stop that one first"):
             serve(tmp_path)
     assert contents(tmp_path) == before
@@ -193,27 +193,27 @@ def test_served_folder_cannot_be_inspected(tmp_path: Path) -> None:
     with DataFolder(tmp_path) as serving:
         serving.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=None)
         with pytest.raises(FolderServedError):
-            DataFolder(tmp_path).look()
+            DataFolder(tmp_path).lock_and_read_identity()
 
 
 def test_copy_without_lock_file_can_be_inspected(tmp_path: Path) -> None:
     made = bootstrap(tmp_path)
     (tmp_path / "lock").unlink()
     with DataFolder(tmp_path) as folder:
-        assert folder.look() == made
+        assert folder.lock_and_read_identity() == made
     assert not (tmp_path / "lock").exists()
 
 
 def test_a_founded_folder_is_served_by_its_node(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "n9"
-    DataFolder(path).found(SECOND, lambda raft: (raft / "log").touch())
+    DataFolder(path).create(SECOND, lambda raft: (raft / "log").touch())
     assert serve(path, node_id="n9") == SECOND
 
 
 def test_founding_refuses_used_folder(tmp_path: Path) -> None:
     bootstrap(tmp_path)
     with pytest.raises(FolderTakenError, match="nothing is ever written over"):
-        DataFolder(tmp_path).found(SECOND, lambda raft: (raft / "log").touch())
+        DataFolder(tmp_path).create(SECOND, lambda raft: (raft / "log").touch())
     assert serve(tmp_path).node_id == "n1"
 
 
@@ -223,13 +223,13 @@ def test_i9_half_founded_folder_is_refused(tmp_path: Path) -> None:
         raise OSError("power")
 
     with pytest.raises(OSError, match="power"):
-        DataFolder(tmp_path).found(SECOND, fill)
+        DataFolder(tmp_path).create(SECOND, fill)
     with pytest.raises(IdentityError, match=r"has no node\.json"):
         serve(tmp_path, node_id="n9")
     with pytest.raises(IdentityError, match="not empty"):
         bootstrap(tmp_path, node_id="n9")
     with pytest.raises(FolderTakenError, match="can be deleted"):
-        DataFolder(tmp_path).found(SECOND, fill)
+        DataFolder(tmp_path).create(SECOND, fill)
 
 
 # -- nodes that come later, and nodes that go ---------------------------------------------------------------------
@@ -269,7 +269,7 @@ def test_old_identity_file_keeps_its_format(tmp_path: Path) -> None:
     old = {"format": 1, "cluster_id": "tests", "node_id": "n1", "disk_id": "d", "incarnation": 1, "has_journal": False}
     (tmp_path / "node.json").write_text(json.dumps(old))
     with DataFolder(tmp_path) as folder:
-        folder.note_journal(folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=None))
+        folder.record_journal_created(folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=None))
     assert json.loads((tmp_path / "node.json").read_text()) == {**old, "has_journal": True}
 
 
@@ -278,7 +278,7 @@ def test_folder_of_removed_node_is_refused(tmp_path: Path, again: Callable[[Path
     with DataFolder(tmp_path) as folder:
         identity = folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id="disk-1")
         (folder.raft / "journal").write_bytes(b"x")
-        folder.note_removal(identity)
+        folder.record_removal(identity)
     with pytest.raises(IdentityError, match="node n1 was removed from cluster tests"):
         again(tmp_path)
 
@@ -286,8 +286,8 @@ def test_folder_of_removed_node_is_refused(tmp_path: Path, again: Callable[[Path
 def test_i12_exposed_api_does_not_revert_to_loopback(tmp_path: Path) -> None:
     bootstrap(tmp_path)
     for loopback_only in (True, True, False, False):
-        DataFolder(tmp_path).note_reach(loopback_only=loopback_only)
+        DataFolder(tmp_path).record_api_exposure(loopback_only=loopback_only)
     with pytest.raises(IdentityError, match="loopback only") as refusal:
-        DataFolder(tmp_path).note_reach(loopback_only=True)
+        DataFolder(tmp_path).record_api_exposure(loopback_only=True)
     Path(str(refusal.value).split()[-1]).unlink()
-    DataFolder(tmp_path).note_reach(loopback_only=True)
+    DataFolder(tmp_path).record_api_exposure(loopback_only=True)
