@@ -27,7 +27,7 @@ from garbagetruck.cluster.machine.model import INCARNATION_MAX, FleetSettings
 from garbagetruck.cluster.machine.operations import SetFleetBrake
 from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.members.identity import NodeIdentity
-from garbagetruck.cluster.node.compose import Tuning, api_server
+from garbagetruck.cluster.node.compose import Tuning, build_api_server
 from garbagetruck.cluster.node.running import Node
 from garbagetruck.cluster.node.world import CONNECTIONS_MAX, Clocks, Threads, World
 from garbagetruck.cluster.raft.replica import Replica
@@ -152,7 +152,7 @@ class TestNode(Node):
 
     async def serve_clients(self, *, is_open: bool) -> None:
         if is_open and self._api is None:
-            self._api = api_server(self)
+            self._api = build_api_server(self)
             await self._api.start()
         elif not is_open and self._api is not None:
             api = self._api

@@ -46,7 +46,7 @@ from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment, MembershipDriver, SettingsMemberCheck
 from garbagetruck.cluster.node.health import ClockWatch, Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
 from garbagetruck.cluster.node.memory import MemoryAlarm
-from garbagetruck.cluster.node.world import World, id_source
+from garbagetruck.cluster.node.world import World, make_id_generator
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.settings import Identity, RaftMember
@@ -444,11 +444,11 @@ class NodeParts:
             self.forward_handler.handle,
             board.local_status,
             lambda: to_wire_addresses(core.directory.places),
-            board.checked,
+            board.run_health_checks,
         )
 
 
-def api_server(node: NodeParts) -> ApiServer:
+def build_api_server(node: NodeParts) -> ApiServer:
     """Build the node's gRPC server."""
     settings = node.settings
     core = node.core
@@ -467,14 +467,14 @@ def api_server(node: NodeParts) -> ApiServer:
         history=None if node.storage is None else HistoryReader(node.storage.opened_history),
         access=core.access,
         budget=core.budget,
-        draw_id=id_source(world.random),
+        draw_id=make_id_generator(world.random),
         limits=ApiLimits(**asdict(settings.api), connections_max=connections_max),
         has_caught_up=lambda: core.enrolment.registered,
     )
     return ApiServer(str(settings.api_listen), backend, core.metrics.calls, lambda: node.health.ready)
 
 
-def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
+def build_http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
     """Build the node's HTTP server for metrics, health checks and the console.
 
     The import is local because a test cluster has no HTTP server, and should not pay for importing it.
@@ -499,7 +499,7 @@ def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
     )
 
 
-def handler_reloader(node: NodeParts, loaded: LoadedSettings) -> HandlerReloader:
+def build_handler_reloader(node: NodeParts, loaded: LoadedSettings) -> HandlerReloader:
     """Build the component that reloads the handlers when the configuration files of `loaded` change."""
     threads = node.world.threads
     joined = node.identity.joined

@@ -116,7 +116,7 @@ class NodeStatusBoard(PeerStatus):
     routine_failures: tuple[tuple[str, str], ...] = field(default=(), init=False)
     """The failures of the latest routine check, each as (what the node could not do, the peer's id or "")."""
     check_restart: Callable[[float], Awaitable[RestartFacts | None]] | None = field(default=None, init=False)
-    """The callback that checks whether this node could restart, which is `RestartCheck.facts`.
+    """The callback that checks whether this node could restart, which is `RestartCheck.request_check`.
 
     It is None unless the node runs as its own process, with its own configuration files.
     """
@@ -140,9 +140,11 @@ class NodeStatusBoard(PeerStatus):
             return (await self.peers.request_status(member.id, nodes, check_s)).to_status(member.id)
         if not check_s:
             return self.local_status()
-        return await self.checked(self.local_status(), nodes, check_s)
+        return await self.run_health_checks(self.local_status(), nodes, check_s)
 
-    async def checked(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
+    async def run_health_checks(
+        self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX
+    ) -> NodeStatus:
         """Run the health checks, and return `status` with their failures and with any problem that would prevent a
         restart.
         """
@@ -187,7 +189,7 @@ class NodeStatusBoard(PeerStatus):
             failures.append(("keep running: its process stalls repeatedly, probably for lack of CPU time", ""))
         return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)
 
-    async def check_routinely(self, health: Health) -> None:
+    async def run_periodic_checks(self, health: Health) -> None:
         """Run the health checks periodically until cancelled, to keep readiness and the metrics up to date.
 
         Only peers that stay connected for a whole round are checked, because a peer that is starting or stopping has
@@ -268,10 +270,10 @@ class MajorityWatch:
     async def run(self) -> None:
         """Check for a majority periodically, until cancelled."""
         while True:
-            self.look()
+            self.check_majority()
             await asyncio.sleep(MAJORITY_POLL_S)
 
-    def look(self) -> None:
+    def check_majority(self) -> None:
         """Check once whether there is a majority, and log a warning or the recovery if that is due."""
         now_ns = self._monotonic_ns()
         missing = self._find_missing_voters()

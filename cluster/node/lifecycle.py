@@ -33,10 +33,10 @@ from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError, NodeIdentity, NodeRemovedError
-from garbagetruck.cluster.node.compose import handler_reloader
+from garbagetruck.cluster.node.compose import build_handler_reloader
 from garbagetruck.cluster.node.founding_check import warn_of_reused_roots
 from garbagetruck.cluster.node.logs import configure_logs
-from garbagetruck.cluster.node.memory import fit_log_into
+from garbagetruck.cluster.node.memory import limit_log_to_memory
 from garbagetruck.cluster.node.preflight import check_authorities
 from garbagetruck.cluster.node.real_world import real_world
 from garbagetruck.cluster.node.restart_check import RestartCheck
@@ -183,7 +183,7 @@ async def _run_node(
             real = real_world(settings, identity, threads=threads, on_fatal=die)
             assert real.memory is not None, "a process measures its memory"
             world = replace(real, disk=disk, clocks=clocks)
-            node = ServerNode(fit_log_into(real.memory.limit_bytes(), settings), identity, world)
+            node = ServerNode(limit_log_to_memory(real.memory.limit_bytes(), settings), identity, world)
         for difference in node.core.directory.find_configuration_mismatches():
             _log.warning("settings", warning=difference)
         try:
@@ -237,13 +237,13 @@ def _translate_settings_conflicts() -> Iterator[None]:
 
 async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notifier, loaded: LoadedSettings) -> bool:
     """Start the node, and serve until it stops. Return True if it stopped because it was removed from the cluster."""
-    reloader = handler_reloader(node, loaded)
+    reloader = build_handler_reloader(node, loaded)
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, number, stop)
     # systemd is told that the node is ready without waiting for a majority. Otherwise the first of three nodes would
     # never finish starting.
-    with notifier.starting():
+    with notifier.report_startup():
         await reloader.record_file_versions()
         await node.start()
         folder.record_journal_created(node.identity)
@@ -251,7 +251,7 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
     node.tasks.start(reloader.run(), "handler-files")
     restart_check = RestartCheck(loaded, node)
     node.tasks.start(restart_check.run(), "restart-check")
-    node.board.check_restart = restart_check.facts
+    node.board.check_restart = restart_check.request_check
     return await node.serve(
         stop,
         on_ready=_freeze_heap,

@@ -117,7 +117,7 @@ class ProcessMemory(Memory):
                     yield mount / "memory" / group / "memory.limit_in_bytes"
 
 
-def fit_log_into(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
+def limit_log_to_memory(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
     """Return `settings` with the size limits of the Raft log lowered to fit `limit_bytes`, since the log is kept in
     memory.
     """

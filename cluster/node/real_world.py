@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.memory import ProcessMemory
-from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Threads, World, descriptors_for_clients
+from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Threads, World, max_client_connections
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK, REAL_DISK
 from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.replication.clock import ClusterClock
@@ -36,7 +36,7 @@ def real_world(settings: NodeSettings, identity: NodeIdentity, *, threads: Threa
         address_book=AddressBook(settings.node.data_dir),
         raft_network=None,
         peer_network=None,
-        connections_max=descriptors_for_clients(descriptors_max, settings.cleanup.slots_max),
+        connections_max=max_client_connections(descriptors_max, settings.cleanup.slots_max),
         storage=open_storage(settings.storage, settings.cluster.id, threads.storage, who=settings.node.id),
         handlers=build_node_registry(
             settings, run_blocking=threads.run_blocking, make_thread=threads.make, joined=identity.joined

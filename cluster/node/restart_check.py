@@ -63,7 +63,7 @@ class RestartCheck:
         self._wanted = asyncio.Event()
         self._done = asyncio.Event()
 
-    async def facts(self, within_s: float) -> RestartFacts | None:
+    async def request_check(self, within_s: float) -> RestartFacts | None:
         """Request a check, and return its result.
 
         If the check takes longer than `within_s`, return the previous result, or None if there is none yet.
@@ -75,7 +75,7 @@ class RestartCheck:
         return self._facts
 
     async def run(self) -> None:
-        """Run a check whenever `facts` requests one, until cancelled."""
+        """Run a check whenever `request_check` requests one, until cancelled."""
         while True:
             await self._wanted.wait()
             try:

@@ -19,7 +19,7 @@ from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import Tasks
 from garbagetruck.cluster.members.identity import NodeIdentity
-from garbagetruck.cluster.node.compose import NodeParts, Tuning, api_server, http_server
+from garbagetruck.cluster.node.compose import NodeParts, Tuning, build_api_server, build_http_server
 from garbagetruck.cluster.node.world import World
 
 READY_POLL_S = 0.05
@@ -121,7 +121,7 @@ class Node(NodeParts):
         on_stopping()
         await self.drain()
         if removed:
-            await wait_until_unneeded(stop, self.core.enrolment.gone)
+            await wait_until_vote_unneeded(stop, self.core.enrolment.gone)
             on_removed()
         await self._finish_client_calls()
         await self.stop()
@@ -212,8 +212,8 @@ class ServerNode(Node):
 
     def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World) -> None:
         super().__init__(settings, identity, world, Tuning())
-        self.api = api_server(self)
-        self.http = http_server(self, self.api)
+        self.api = build_api_server(self)
+        self.http = build_http_server(self, self.api)
 
     @override
     async def _open_ports(self) -> None:
@@ -237,7 +237,7 @@ class ServerNode(Node):
             _log.info("loopback_only", note="only this machine reaches the API; for others, set [api_tls] and [access]")
         self.tasks.start(self.api.follow_readiness(), "follow-readiness")
         self.tasks.start(self.api.report_lockouts(), "report-lockouts")
-        self.tasks.start(self.board.check_routinely(self.health), "routine-checks")
+        self.tasks.start(self.board.run_periodic_checks(self.health), "routine-checks")
 
     async def _wait_for_peers(self) -> None:
         """Keep the node unready until every running member has had time to reconnect.
@@ -268,7 +268,7 @@ class ServerNode(Node):
         await self.api.stop(self.settings.node.drain_timeout_ms / 1_000)
 
 
-async def wait_until_unneeded(stop: asyncio.Event, gone: asyncio.Event) -> None:
+async def wait_until_vote_unneeded(stop: asyncio.Event, gone: asyncio.Event) -> None:
     """Keep a removed node running until its member record is `gone`, `stop` is set, or `REMOVAL_WAIT_S_MAX` has passed.
 
     Until the new set of voters is final, a restarted node may still need this node's vote. The leader deletes the

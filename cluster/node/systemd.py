@@ -31,7 +31,7 @@ class Notifier:
             channel.sendto(state.encode(), socket.MSG_DONTWAIT, address)
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
+    def report_startup(self) -> Iterator[None]:
         """Keep extending systemd's start timeout while the block runs, and report `READY=1` when it has succeeded.
 
         A thread sends the extensions, because loading a large state may block the main loop.

@@ -112,7 +112,7 @@ class World:
     peer_network: Network | None
     """The network for forwarded requests and status requests. None means TCP, with TLS if that is configured."""
     connections_max: int
-    """The maximum number of concurrent client connections. See `descriptors_for_clients`."""
+    """The maximum number of concurrent client connections. See `max_client_connections`."""
     storage: Storage | None
     """The storage for backups and the cleanup history, or None if none is configured."""
     handlers: HandlerRegistry
@@ -132,7 +132,7 @@ class World:
 IDS_PER_BATCH = 256
 
 
-def id_source(random: random.Random) -> Callable[[], str]:
+def make_id_generator(random: random.Random) -> Callable[[], str]:
     """Return a function that generates unguessable 130-bit ids.
 
     The random bytes are fetched for many ids at a time, because each call to a `SystemRandom` is a system call.
@@ -157,7 +157,7 @@ def raise_descriptor_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def descriptors_for_clients(limit: int, cleanups: int) -> int:
+def max_client_connections(limit: int, cleanups: int) -> int:
     """Return the most client connections that the API may accept, over all its ports.
 
     `limit` is the process's limit on file descriptors, and `cleanups` is the most cleanups that can run concurrently.

@@ -23,7 +23,7 @@ from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.rpc import Witness
 from garbagetruck.chaos.simulator.world import Process, World
 from garbagetruck.cluster.api.server import METHODS, PACKAGE, ApiServer
-from garbagetruck.cluster.node.compose import api_server
+from garbagetruck.cluster.node.compose import build_api_server
 
 BALANCER = "127.0.0.1:999"
 """The address of a simulated load balancer, which assigns new connections to the listening nodes in turn."""
@@ -66,7 +66,7 @@ class Transport:
         self._names = {str(member_settings(name).api): name for name in names}
         self.addresses = list(self._names)
         self._turns = itertools.count()
-        self._server = cache(lambda node: api_server(node.parts))
+        self._server = cache(lambda node: build_api_server(node.parts))
         self.handler = cache(self._get_method_handler)
 
     @contextmanager

@@ -46,7 +46,7 @@ async def test_a_restarting_peer_fails_no_routine_check(monkeypatch, peer, failu
     peers = SimpleNamespace(connected=set(), check_links=lambda _: {})
     board = NodeStatusBoard("n1", status, None, peers, SimpleNamespace(status=raft, poll_health_check=check))
     async with asyncio.TaskGroup() as tasks:
-        checking = tasks.create_task(board.check_routinely(health_under("n1")))
+        checking = tasks.create_task(board.run_periodic_checks(health_under("n1")))
         await eventually(lambda: len(published) > 1)
         checking.cancel()
     assert published[1] == failures

@@ -110,7 +110,7 @@ def test_fatal_exit_works_with_closed_output() -> None:
 async def test_removed_node_waits_for_record_or_signal(by: str) -> None:
     """The leader may not have stored the removal yet, and may need this node's vote again."""
     stop, gone = asyncio.Event(), asyncio.Event()
-    leaving = asyncio.create_task(running.wait_until_unneeded(stop, gone))
+    leaving = asyncio.create_task(running.wait_until_vote_unneeded(stop, gone))
     await turns()
     assert not leaving.done()
     (stop if by == "a signal" else gone).set()
@@ -121,4 +121,4 @@ async def test_removed_node_wait_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(running, "REMOVAL_WAIT_S_MAX", 0.01)
-    await running.wait_until_unneeded(asyncio.Event(), asyncio.Event())
+    await running.wait_until_vote_unneeded(asyncio.Event(), asyncio.Event())

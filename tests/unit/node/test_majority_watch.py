@@ -29,7 +29,7 @@ class Node:
         """The events that it logs."""
         self.now_ms += after_ms
         with capture_logs() as lines:
-            self.watch.look()
+            self.watch.check_majority()
         self.lines = lines
         return [line["event"] for line in lines]
 
