@@ -19,7 +19,7 @@ from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.cleanup.registry import Registered, build_registry
-from garbagetruck.cluster.config.loading import leaves, load_settings, read_handlers_file
+from garbagetruck.cluster.config.loading import list_settings, load_settings, read_handlers_file
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.gateway import WorkerCalls
 from garbagetruck.cluster.handlers.file import Markers
@@ -97,7 +97,7 @@ class TestNode(Node):
 
         Handlers may read secrets from `environ`, but the variables that would configure the node itself are ignored.
         """
-        settings = {each.variable for each in leaves()}
+        settings = {each.variable for each in list_settings()}
         secrets = {name: value for name, value in environ.items() if name not in settings}
         return load_settings(None, secrets, self._flags | {"handlers": json.dumps(tables, default=str)}).settings
 

@@ -107,7 +107,7 @@ def show_config(
     origin: Annotated[bool, typer.Option("--origin", help="Show where each value came from.")] = False,
 ) -> None:
     """Show every setting as a node would take it. Takes the flags of `serve`."""
-    for key, value, source in load(config, context.args).shown():
+    for key, value, source in load(config, context.args).format_values():
         say(f"{key} = {value}" + (f"  # {source}" if origin else ""))
 
 
@@ -141,9 +141,9 @@ def _parse_setting_flags(arguments: list[str]) -> dict[str, str]:
     """Parse flags such as `--raft-heartbeat 50ms` or `--raft-heartbeat=50ms`, and return their values by setting
     key.
     """
-    from garbagetruck.cluster.config.loading import leaves
+    from garbagetruck.cluster.config.loading import list_settings
 
-    keys = {leaf.flag: leaf.key for leaf in leaves()}
+    keys = {leaf.flag: leaf.key for leaf in list_settings()}
     flags: dict[str, str] = {}
     rest = iter(arguments)
     for argument in rest:

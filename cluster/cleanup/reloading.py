@@ -195,7 +195,7 @@ class HandlerReloader:
 
     def _warn_if_restart_needed(self) -> None:
         """Log a warning if settings have changed that only a restart can apply."""
-        pairs = zip(self._at_start.shown(), self._latest.shown(), strict=True)
+        pairs = zip(self._at_start.format_values(), self._latest.format_values(), strict=True)
         keys = [key for (key, was, _), (_, now, _) in pairs if was != now and key not in _RELOADABLE_KEYS]
         if keys and keys != self._keys_needing_restart:
             _log.warning("settings_not_taken", keys=keys, remedy="restart the node; only handlers change while it runs")

@@ -12,7 +12,7 @@ from typing_extensions import override
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.access.certificates import ApiTls
-from garbagetruck.cluster.config.settings import NodeSettings, RaftSection, StorageSection, key_of
+from garbagetruck.cluster.config.settings import NodeSettings, RaftSection, StorageSection, setting_key
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import Features
@@ -60,7 +60,7 @@ class SettingsError(Exception):
         self.handlers = handlers or {}
 
 
-def check_relations(settings: NodeSettings) -> Iterator[Problem]:
+def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
     """Yield a problem for every conflict between settings."""
     ids = [member.id for member in settings.cluster.members]
     if settings.node.id not in ids:
@@ -91,7 +91,7 @@ def check_relations(settings: NodeSettings) -> Iterator[Problem]:
     yield from _check_at_most("api.timeout", settings.api.timeout_ms, settings.api.timeout_ms_max, "api.timeout_max")
 
 
-def warn_of(settings: NodeSettings) -> Iterator[str]:
+def find_settings_warnings(settings: NodeSettings) -> Iterator[str]:
     """Yield a warning for each setting that works but is probably a mistake."""
     count = len(settings.cluster.members)
     if count % 2 == 0:
@@ -197,9 +197,9 @@ def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def _check_timing(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
-    key = key_of("raft", rule.name)
+    key = setting_key("raft", rule.name)
     value_ms = getattr(raft, rule.name)
-    bound = _FACTOR_WORDS.get(rule.factor, f"{rule.factor} times ") + key_of("raft", rule.other)
+    bound = _FACTOR_WORDS.get(rule.factor, f"{rule.factor} times ") + setting_key("raft", rule.other)
     if rule.limit == "at least":
         return _check_at_least(key, value_ms, rule.bound_ms(raft), bound)
     return _check_at_most(key, value_ms, rule.bound_ms(raft), f"{bound}, so {rule.harm}")
@@ -238,7 +238,7 @@ def raft_settings(settings: NodeSettings) -> RaftSettings:
     )
 
 
-def api_tls(settings: NodeSettings) -> ApiTls | None:
+def api_tls_settings(settings: NodeSettings) -> ApiTls | None:
     """Build the API's TLS settings, or return None if no certificate and key are configured."""
     tls = settings.api_tls
     if tls.certificate is None or tls.key is None:
@@ -273,7 +273,7 @@ def _check_duplicate_listeners(settings: NodeSettings) -> Iterator[Problem]:
         ("node.raft", settings.raft_listen),
         ("node.peer", settings.peer_listen),
     ):
-        other = seen.setdefault(address.place, key)
+        other = seen.setdefault(address.normalized, key)
         if other != key:
             yield Problem(key, f"{address} is already used by {other}", "give each listener its own port")
 
@@ -326,7 +326,7 @@ def postgres_settings(storage: StorageSection, *, application_name: str = "garba
     )
 
 
-def retention(storage: StorageSection) -> Retention:
+def retention_policy(storage: StorageSection) -> Retention:
     """Build the retention policy that decides which snapshots the storage keeps."""
     return Retention(
         count_min=storage.snapshots_min, count_max=storage.snapshots_max, age_ms_max=storage.snapshot_age_ms_max

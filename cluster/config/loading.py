@@ -25,10 +25,10 @@ from typing import Any, get_args, get_type_hints
 from typing_extensions import override
 
 from garbagetruck.base.reading import FileError, read_secret, read_toml
-from garbagetruck.cluster.config.checks import Problem, SettingsError, check_relations, warn_of
-from garbagetruck.cluster.config.settings import NodeSettings, key_of
+from garbagetruck.cluster.config.checks import Problem, SettingsError, find_conflicts, find_settings_warnings
+from garbagetruck.cluster.config.settings import NodeSettings, setting_key
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
-from garbagetruck.cluster.config.values import NAME_LENGTH_MAX, InvalidValueError, ValueKind, within
+from garbagetruck.cluster.config.values import NAME_LENGTH_MAX, InvalidValueError, ValueKind, locate_errors_at
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.secret import Secret
 
@@ -100,15 +100,15 @@ class LoadedSettings:
     `SettingsError`.
     """
 
-    def shown(self) -> Iterator[tuple[str, str, Origin]]:
+    def format_values(self) -> Iterator[tuple[str, str, Origin]]:
         """Yield (key, value as TOML, origin) for every setting, in the order of declaration. Secrets are hidden."""
-        for leaf in leaves():
+        for leaf in list_settings():
             value = attrgetter(".".join(leaf.path))(self.settings)
             yield leaf.key, "" if value is None else leaf.kind.show(value), self.origins[leaf.key]
 
 
 @cache
-def leaves() -> tuple[Leaf, ...]:
+def list_settings() -> tuple[Leaf, ...]:
     """Return the descriptions of all settings, in the order in which they are declared."""
     return tuple(_walk_settings(NodeSettings, ()))
 
@@ -125,7 +125,7 @@ def load_settings(
     `flags` maps dotted keys to the text that was given for them. If `table` is given, it is used instead of reading the
     file. Raise `SettingsError` with all problems that were found.
     """
-    known = {leaf.key: leaf for leaf in leaves()}
+    known = {leaf.key: leaf for leaf in list_settings()}
     raw: dict[str, tuple[object, Origin]] = {}
     if file is not None:
         for key, value in _flatten(_read_file(file) if table is None else table, known):
@@ -158,12 +158,12 @@ def load_settings(
 
     classes = get_type_hints(NodeSettings)
     settings = NodeSettings(handlers=handlers, **{name: classes[name](**values) for name, values in sections.items()})
-    problems = [*check_relations(settings), *handler_problems]  # bad handlers do not affect these checks
+    problems = [*find_conflicts(settings), *handler_problems]  # bad handlers do not affect these checks
     if problems:
         raise SettingsError(tuple(problems), settings.handlers)
     origins = {key: raw[key][1] if key in raw else DEFAULT for key in known}
     has_s3 = any(each.kind == "s3" for each in handlers.values())
-    warnings = (*_find_variable_warnings(environment, known, has_s3=has_s3), *warn_of(settings))
+    warnings = (*_find_variable_warnings(environment, known, has_s3=has_s3), *find_settings_warnings(settings))
     files = tuple(each for each in (file, further) if each is not None)
     has_pipe = any(each.exists() and not each.is_file() for each in files)
     followed = () if has_pipe else files
@@ -184,7 +184,7 @@ def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, An
     return tables
 
 
-def with_further_handlers(tables: Mapping[str, Any], further: Mapping[str, Any]) -> dict[str, Any]:
+def merge_handler_tables(tables: Mapping[str, Any], further: Mapping[str, Any]) -> dict[str, Any]:
     """Merge the additional handler tables `further` into `tables`, and return the result.
 
     An additional table replaces a table of the same name, except that the two `file` tables are merged. Additional
@@ -204,7 +204,7 @@ def _walk_settings(section: type, path: tuple[str, ...]) -> Iterator[Leaf]:
             yield from _walk_settings(each.type, inner)
         else:
             default = each.default if each.default_factory is MISSING else each.default_factory()
-            yield Leaf(key_of(*inner), inner, get_args(each.type)[1], default)
+            yield Leaf(setting_key(*inner), inner, get_args(each.type)[1], default)
 
 
 def _read_file(file: Path) -> dict[str, object]:
@@ -229,7 +229,7 @@ def _flatten(table: Mapping[str, object], known: Mapping[str, Leaf], prefix: str
 
 @cache
 def _section_names() -> set[str]:
-    return {leaf.key.partition(".")[0] for leaf in leaves()}
+    return {leaf.key.partition(".")[0] for leaf in list_settings()}
 
 
 def _check_unknown_keys(raw: Mapping[str, tuple[object, Origin]], known: Mapping[str, Leaf]) -> list[Problem]:
@@ -292,7 +292,7 @@ def _collect_handler_tables(
                 further = HANDLERS.parse(read_handlers_file(file, has_file_handler="file" in tables))
         except SettingsError as error:
             problems += error.problems
-    joined = with_further_handlers(tables, further)
+    joined = merge_handler_tables(tables, further)
     return {name: (table, Origin("file", str(file)) if name in further else origin) for name, table in joined.items()}
 
 
@@ -325,7 +325,7 @@ def _load_handler_secrets(handler: HandlerSettings, environment: Mapping[str, st
         except InvalidValueError as error:
             raise HandlerSettingsError(handler.name, error.at[1:], error.problem, error.remedy) from error
 
-    with within(f".{handler.name}"):
+    with locate_errors_at(f".{handler.name}"):
         return replace(handler, options=resolve_options(), read_again=reload_secrets)
 
 

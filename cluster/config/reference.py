@@ -9,7 +9,7 @@ from functools import cache
 from itertools import groupby, pairwise
 
 from garbagetruck.base import reading
-from garbagetruck.cluster.config.loading import Leaf, leaves
+from garbagetruck.cluster.config.loading import Leaf, list_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 
 _SECTIONS = {each.name: each.type for each in fields(NodeSettings) if isinstance(each.type, type)}
@@ -72,7 +72,7 @@ def render_reference() -> str:
 
 def _render_sections() -> Iterator[str]:
     """Yield the Markdown lines for each section of the configuration: a heading, and a table of its settings."""
-    for name, section_leaves in groupby(leaves(), lambda leaf: leaf.path[0]):
+    for name, section_leaves in groupby(list_settings(), lambda leaf: leaf.path[0]):
         yield f"## `{name}`\n"
         if name in _SECTIONS:
             yield f"{_to_markdown(_SECTIONS[name].__doc__ or '')}\n"

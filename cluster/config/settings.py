@@ -35,10 +35,10 @@ from garbagetruck.cluster.config.values import (
     ValueKind,
     choice,
     duration,
-    list_of,
-    share,
+    fraction,
+    parse_list,
     size,
-    whole,
+    whole_number,
 )
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX, HandlerSettings
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST
@@ -60,7 +60,7 @@ SKIPPED_MAX = 64
 _SKIP = re.compile(r"([1-9][0-9]{0,17}):([0-9a-f]{8})", re.ASCII)
 
 
-def key_of(*path: str) -> str:
+def setting_key(*path: str) -> str:
     """Return the dotted configuration key for the field at this attribute path in `NodeSettings`."""
     return ".".join(path).replace("_ms", "")
 
@@ -85,7 +85,7 @@ class SkippedEntry:
 def _parse_skipped(raw: object) -> tuple[SkippedEntry, ...]:
     remedy = 'copy the list from the last log line of the crashed node, as in ["1234:9af3c2d1"]'
     found: dict[int, SkippedEntry] = {}
-    for row in list_of(raw, SKIPPED_MAX, remedy):
+    for row in parse_list(raw, SKIPPED_MAX, remedy):
         matched = _SKIP.fullmatch(row) if isinstance(row, str) else None
         if matched is None:
             raise InvalidValueError(f"{row!r} names no entry", remedy)
@@ -106,7 +106,7 @@ class ClusterSection:
 
     id: Annotated[str, NAME]
     """The cluster's name, which never changes. A node refuses data folders and peers that have another name."""
-    incarnation: Annotated[int, whole(1, INCARNATION_MAX)] = 1
+    incarnation: Annotated[int, whole_number(1, INCARNATION_MAX)] = 1
     """The incarnation of the cluster that a node with an empty folder joins. It is 1, or the number that the last
     restore reported (docs/operations/disaster-recovery.md). After joining, the node uses the number in its data folder,
     and refuses a folder whose number is lower than this one.
@@ -154,7 +154,7 @@ class NodeSection:
     drain_timeout_ms: Annotated[int, duration(0, 600_000)] = 10_000
     """How long a stopping node waits for running cleanups before it cancels them. It then waits just as long for open
     calls."""
-    feature_level: Annotated[int, whole(LEVEL_OLDEST, LEVEL_NEWEST)] = LEVEL_NEWEST
+    feature_level: Annotated[int, whole_number(LEVEL_OLDEST, LEVEL_NEWEST)] = LEVEL_NEWEST
     """The highest feature level that this node offers. Lower it to roll out a new version without its new features, so
     that you can still roll back. Then raise it one node at a time; see docs/operations/upgrading.md.
     """
@@ -185,17 +185,17 @@ class RaftSection:
     """
     connection_timeout_ms: Annotated[int, duration(60, 300_000)] = _RAFT.connection_timeout_ms
     """A connection on which nothing was read for this long is closed. At least `raft.election_timeout_max`."""
-    segment_bytes: Annotated[int, whole(65_536, 1_073_741_824, "bytes")] = _RAFT.segment_bytes
+    segment_bytes: Annotated[int, whole_number(65_536, 1_073_741_824, "bytes")] = _RAFT.segment_bytes
     """The size of one journal file. The next file is always allocated in advance, and old files are deleted whole."""
-    free_bytes_alarm: Annotated[int, whole(0, 1_099_511_627_776, "bytes")] = _RAFT.free_bytes_alarm
+    free_bytes_alarm: Annotated[int, whole_number(0, 1_099_511_627_776, "bytes")] = _RAFT.free_bytes_alarm
     """If the disk of `node.data_dir` has less free space than this, new leases and sessions are refused with
     `STORAGE_LOW`, so that there is still room for renewals. 0 turns the alarm off.
     """
-    snapshot_entries: Annotated[int, whole(100, 10_000_000, "entries")] = _RAFT.snapshot_entries
+    snapshot_entries: Annotated[int, whole_number(100, 10_000_000, "entries")] = _RAFT.snapshot_entries
     """A snapshot is taken after this many log entries, or up to a quarter fewer. A restart replays the entries since
     the last snapshot. The journal is kept back to the snapshot before that.
     """
-    snapshot_log_bytes: Annotated[int, whole(1_048_576, 1_073_741_824, "bytes")] = _RAFT.snapshot_log_bytes
+    snapshot_log_bytes: Annotated[int, whole_number(1_048_576, 1_073_741_824, "bytes")] = _RAFT.snapshot_log_bytes
     """A snapshot is also taken when the log has grown by this many bytes. A restart replays about 20,000 acquires a
     second, of roughly 300 bytes each. Up to twice this much is held in memory, so the value is capped at 1/64 of
     `memory.limit`.
@@ -232,7 +232,7 @@ class ClockSection:
     `raft.election_timeout_max`."""
     tick_ms: Annotated[int, duration(50, 10_000)] = 1_000
     """How often an idle leader writes the time to the log when no deadline is near."""
-    drift_ppm_max: Annotated[int, whole(0, 100_000, "parts per million")] = 500
+    drift_ppm_max: Annotated[int, whole_number(0, 100_000, "parts per million")] = 500
     """How much too fast this machine's hardware clock may run. Cluster time is slowed down by the same amount."""
 
 
@@ -240,16 +240,16 @@ class ClockSection:
 class QueueSection:
     """The commit queue of a leader, where operations wait for the next batch."""
 
-    operations_max: Annotated[int, whole(100, 1_000_000, "operations")] = 20_000
+    operations_max: Annotated[int, whole_number(100, 1_000_000, "operations")] = 20_000
     """The most operations that may wait in the queue. Further ones are refused with `UNAVAILABLE`, and can be
     retried."""
-    renewals_reserved: Annotated[float, share(0.05, 0.9)] = 0.25
+    renewals_reserved: Annotated[float, fraction(0.05, 0.9)] = 0.25
     """The share of `queue.operations_max` that only renewals may use, so that load does not end leases."""
-    batch_operations_max: Annotated[int, whole(1, 10_000, "operations")] = 1_000
+    batch_operations_max: Annotated[int, whole_number(1, 10_000, "operations")] = 1_000
     """The most operations in one log entry."""
-    batch_bytes_max: Annotated[int, whole(65_536, PROPOSAL_BYTES_MAX, "bytes")] = 1_048_576
+    batch_bytes_max: Annotated[int, whole_number(65_536, PROPOSAL_BYTES_MAX, "bytes")] = 1_048_576
     """The maximum encoded size of one log entry."""
-    batches_in_flight_max: Annotated[int, whole(1, 2, "batches")] = 2
+    batches_in_flight_max: Annotated[int, whole_number(1, 2, "batches")] = 2
     """The most batches that may be proposed but not yet applied."""
 
 
@@ -257,7 +257,7 @@ class QueueSection:
 class CleanupSection:
     """How the leader runs cleanups."""
 
-    slots: Annotated[int | None, whole(1, SLOTS_MAX, "cleanups")] = None
+    slots: Annotated[int | None, whole_number(1, SLOTS_MAX, "cleanups")] = None
     """The most cleanups that run concurrently. A handler's table may set its own `slots`, and the other handlers get
     equal shares. If this is not set, the limit is 64, but a `file` or `s3` handler without its own `slots` runs up to
     256 while its deletions are fast.
@@ -267,10 +267,10 @@ class CleanupSection:
     handlers_file: Annotated[Path | None, FILE] = None
     """A TOML file with further `[handlers.NAME]` tables, and nothing else. A table there replaces one of the same name
     here, except that `[handlers.file]` only adds limits and options to its roots."""
-    breaker_failures: Annotated[int, whole(0, 1_000, "attempts")] = _BREAKER.failures_min
+    breaker_failures: Annotated[int, whole_number(0, 1_000, "attempts")] = _BREAKER.failures_min
     """A handler's circuit breaker opens when at least this many of its attempts failed within the window; 0: never.
     While it is open, only one trial cleanup is claimed after each pause."""
-    breaker_share: Annotated[float, share(0.0, 1.0)] = _BREAKER.share
+    breaker_share: Annotated[float, fraction(0.0, 1.0)] = _BREAKER.share
     """The breaker opens only if more than this share of the attempts that ended within the window failed."""
     breaker_window_ms: Annotated[int, duration(1_000, DAY_MS)] = _BREAKER.window_ms
     """The period over which a handler's circuit breaker counts attempts and failures."""
@@ -299,13 +299,13 @@ class CleanupSection:
 class ApiSection:
     """Limits of the gRPC API."""
 
-    message_bytes_max: Annotated[int, whole(65_536, 16_777_216, "bytes")] = _API.message_bytes_max
+    message_bytes_max: Annotated[int, whole_number(65_536, 16_777_216, "bytes")] = _API.message_bytes_max
     """The largest request; larger ones are refused with `RESOURCE_EXHAUSTED`."""
-    calls_max: Annotated[int, whole(1, 100_000, "calls")] = _API.calls_max
+    calls_max: Annotated[int, whole_number(1, 100_000, "calls")] = _API.calls_max
     """The most concurrent calls, not counting renewals. Further ones are refused with `UNAVAILABLE`, and can be
     retried.
     """
-    streams_max: Annotated[int, whole(1, 1_000_000, "streams")] = _API.streams_max
+    streams_max: Annotated[int, whole_number(1, 1_000_000, "streams")] = _API.streams_max
     """The most watches that may be open at a time. Keep-alive streams have the same limit, and session streams half of
     it. Further streams get `UNAVAILABLE`.
     """
@@ -391,7 +391,7 @@ class StorageSection:
     """
     migrate: Annotated[bool, SWITCH] = _POSTGRES.migrate
     """Upgrade an older database schema automatically. This needs the role that owns the schema."""
-    connections_max: Annotated[int, whole(2, CONNECTIONS_MAX, "connections")] = _POSTGRES.connections_max
+    connections_max: Annotated[int, whole_number(2, CONNECTIONS_MAX, "connections")] = _POSTGRES.connections_max
     """The most database connections that this node opens. The cleanup history uses at most half of them."""
     connect_timeout_ms: Annotated[int, duration(100, 60_000)] = _POSTGRES.connect_timeout_ms
     """The total timeout for connecting to the database, including TCP, TLS and login, over all hosts."""
@@ -405,7 +405,7 @@ class StorageSection:
     """How often the leader copies committed log entries to the storage. It does so sooner when many are waiting. If
     every node's disk is lost, the writes of about this period are lost.
     """
-    archive_backlog_bytes_max: Annotated[int, whole(1_048_576, 1_099_511_627_776, "bytes")] = 536_870_912
+    archive_backlog_bytes_max: Annotated[int, whole_number(1_048_576, 1_099_511_627_776, "bytes")] = 536_870_912
     """Log entries that are not archived yet are kept, on disk and in memory, until the journal is this large. After
     that they are dropped, and a snapshot covers the gap once the storage is back. The value is capped at 1/8 of
     `memory.limit`. Cleanup outcomes that are not in the history yet may use another eighth of this value.
@@ -413,11 +413,11 @@ class StorageSection:
     snapshot_interval_ms: Annotated[int, duration(1_000, 7 * DAY_MS)] = 600_000
     """How often each node copies a snapshot. Each interval is up to a quarter shorter, so that nodes do not all copy at
     once."""
-    snapshots_min: Annotated[int, whole(1, 1_000, "snapshots")] = 4
+    snapshots_min: Annotated[int, whole_number(1, 1_000, "snapshots")] = 4
     """The number of snapshots, from all nodes together, that are kept regardless of their age. After a restore, the
     same number are also kept from the previous incarnation.
     """
-    snapshots_max: Annotated[int, whole(1, 10_000, "snapshots")] = 48
+    snapshots_max: Annotated[int, whole_number(1, 10_000, "snapshots")] = 48
     """At most this many snapshots are kept, apart from those of the previous incarnation. More are thinned out, so
     that older ones lie further apart."""
     snapshot_age_ms_max: Annotated[int, duration(0, 3_650 * DAY_MS)] = 2 * DAY_MS

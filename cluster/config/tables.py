@@ -18,11 +18,11 @@ from garbagetruck.cluster.config.values import (
     Address,
     InvalidValueError,
     ValueKind,
+    decode_json,
     duration,
-    from_json,
-    list_of,
-    whole,
-    within,
+    locate_errors_at,
+    parse_list,
+    whole_number,
 )
 from garbagetruck.cluster.handlers.settings import (
     ATTEMPT_TIMEOUT_MS_MAX,
@@ -59,7 +59,7 @@ def _parse_keys(table: Mapping[str, object], kinds: Mapping[str, ValueKind[Any]]
     values = {}
     for key, kind in kinds.items():
         if key in table:
-            with within(f".{key}"):
+            with locate_errors_at(f".{key}"):
                 values[key] = kind.parse(table[key])
     return values
 
@@ -68,17 +68,17 @@ def _parse_members(raw: object) -> tuple[MemberSettings, ...]:
     remedy = "write one [[cluster.members]] table with id, api, http, raft and peer for each node"
     members: dict[str, MemberSettings] = {}
     owners: dict[str, str] = {}
-    for position, row in enumerate(list_of(raw, MEMBERS_MAX, remedy)):
-        with within(f"[{position}]"):
+    for position, row in enumerate(parse_list(raw, MEMBERS_MAX, remedy)):
+        with locate_errors_at(f"[{position}]"):
             member = _parse_member(row)
             if members.setdefault(member.id, member) is not member:
                 raise InvalidValueError(f"{member.id} is named twice", "give each node its own id", at=".id")
             for part in _ADDRESSES:
                 address = getattr(member, part)
-                if owner := owners.get(address.place):
+                if owner := owners.get(address.normalized):
                     problem = f"{address} is {owner} address already"
                     raise InvalidValueError(problem, "use a different address", at=f".{part}")
-                owners[address.place] = f"{member.id}'s {part}"
+                owners[address.normalized] = f"{member.id}'s {part}"
     if not members:
         raise InvalidValueError("the list is empty", remedy)
     return tuple(members.values())
@@ -129,11 +129,11 @@ def _format_rate(rate: Rate) -> str:
 
 
 LIMITS: Mapping[str, ValueKind[Any]] = {
-    "slots": whole(1, SLOTS_MAX),
+    "slots": whole_number(1, SLOTS_MAX),
     "rate": ValueKind("rate", "", _parse_rate, _format_rate),
-    "burst": whole(1, BURST_MAX),
+    "burst": whole_number(1, BURST_MAX),
     "attempt_timeout": duration(ATTEMPT_TIMEOUT_MS_MIN, LONG_ATTEMPT_MS_MAX),
-    "attempts": whole(1, ATTEMPTS_MAX),
+    "attempts": whole_number(1, ATTEMPTS_MAX),
     "embargo": duration(0, EMBARGO_MS_MAX),
     "embargo_after_success": SWITCH,
 }
@@ -142,7 +142,7 @@ LIMITS: Mapping[str, ValueKind[Any]] = {
 
 def parse_handler(name: str, table: object) -> HandlerSettings:
     """Parse one handler's table from the configuration. Raise `InvalidValueError` if it is invalid."""
-    with within(f".{name}"):
+    with locate_errors_at(f".{name}"):
         if not isinstance(table, Mapping):
             raise InvalidValueError(f"{table!r} is not a table", _HANDLER_REMEDY)
         NAME.parse(name)
@@ -184,7 +184,7 @@ def _parse_handler_tables(raw: object) -> Mapping[str, object]:
 
     The loader calls `parse_handler` for each table separately, so that it can report an error for each handler.
     """
-    tables = from_json(raw, _HANDLER_REMEDY)
+    tables = decode_json(raw, _HANDLER_REMEDY)
     if not isinstance(tables, Mapping):
         raise InvalidValueError("handlers is not a table", _HANDLER_REMEDY)
     if len(tables) > HANDLERS_MAX:

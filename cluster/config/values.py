@@ -53,7 +53,7 @@ class InvalidValueError(ProblemError, ValueError):
 
 
 @contextmanager
-def within(part: str) -> Iterator[None]:
+def locate_errors_at(part: str) -> Iterator[None]:
     """Prefix `part`, such as `[1]` or `.api`, to the location of any `InvalidValueError` that the block raises."""
     try:
         yield
@@ -74,7 +74,7 @@ class Address:
         return join_address(self.host, self.port)
 
     @property
-    def place(self) -> str:
+    def normalized(self) -> str:
         """The address as text for comparisons, with `localhost` normalised to 127.0.0.1."""
         return f"127.0.0.1:{self.port}" if self.host == "localhost" else str(self)
 
@@ -136,7 +136,7 @@ class ValueKind(Generic[ValueT]):
         return as_toml(self.unparse(value))
 
 
-def whole(minimum: int, maximum: int, unit: str = "number") -> ValueKind[int]:
+def whole_number(minimum: int, maximum: int, unit: str = "number") -> ValueKind[int]:
     """Return the `ValueKind` for an integer from `minimum` to `maximum`. `unit` names it in the documentation."""
     remedy = f"write a whole number from {minimum} to {maximum}"
 
@@ -154,7 +154,7 @@ def whole(minimum: int, maximum: int, unit: str = "number") -> ValueKind[int]:
     return ValueKind(unit, f"{minimum} to {maximum}", parse)
 
 
-def share(minimum: float, maximum: float) -> ValueKind[float]:
+def fraction(minimum: float, maximum: float) -> ValueKind[float]:
     """Return the `ValueKind` for a fraction, such as 0.25, from `minimum` to `maximum`."""
     remedy = f"write a number from {minimum} to {maximum}, as in 0.25"
 
@@ -251,7 +251,7 @@ def _parse_postgres_address(raw: object) -> Secret:
 def _parse_routes(raw: object) -> Mapping[str, Address]:
     remedy = 'write the member\'s id and where this node reaches it, as in ["n2=10.0.0.2:7301"]'
     found: dict[str, Address] = {}
-    for row in list_of(raw, ROUTES_MAX, remedy):
+    for row in parse_list(raw, ROUTES_MAX, remedy):
         text = row if isinstance(row, str) else ""
         member, equals, address = text.partition("=")
         if not equals:
@@ -264,7 +264,7 @@ def _parse_routes(raw: object) -> Mapping[str, Address]:
 
 def _parse_hosts(raw: object) -> tuple[str, ...]:
     remedy = 'write names or IP addresses without a port, as in ["truck.example.org"]'
-    hosts = tuple(str(row).strip("[]").lower() for row in list_of(raw, HOSTS_MAX, remedy))
+    hosts = tuple(str(row).strip("[]").lower() for row in parse_list(raw, HOSTS_MAX, remedy))
     for host in hosts:
         try:
             parse_address(str(Address(host, 1)))
@@ -273,7 +273,7 @@ def _parse_hosts(raw: object) -> tuple[str, ...]:
     return hosts
 
 
-def from_json(raw: object, remedy: str) -> object:
+def decode_json(raw: object, remedy: str) -> object:
     """Decode a list or table that was given as JSON in a variable or a flag. A value from a file is only validated."""
     try:
         value = json.loads(raw) if isinstance(raw, str) else raw
@@ -286,12 +286,12 @@ def from_json(raw: object, remedy: str) -> object:
     return value
 
 
-def list_of(raw: object, rows_max: int, remedy: str) -> Sequence[object]:
+def parse_list(raw: object, rows_max: int, remedy: str) -> Sequence[object]:
     """Return `raw` as a list, decoding JSON if needed.
 
     Raise `InvalidValueError` if it is not a list, or is too long.
     """
-    rows = from_json(raw, remedy)
+    rows = decode_json(raw, remedy)
     if not isinstance(rows, list | tuple):
         raise InvalidValueError("the value is not a list", remedy)
     if len(rows) > rows_max:

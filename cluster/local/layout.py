@@ -35,7 +35,7 @@ from garbagetruck.base.files import PRIVATE, replace_file
 from garbagetruck.base.reading import TOML_BYTES_MAX, FileError, read_toml
 from garbagetruck.cluster.cleanup.registry import is_installed
 from garbagetruck.cluster.config.checks import SettingsError
-from garbagetruck.cluster.config.loading import read_handlers_file, with_further_handlers
+from garbagetruck.cluster.config.loading import merge_handler_tables, read_handlers_file
 from garbagetruck.cluster.config.tables import MEMBERS_MAX
 from garbagetruck.cluster.local.ports import (
     HOST,
@@ -341,7 +341,7 @@ def _build_handler_config(folder: Path, options: UpOptions) -> tuple[dict[str, A
     uses = [f"{name} ({_USES[name].format(files=folder / _FILES)})" for name in defaults if name not in user_defined]
     greeting = f"handlers: {', '.join((*uses, *user_defined))}; see `garbagetruck docs handlers`"
     if file is None or not file.is_file() or str(file).startswith(_PER_PROCESS_PATHS):
-        return {"handlers": with_further_handlers(defaults, further)}, greeting
+        return {"handlers": merge_handler_tables(defaults, further)}, greeting
     return {"handlers": defaults, "cleanup": {"handlers_file": str(_path_of_handlers_copy(file, folder))}}, greeting
 
 

@@ -32,7 +32,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.children import python
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.config.checks import SettingsError
-from garbagetruck.cluster.config.loading import leaves, load_settings
+from garbagetruck.cluster.config.loading import list_settings, load_settings
 from garbagetruck.cluster.handlers.file.handler import configured_roots
 from garbagetruck.cluster.handlers.file.markers import leave_root
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
@@ -167,7 +167,7 @@ def serve_command(node: LocalNode) -> Sequence[str]:
 
 def node_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a node process, without the variables that would override `up`'s settings."""
-    decided = {leaf.variable for leaf in leaves() if leaf.key.startswith(DECIDED_BY_UP)}
+    decided = {leaf.variable for leaf in list_settings() if leaf.key.startswith(DECIDED_BY_UP)}
     return {name: value for name, value in environ.items() if name not in decided}
 
 

@@ -34,7 +34,7 @@ from garbagetruck.cluster.cleanup.reloading import HandlerReloader
 from garbagetruck.cluster.cleanup.root_watch import RootWatch
 from garbagetruck.cluster.cleanup.store_watch import StoreWatch
 from garbagetruck.cluster.cleanup.workers.calls import RELAYED_MAX, NodeWorkerCalls
-from garbagetruck.cluster.config.checks import api_tls, raft_settings, retention
+from garbagetruck.cluster.config.checks import api_tls_settings, raft_settings, retention_policy
 from garbagetruck.cluster.config.executor import BATCH_MAX, ExecutorSettings
 from garbagetruck.cluster.config.loading import LoadedSettings
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
@@ -521,7 +521,7 @@ def _build_access_control(settings: NodeSettings, world: World) -> Access:
     return Access(
         mode=Mode(settings.access.mode),
         grants=settings.access.grants,
-        tls=api_tls(settings),
+        tls=api_tls_settings(settings),
         other_certificates={key: path for key, path in others.items() if path is not None},
         last_authority=settings.node.data_dir / LAST_AUTHORITY,
         history=settings.node.data_dir / "access-history.json",
@@ -570,7 +570,7 @@ def _build_storage_service(settings: NodeSettings, core: Core, world: World, tun
         cursor=cursor,
         folder=core.snapshots_folder,
         executor=world.threads.storage,
-        retention=retention(section),
+        retention=retention_policy(section),
         random=world.random,
         wall_ms=wall_ms,
         pause_reason=lambda: keeper.pause_reason,

@@ -23,7 +23,13 @@ from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_g
 from garbagetruck.cluster.access.spellings import UNMATCHED, Spellings
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, check_access, history_warnings, open_storage
 from garbagetruck.cluster.cleanup.adapters import check_handlers, configured_stores
-from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls, postgres_settings, raft_settings
+from garbagetruck.cluster.config.checks import (
+    Problem,
+    SettingsError,
+    api_tls_settings,
+    postgres_settings,
+    raft_settings,
+)
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.config.values import Address
@@ -134,7 +140,7 @@ def check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
     """Yield a problem if clients could not connect with the certificate and key in `[api_tls]`."""
     try:
         now_ms = SYSTEM_CLOCKS.wall_ns() // NS_PER_MS
-        tls = api_tls(settings)
+        tls = api_tls_settings(settings)
         if tls and (why := load_certificates(tls).why_invalid(tls, now_ms)):
             key, _, problem = why.partition(": ")
             yield Problem(key, problem, "check the clock, or run `garbagetruck tls renew`")

@@ -24,8 +24,8 @@ from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.certificates import check_authority_stays, load_certificates, without_keys
 from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.cleanup.adapters import check_handlers
-from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls, raft_settings
-from garbagetruck.cluster.config.loading import SET_THE_VARIABLE, LoadedSettings, leaves
+from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls_settings, raft_settings
+from garbagetruck.cluster.config.loading import SET_THE_VARIABLE, LoadedSettings, list_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.compose import LAST_AUTHORITY, NodeParts
@@ -123,7 +123,7 @@ class RestartCheck:
         """Return a value that changes whenever the configuration, or any file that it refers to, changes."""
         settings = self._latest.settings
         registry = self._node.world.handlers
-        values = (attrgetter(".".join(leaf.path))(settings) for leaf in leaves())
+        values = (attrgetter(".".join(leaf.path))(settings) for leaf in list_settings())
         folders = (settings.node.data_dir, settings.storage.folder)
         files = [each for each in values if isinstance(each, Path) and each not in folders]
         files += (Path(file) for each in settings.handlers.values() for file in each.secret_files())
@@ -168,7 +168,7 @@ class RestartCheck:
 
 
 def _api_tls_problems(settings: NodeSettings) -> Iterator[Problem | str]:
-    tls = api_tls(settings)
+    tls = api_tls_settings(settings)
     if tls is None:
         return
     try:

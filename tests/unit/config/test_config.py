@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.config.checks import SettingsError
-from garbagetruck.cluster.config.loading import leaves, load_settings
+from garbagetruck.cluster.config.loading import list_settings, load_settings
 from garbagetruck.cluster.config.values import Address, InvalidValueError, parse_address
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.secret import Secret
@@ -227,7 +227,7 @@ def test_secret_from_file_or_variable_is_masked(tmp_path: Path) -> None:
         "password": "swordfish",
         "headers": {"Authorization": "hunter2"},
     }
-    told = repr(loaded) + str(loaded.settings) + "".join(value for _, value, _ in loaded.shown())
+    told = repr(loaded) + str(loaded.settings) + "".join(value for _, value, _ in loaded.format_values())
     assert "hunter2" not in told
     assert "swordfish" not in told
     assert "********" in told
@@ -261,8 +261,8 @@ def test_inline_or_missing_secret_is_refused(tmp_path: Path, option: str, key: s
 
 
 def test_shown_settings_list_every_key_as_toml(tmp_path: Path) -> None:
-    shown = {key: value for key, value, _ in load(tmp_path, MINIMAL).shown()}
-    assert list(shown) == [leaf.key for leaf in leaves()]
+    shown = {key: value for key, value, _ in load(tmp_path, MINIMAL).format_values()}
+    assert list(shown) == [leaf.key for leaf in list_settings()]
     assert shown["raft.heartbeat"] == '"100ms"'
     assert shown["queue.renewals_reserved"] == "0.25"
     assert shown["node.api"] == ""

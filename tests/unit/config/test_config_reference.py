@@ -6,7 +6,7 @@ from pathlib import Path
 
 from garbagetruck.cli.commands.config import EXAMPLE
 from garbagetruck.cli.listings import spool, text
-from garbagetruck.cluster.config.loading import leaves, load_settings
+from garbagetruck.cluster.config.loading import list_settings, load_settings
 from garbagetruck.cluster.config.reference import render_reference
 
 DOCUMENT = Path(__file__).parents[3] / "docs/reference/configuration.md"
@@ -14,7 +14,7 @@ DOCUMENT = Path(__file__).parents[3] / "docs/reference/configuration.md"
 
 def test_shown_defaults_are_valid_input(tmp_path: Path) -> None:
     (file := tmp_path / "node.toml").write_text(EXAMPLE)
-    shown = (leaf for leaf in leaves() if leaf.default not in (None, MISSING))
+    shown = (leaf for leaf in list_settings() if leaf.default not in (None, MISSING))
     flags = {leaf.key: tomllib.loads(f"x = {leaf.kind.show(leaf.default)}")["x"] for leaf in shown}
     assert load_settings(file, {}, flags).settings == load_settings(file, {}).settings
 
@@ -26,7 +26,7 @@ def test_the_page_states_the_limits_of_an_import() -> None:
 
 
 def test_every_setting_has_its_own_variable() -> None:
-    every = leaves()
+    every = list_settings()
     assert len({leaf.variable for leaf in every}) == len(every)
 
 

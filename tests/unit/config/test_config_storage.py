@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.config.checks import postgres_settings, retention
+from garbagetruck.cluster.config.checks import postgres_settings, retention_policy
 from tests.support.configuration import MINIMAL, load, problems
 
 POSTGRES = MINIMAL + '[storage]\nkind = "postgres"\n'
@@ -23,7 +23,7 @@ def test_postgres_needs_an_address(tmp_path: Path) -> None:
 
 def test_a_password_in_the_address_is_shown_nowhere(tmp_path: Path) -> None:
     loaded = load(tmp_path, POSTGRES + 'dsn = "postgresql://truck:opensesame@db:5432/trucks?sslpassword=opensesame"\n')
-    shown = {key: value for key, value, _ in loaded.shown()}
+    shown = {key: value for key, value, _ in loaded.format_values()}
     assert shown["storage.dsn"] == '"postgresql://truck@db:5432/trucks"'
     built = postgres_settings(loaded.settings.storage)
     assert built.password == "opensesame"
@@ -33,7 +33,9 @@ def test_a_password_in_the_address_is_shown_nowhere(tmp_path: Path) -> None:
 
 def test_a_password_with_an_at_sign_may_follow_the_host(tmp_path: Path) -> None:
     loaded = load(tmp_path, POSTGRES + 'dsn = "postgresql://db/trucks?user=truck&password=open@sesame"\n')
-    assert {key: value for key, value, _ in loaded.shown()}["storage.dsn"] == '"postgresql://db/trucks?user=truck"'
+    assert {key: value for key, value, _ in loaded.format_values()}[
+        "storage.dsn"
+    ] == '"postgresql://db/trucks?user=truck"'
     assert postgres_settings(loaded.settings.storage).password == "open@sesame"
 
 
@@ -61,5 +63,7 @@ def test_bad_setting_is_reported_without_password(tmp_path: Path, lines: str, ke
 
 
 def test_retention_follows_settings(tmp_path: Path) -> None:
-    kept = retention(load(tmp_path, MINIMAL + "[storage]\nsnapshots_min = 2\nsnapshots_max = 3\n").settings.storage)
+    kept = retention_policy(
+        load(tmp_path, MINIMAL + "[storage]\nsnapshots_min = 2\nsnapshots_max = 3\n").settings.storage
+    )
     assert (kept.count_min, kept.count_max) == (2, 3)

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.config.checks import retention
+from garbagetruck.cluster.config.checks import retention_policy
 from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.storage.records import Incarnation, Retention, SnapshotHeader, Span, StoredSnapshot
 from garbagetruck.storage.rules import THINNED_MAX, needed_from, superfluous, trimmed
@@ -48,7 +48,7 @@ def test_recent_snapshots_are_kept_up_to_maximum() -> None:
 
 def after_each_copy(*, every_s, days, restored_at_ms=math.inf):
     """With the default retention: the time, and the snapshots that are left."""
-    chance, keep, kept, now_ms = random.Random(every_s), retention(StorageSection()), [], 0
+    chance, keep, kept, now_ms = random.Random(every_s), retention_policy(StorageSection()), [], 0
     for index in itertools.count(1):
         now_ms += int(chance.uniform(0, 2_000 * every_s))
         if now_ms > days * 24 * HOUR_MS:
@@ -77,7 +77,7 @@ def test_first_snapshot_after_a_restore_is_not_thinned_out():
 
 def test_lowered_maximum_is_reached_in_steps():
     snapshots = [stored(index, taken_at_ms=index) for index in range(1_000, 0, -1)]
-    assert len(superfluous(snapshots, retention(StorageSection()), now_ms=1_000)) == THINNED_MAX
+    assert len(superfluous(snapshots, retention_policy(StorageSection()), now_ms=1_000)) == THINNED_MAX
 
 
 def test_previous_incarnation_keeps_last_snapshots() -> None:
