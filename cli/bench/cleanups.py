@@ -13,7 +13,17 @@ from functools import partial
 
 from garbagetruck.base.batching import batched
 from garbagetruck.cli.bench import minio
-from garbagetruck.cli.bench.load import BenchError, Cost, Probe, Row, Run, Samples, in_background, milliseconds, paced
+from garbagetruck.cli.bench.load import (
+    BenchError,
+    Cost,
+    Probe,
+    Row,
+    Run,
+    Samples,
+    call_at_fixed_rate,
+    in_background,
+    milliseconds,
+)
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
     CALL_TIMEOUT_S,
@@ -21,8 +31,8 @@ from garbagetruck.cli.bench.subject import (
     NAMESPACE,
     SETUP_TIMEOUT_S,
     Subject,
+    cpu_time_s,
     new_id,
-    processor_s,
     run_program,
     wait_for_usage,
 )
@@ -78,7 +88,7 @@ async def measure_file_cleanups(subject: Subject, run: Run) -> list[Row]:
         row = await _measure_cleanups_with_probe(subject, run, count)
     async with _create_due_files(subject, run, count):
         cost, renewals = await _resume_and_time_cleanups(subject, run, count)
-    return [row | {"undisturbed_per_s": run.row(renewals, count, cost)["rate_per_s"]}]
+    return [row | {"undisturbed_per_s": run.make_row(renewals, count, cost)["rate_per_s"]}]
 
 
 @asynccontextmanager
@@ -110,9 +120,9 @@ async def measure_worker_cleanups(subject: Subject, run: Run) -> list[Row]:
             await _pause_and_release(
                 subject, await subject.acquire_many(count, namespace=CLEANED, handler=WORKER_HANDLER)
             )
-            worker_s = processor_s([pid])
+            worker_s = cpu_time_s([pid])
             row = await _measure_cleanups_with_probe(subject, run, count)
-            rows.append(row | {"function": function, "worker_cpu_s": processor_s([pid], since_s=worker_s)})
+            rows.append(row | {"function": function, "worker_cpu_s": cpu_time_s([pid], since_s=worker_s)})
     return rows
 
 
@@ -131,9 +141,9 @@ async def measure_object_cleanups(subject: Subject, run: Run) -> list[Row]:
     store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
     row = await _measure_bucket_cleanup(subject, run, count, [{"key": f"{PREFIX}{number}"} for number in range(count)])
-    store.fill(PREFIX, count)
+    store.create_objects(PREFIX, count)
     with run.timed() as bare:
-        store.delete(PREFIX, count)
+        store.delete_objects(PREFIX, count)
     return [row | {"bare_delete_ms": milliseconds(bare.elapsed_ns)}]
 
 
@@ -142,20 +152,20 @@ async def _measure_bucket_cleanup(subject: Subject, run: Run, count: int, places
     store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
     run.print_progress(f"making {count} objects and their leases")
-    store.fill(PREFIX, count)
+    store.create_objects(PREFIX, count)
     await subject.make_namespace(CLEANED)
     leases = await subject.acquire_cleanups(CLEANED, minio.HANDLER, {str(n): each for n, each in enumerate(places)})
     await _pause_and_release(subject, leases)
     before = store.request_counts()
-    store_s = processor_s([store.pid])
+    store_s = cpu_time_s([store.pid])
     cost, renewals = await _resume_and_time_cleanups(subject, run, count)
-    more = {"cleaned_ms": milliseconds(cost.elapsed_ns), "store_cpu_s": processor_s([store.pid], since_s=store_s)}
+    more = {"cleaned_ms": milliseconds(cost.elapsed_ns), "store_cpu_s": cpu_time_s([store.pid], since_s=store_s)}
     sent = store.request_counts() - before
     for kind, name in REQUEST_KINDS.items():
         more[f"{kind}_per_object"] = round(sum(sent[each] for each in sent if each.startswith(name)) / count, 3)
     if not store.is_empty():
         raise BenchError("the cluster reports everything as cleaned, but objects still exist")
-    return run.row(renewals, count, cost) | more | renewal_latency_fields(renewals)
+    return run.make_row(renewals, count, cost) | more | renewal_latency_fields(renewals)
 
 
 @asynccontextmanager
@@ -163,7 +173,9 @@ async def renew_in_background(subject: Subject) -> AsyncIterator[Samples]:
     """Acquire one lease and renew it at a fixed rate while the block runs. Yield the renewals' latencies."""
     (lease_id,) = await subject.acquire_many(1)
     request = lease_pb2.RenewRequest(namespace=NAMESPACE, lease_id=lease_id)
-    async with paced(partial(subject.leader.lease.Renew, request, timeout=CALL_TIMEOUT_S), RENEWALS_PER_S) as renewals:
+    async with call_at_fixed_rate(
+        partial(subject.leader.lease.Renew, request, timeout=CALL_TIMEOUT_S), RENEWALS_PER_S
+    ) as renewals:
         yield renewals
 
 
@@ -215,4 +227,4 @@ async def _measure_cleanups_with_probe(subject: Subject, run: Run, count: int) -
         "probe_operations": len(samples.latencies_ns),
         "probe_max_ms": samples.percentile_ms(1),
     }
-    return run.row(samples, count, cost) | more | renewal_latency_fields(renewals)
+    return run.make_row(samples, count, cost) | more | renewal_latency_fields(renewals)

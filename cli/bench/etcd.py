@@ -27,12 +27,12 @@ from garbagetruck.cli.bench.load import (
     Run,
     Samples,
     Stream,
-    closed_loop,
     fail_after,
     in_background,
     milliseconds,
+    run_closed_loop,
 )
-from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, LONG_WAIT_S_MAX, NODES, processor_s
+from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, LONG_WAIT_S_MAX, NODES, cpu_time_s
 from garbagetruck.cluster.local.ports import free_base_port
 
 FIELDS: Mapping[str, Mapping[str, tuple[int, str]]] = {
@@ -129,8 +129,8 @@ class Etcd:
         self.processes[name].kill()
         self.processes[name].wait()
 
-    def processor_s(self) -> float | None:
-        return processor_s(each.pid for each in self.processes.values())
+    def cpu_time_s(self) -> float | None:
+        return cpu_time_s(each.pid for each in self.processes.values())
 
     def call(self, position: int, method: str, timeout_s: float = CALL_TIMEOUT_S, **fields: object) -> Any:
         return self._calls[position, method](_message_classes()[METHODS[method][0]](**fields), timeout=timeout_s)
@@ -166,7 +166,7 @@ class Etcd:
             lease_id, _ = await self.acquire(self.leader, ttl_s())
             leases.append(lease_id)
 
-        samples = await closed_loop(acquire_one, FILL_IN_FLIGHT, count, math.inf)
+        samples = await run_closed_loop(acquire_one, FILL_IN_FLIGHT, count, math.inf)
         if samples.errors:
             raise BenchError(f"etcd refused leases: {dict(samples.errors)}")
         return leases
@@ -257,7 +257,7 @@ async def measure_mass_expiry(etcd: Etcd, run: Run) -> list[Row]:
             every_key = partial(etcd.call, etcd.leader, "KV/Range", key=b"bench/", range_end=b"bench0", count_only=True)
             while (await every_key()).count:  # noqa: ASYNC110
                 await asyncio.sleep(COUNT_INTERVAL_S)
-    return [run.row(Samples(), count, cost) | {"ended_ms": milliseconds(cost.elapsed_ns)}]
+    return [run.make_row(Samples(), count, cost) | {"ended_ms": milliseconds(cost.elapsed_ns)}]
 
 
 async def measure_failover(etcd: Etcd, run: Run) -> list[Row]:

@@ -25,10 +25,10 @@ from garbagetruck.cli.bench.load import (
     Row,
     Run,
     Samples,
-    closed_loop,
     fail_after,
     in_background,
     milliseconds,
+    run_closed_loop,
 )
 from garbagetruck.cli.bench.subject import NODES, Subject, new_id, resident_mib, second_cluster
 from garbagetruck.v1 import cluster_pb2
@@ -90,7 +90,7 @@ async def _measure_alternately(run: Run, baseline: Call, with_keeps: Call, in_fl
         order = (baseline, with_keeps) if number % 2 else (with_keeps, baseline)
         for call in order:
             with run.timed() as turn:
-                samples = await closed_loop(call, in_flight, math.inf, TURN_S)
+                samples = await run_closed_loop(call, in_flight, math.inf, TURN_S)
             rates[call] = len(samples.latencies_ns) / turn.elapsed_ns
             own.errors += samples.errors
             if call is with_keeps and number >= 0:
@@ -99,7 +99,7 @@ async def _measure_alternately(run: Run, baseline: Call, with_keeps: Call, in_fl
         ratios.append(rates[with_keeps] / rates[baseline])
     low, median, high = (round(each, 3) for each in statistics.quantiles(ratios[WARM_UP_PAIRS:]))
     more = {"batch": batch, "ratio_to_without": median, "ratio_quartiles": [low, high]}
-    return run.row(own, len(own.latencies_ns) * batch, cost, in_flight) | more
+    return run.make_row(own, len(own.latencies_ns) * batch, cost, in_flight) | more
 
 
 async def _measure_during_snapshots(subject: Subject, run: Run) -> Row:

@@ -22,10 +22,10 @@ from garbagetruck.cli.bench.load import (
     Row,
     Run,
     Samples,
-    closed_loop,
     fail_after,
     in_background,
     milliseconds,
+    run_closed_loop,
 )
 from garbagetruck.cli.bench.subject import LONG_WAIT_S_MAX, NAMESPACE, Subject
 
@@ -57,7 +57,7 @@ class Watch:
     overdue_max: int = 0
     lateness: Samples = field(default_factory=Samples)
 
-    def look(self, now_ns: int) -> None:
+    def check_files(self, now_ns: int) -> None:
         """Check the files that are past their deadlines, and record the delay of each that has been deleted."""
         while self.coming and self.coming[0][0] <= now_ns:
             self.overdue.append(self.coming.popleft())
@@ -73,7 +73,7 @@ class Watch:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
-            self.look(time.perf_counter_ns())
+            self.check_files(time.perf_counter_ns())
 
 
 async def measure_lifecycle(subject: Subject, run: Run) -> list[Row]:
@@ -87,7 +87,7 @@ async def measure_lifecycle(subject: Subject, run: Run) -> list[Row]:
         for count, rate_per_s in plan_loads(run):
             async with renew_in_background(subject) as renewals:
                 try:
-                    row = await live(run, acquire_lease, subject.processes.files, count, rate_per_s)
+                    row = await run_workload(run, acquire_lease, subject.processes.files, count, rate_per_s)
                 except garbagetruck.GarbageTruckError as error:
                     raise BenchError(f"a lease could not be taken: {error}") from error
             rows.append(row | renewal_latency_fields(renewals) | {"renewal_errors": renewals.errors.total()})
@@ -100,7 +100,7 @@ def plan_loads(run: Run) -> list[tuple[int, float]]:
     return [(math.ceil(count * STEADY_SHARE), STEADY_PER_S), (count, math.inf)]
 
 
-async def live(run: Run, lease: Lease, root: Path, count: int, rate_per_s: float) -> Row:
+async def run_workload(run: Run, lease: Lease, root: Path, count: int, rate_per_s: float) -> Row:
     """Lease and create `count` files at the given rate, wait until all are deleted, and return the result row.
 
     The percentiles are the latencies of taking a lease. The rate is computed over the time from the first lease until
@@ -136,14 +136,14 @@ async def live(run: Run, lease: Lease, root: Path, count: int, rate_per_s: float
     async with in_background(watch.run()):
         with run.timed() as cost:
             began_ns = time.perf_counter_ns()
-            await closed_loop(lease_and_create_file, CALLERS, count, math.inf)
+            await run_closed_loop(lease_and_create_file, CALLERS, count, math.inf)
             leased_ns = time.perf_counter_ns() - began_ns
             async with fail_after(LONG_WAIT_S_MAX + count / DELETED_PER_S_MIN, lambda: "the last file to go"):
                 while watch.coming or watch.overdue or not _is_empty(folder):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
     lives = len(samples.latencies_ns)
     used_s = (cost.client_cpu_s or 0) + (cost.server_cpu_s or 0)
-    return run.row(samples, lives, replace(cost, elapsed_ns=cost.elapsed_ns - KEPT_NS), CALLERS) | {
+    return run.make_row(samples, lives, replace(cost, elapsed_ns=cost.elapsed_ns - KEPT_NS), CALLERS) | {
         "load": load,
         "leased_per_s": round(lives * NS_PER_S / leased_ns, 1),
         "gone_ms": milliseconds(cost.elapsed_ns),

@@ -90,7 +90,7 @@ class Run:
         if server_s is not None and (after_s := self.server_cpu_s()) is not None:
             cost.server_cpu_s = round(after_s - server_s, 2)
 
-    def row(self, samples: Samples, operations: int, cost: Cost, in_flight: int = 1) -> Row:
+    def make_row(self, samples: Samples, operations: int, cost: Cost, in_flight: int = 1) -> Row:
         """Return a result row with the fields that all scenarios share. Scripts depend on the field names."""
         return {
             "scenario": self.scenario,
@@ -113,22 +113,22 @@ class Run:
         if self.operations is None:
             calls = math.inf
             duration_s = self.duration_s
-            warm_up = await closed_loop(call, in_flight, calls_max, WARM_UP_S)
+            warm_up = await run_closed_loop(call, in_flight, calls_max, WARM_UP_S)
         else:
             calls = math.ceil(self.operations / batch)
             duration_s = math.inf
-            warm_up = await closed_loop(call, in_flight, min(calls, calls_max, WARM_UP_CALLS_MAX), math.inf)
+            warm_up = await run_closed_loop(call, in_flight, min(calls, calls_max, WARM_UP_CALLS_MAX), math.inf)
         calls = min(calls, calls_max - warm_up.calls)
         in_flight = max(1, int(min(in_flight, calls)))
         with self.timed() as cost:
-            samples = await closed_loop(call, in_flight, calls, duration_s)
-        row = self.row(samples, len(samples.latencies_ns) * batch, cost, in_flight)
+            samples = await run_closed_loop(call, in_flight, calls, duration_s)
+        row = self.make_row(samples, len(samples.latencies_ns) * batch, cost, in_flight)
         errors = f"; errors: {dict(samples.errors)}" if samples.errors else ""
         self.print_progress(f"{in_flight} in flight: {row['rate_per_s']} a second, p99 {row['p99_ms']} ms{errors}")
         return row
 
 
-async def closed_loop(call: Call, in_flight: int, calls_max: float, duration_s: float) -> Samples:
+async def run_closed_loop(call: Call, in_flight: int, calls_max: float, duration_s: float) -> Samples:
     """Run `in_flight` loops that each repeat `call`, until `calls_max` calls were made or `duration_s` has passed."""
     samples = Samples()
     deadline_ns = time.perf_counter_ns() + duration_s * NS_PER_S
@@ -175,7 +175,7 @@ class Probe:
 
 
 @contextlib.asynccontextmanager
-async def paced(call: Callable[[], Awaitable[object]], rate_per_s: float) -> AsyncIterator[Samples]:
+async def call_at_fixed_rate(call: Callable[[], Awaitable[object]], rate_per_s: float) -> AsyncIterator[Samples]:
     """Make calls at a fixed rate while the block runs, and then wait for the outstanding responses.
 
     This is an open loop: no call waits for another, and each latency is measured from when the call was due. So a stall

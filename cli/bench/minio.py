@@ -87,7 +87,7 @@ class Minio:
             self._process.kill()
             self._process.wait()
 
-    def fill(self, prefix: str, count: int) -> None:
+    def create_objects(self, prefix: str, count: int) -> None:
         """Create `count` small objects under the prefix.
 
         Only the first is uploaded. The others are copies of MinIO's file on disk, because uploading each would take
@@ -100,8 +100,8 @@ class Minio:
             folder.mkdir()
             (folder / "xl.meta").write_bytes(stored)
 
-    def delete(self, prefix: str, count: int) -> None:
-        """Delete the objects that `fill` created, directly with `DeleteObjects` requests of the maximum size.
+    def delete_objects(self, prefix: str, count: int) -> None:
+        """Delete the objects that `create_objects` created, directly with `DeleteObjects` requests of the maximum size.
 
         The objects are copies of one file, so they all have the same version id.
         """

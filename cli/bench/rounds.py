@@ -28,7 +28,7 @@ TARGETS = ("self", "etcd", "postgres", "closed")
 """The named values of --target. Any other value is the path of a checkout or a Python with another version."""
 
 
-def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
+def select_scenarios(names: list[str], target: str, endpoints: str | None) -> list[str]:
     """Validate the scenario names, and return them in order without duplicates.
 
     With no names, return the short scenarios.
@@ -93,7 +93,7 @@ def _read_target_version(target: str) -> tuple[int, ...]:
         raise UsageError(f"{python} cannot import garbagetruck; install it there") from error
 
 
-def in_turns(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
+def measure_in_rounds(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
     """Measure a scenario on this version and on the --target, and return the median rows of all rounds.
 
     The two alternate in each round, so that a load spike on the machine affects both.
@@ -116,7 +116,7 @@ def in_turns(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
 async def _measure_etcd(run: Run) -> list[Row]:
     async with etcd.start_cluster() as cluster:
         run.print_progress(f"measuring etcd {cluster.version}")
-        return await etcd.SCENARIOS[run.scenario](cluster, replace(run, server_cpu_s=cluster.processor_s))
+        return await etcd.SCENARIOS[run.scenario](cluster, replace(run, server_cpu_s=cluster.cpu_time_s))
 
 
 def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
@@ -126,7 +126,7 @@ def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
     async def connect_and_measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
         async with connect(addresses, throwaway) as subject:
             note(f"{name}: measuring ({scenario.summary})")
-            rows = await scenario.measure(subject, replace(run, server_cpu_s=subject.processor_s))
+            rows = await scenario.measure(subject, replace(run, server_cpu_s=subject.cpu_time_s))
             if not scenario.throwaway_only and (leader_id := await subject.fetch_leader_id()) != subject.leader_id:
                 note(f"Warning: {leader_id or 'nobody'} leads now, not {subject.leader_id}: discard these figures")
             return rows

@@ -39,8 +39,8 @@ from garbagetruck.cli.bench.subject import (
     SETUP_TIMEOUT_S,
     Subject,
     Throwaway,
+    cpu_time_s,
     new_id,
-    processor_s,
     read_namespace_stale,
     wait_for_usage,
 )
@@ -229,7 +229,7 @@ async def _measure_expiry_case(subject: Subject, run: Run, namespace: str, count
             probed_until_ns = max(ended_ns, deadline_ns + PROBED_NS)
             await asyncio.sleep(max(0, probed_until_ns - time.perf_counter_ns()) / NS_PER_S)
         samples = probe.samples([(deadline_ns, probed_until_ns)])
-        row = run.row(samples, count, replace(cost, elapsed_ns=ended_ns - deadline_ns)) | {
+        row = run.make_row(samples, count, replace(cost, elapsed_ns=ended_ns - deadline_ns)) | {
             "holders": holders,
             "ended_ms": milliseconds(ended_ns - deadline_ns),
             "deadlines_spread_ms": milliseconds(max(sent_ns) - min(sent_ns)),
@@ -333,7 +333,7 @@ async def measure_failover(
         "failover_max_ms": outages.percentile_ms(1),
         "load_operations": acknowledged,
     }
-    return [run.row(outages, acknowledged, cost, FAILOVER_CALLERS) | more]
+    return [run.make_row(outages, acknowledged, cost, FAILOVER_CALLERS) | more]
 
 
 async def measure_garbagetruck_failover(subject: Subject, run: Run) -> list[Row]:
@@ -429,7 +429,7 @@ async def measure_memory(subject: Subject, run: Run) -> list[Row]:
         "probe_p99_ms_without": probe.samples(spans, within=False).percentile_ms(0.99),
         "leader_changed": await subject.fetch_leader_id() != subject.leader_id,
     }
-    return [run.row(probe.samples([], within=False), len(leases), cost) | more]
+    return [run.make_row(probe.samples([], within=False), len(leases), cost) | more]
 
 
 async def measure_restart(subject: Subject, run: Run) -> list[Row]:
@@ -450,7 +450,7 @@ async def measure_restart(subject: Subject, run: Run) -> list[Row]:
         "all_nodes_ms": milliseconds(took_ns[1]),
         "resident_mib_max": subject.processes.resident_mib_max(),
     }
-    return [run.row(Samples(took_ns), len(took_ns), Cost(sum(took_ns))) | more]
+    return [run.make_row(Samples(took_ns), len(took_ns), Cost(sum(took_ns))) | more]
 
 
 async def measure_growth(subject: Subject, run: Run) -> list[Row]:
@@ -492,7 +492,7 @@ async def measure_listing(subject: Subject, run: Run) -> list[Row]:
                 token = page.next_page_token
         if listed != count:
             raise BenchError(f"{listed} of {count} {kind} were listed")
-        rows.append(run.row(samples, count, cost) | {"listed": kind, "page_size": size})
+        rows.append(run.make_row(samples, count, cost) | {"listed": kind, "page_size": size})
     return rows
 
 
@@ -511,7 +511,7 @@ async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
         run.print_progress("asking each node for a snapshot, while another client acquires")
         with run.timed() as cost:
             spans, sizes = zip(*[await subject.copy_snapshot(each) for each in sorted(subject.nodes)], strict=True)
-    row = run.row(probe.samples(spans), len(leases), replace(cost, elapsed_ns=filling.elapsed_ns))
+    row = run.make_row(probe.samples(spans), len(leases), replace(cost, elapsed_ns=filling.elapsed_ns))
     row |= {
         "copied_ms": [milliseconds(end - begin) for begin, end in spans],
         "copy_mib": round(sizes[-1] / 2**20, 1),
@@ -530,7 +530,7 @@ async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
         "restored_cpu_s": restored_cpu_s,
         "restoring_peak_mib": peak_mib,
         "serving_ms": milliseconds(serving_ns),
-        "serving_cpu_s": processor_s([processes.nodes[founder].pid]),
+        "serving_cpu_s": cpu_time_s([processes.nodes[founder].pid]),
         "restored_and_serving_ms": milliseconds(restored_ns + serving_ns),
     }
     return [row]

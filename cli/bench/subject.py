@@ -51,7 +51,7 @@ def resident_mib(pid: int, *, peak: bool = False) -> float | None:
     return None
 
 
-def processor_s(pids: Iterable[int], *, since_s: float | None = None) -> float:
+def cpu_time_s(pids: Iterable[int], *, since_s: float | None = None) -> float:
     """Return the total CPU time (user and system) of those processes that still exist, minus `since_s`."""
     times = (each for pid in pids for each in proc.read(pid, "cpu_times").values())
     return round(float(sum(each.user + each.system for each in times)) - (since_s or 0), 2)
@@ -330,11 +330,11 @@ class Subject:
                 return stubs
         raise BenchError("no endpoint of a follower was given")
 
-    def processor_s(self) -> float | None:
+    def cpu_time_s(self) -> float | None:
         """Return the total CPU time of all nodes so far, or None if the cluster was given with --endpoints."""
         if self.throwaway is None:
             return None
-        return processor_s(node.pid for node in self.throwaway.nodes.values())
+        return cpu_time_s(node.pid for node in self.throwaway.nodes.values())
 
     def acquire_request(self) -> lease_pb2.AcquireRequest:
         """Build the request for a lease on a new resource."""

@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 import garbagetruck
-from garbagetruck.cli.bench.load import WARM_UP_S, BenchError, Cost, Row, Run, Samples, closed_loop
+from garbagetruck.cli.bench.load import WARM_UP_S, BenchError, Cost, Row, Run, Samples, run_closed_loop
 from garbagetruck.cli.bench.subject import NAMESPACE, Subject, new_id
 
 KINDS = ("temp_file", "lease", "lease_without_file")
@@ -66,12 +66,12 @@ async def _measure_alternately(run: Run, style: str, block: Callable[[str, str],
         for kind in next(orders):
             samples[kind].latencies_ns.append(await block(kind, new_id()))
 
-    await closed_loop(run_each_kind_once, 1, math.inf, WARM_UP_S)
+    await run_closed_loop(run_each_kind_once, 1, math.inf, WARM_UP_S)
     samples = {kind: Samples() for kind in KINDS}
     duration_s = math.inf if run.operations else run.duration_s
-    await closed_loop(run_each_kind_once, 1, run.operations or math.inf, duration_s)
+    await run_closed_loop(run_each_kind_once, 1, run.operations or math.inf, duration_s)
     own_ns = samples["temp_file"].latencies_ns
-    row = run.row(samples.pop("temp_file"), len(own_ns), Cost(sum(own_ns))) | {"block": style}
+    row = run.make_row(samples.pop("temp_file"), len(own_ns), Cost(sum(own_ns))) | {"block": style}
     for kind, other in samples.items():
         row[f"{kind}_p50_ms"] = other.percentile_ms(0.50)
         row[f"ratio_to_{kind}"] = round(statistics.median_low(own_ns) / statistics.median_low(other.latencies_ns), 3)

@@ -27,8 +27,8 @@ from garbagetruck.cli.bench.subject import (
     NODES,
     SETUP_TIMEOUT_S,
     Subject,
+    cpu_time_s,
     new_id,
-    processor_s,
     second_cluster,
 )
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, namespace_pb2
@@ -116,7 +116,7 @@ async def measure_workers(subject: Subject, run: Run) -> list[Row]:
         with run.timed() as cost:
             async with _release_in_background(hosts) as samples:
                 await asyncio.sleep(max(1.0, RELEASING_S * share))
-        resting = run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | _phase_fields("at rest", samples)
+        resting = run.make_row(samples, len(samples.latencies_ns), cost, HOLDERS) | _phase_fields("at rest", samples)
         rows = [resting | facts | rest, falling, await _measure_returning_host(hosts, run, count)]
         if (await subject.status()).term != term:
             run.print_progress("Warning: there was an election: discard these figures")
@@ -140,7 +140,7 @@ async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], 
             await _wait_until_due(subject, len(leases))
             due_ms = milliseconds(time.perf_counter_ns() - deadline_ns)
     more = _phase_fields("falling due", samples) | {"all_due_ms": due_ms}
-    return run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | more
+    return run.make_row(samples, len(samples.latencies_ns), cost, HOLDERS) | more
 
 
 async def _measure_idle_leaders(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
@@ -176,7 +176,7 @@ async def _measure_returning_host(hosts: Hosts, run: Run, count: int) -> Row:
     await _wait_until_due(hosts.subject, count - len(paths))
     if strays := {path for path in hosts.started_ns if path.startswith("orphan-")}.difference(paths):
         raise BenchError(f"workers were given {len(strays)} cleanups of absent hosts, such as {min(strays)}")
-    return run.row(samples, len(paths), cost) | _phase_fields("a host returns", samples)
+    return run.make_row(samples, len(paths), cost) | _phase_fields("a host returns", samples)
 
 
 @asynccontextmanager
@@ -252,4 +252,4 @@ async def _applied_index(subject: Subject) -> int:
 
 
 def _leader_cpu_s(subject: Subject) -> float:
-    return processor_s([subject.processes.nodes[subject.leader_id].pid])
+    return cpu_time_s([subject.processes.nodes[subject.leader_id].pid])

@@ -17,7 +17,7 @@ import typer
 from garbagetruck import __version__
 from garbagetruck.cli.arguments.flags import Shape, format_examples, positive_duration_option
 from garbagetruck.cli.bench.load import BenchError, Row, Run
-from garbagetruck.cli.bench.rounds import choose, in_turns
+from garbagetruck.cli.bench.rounds import measure_in_rounds, select_scenarios
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.output.render import fail, note, say
@@ -82,7 +82,7 @@ def bench(
 
     Progress and the machine's load go to standard error. `garbagetruck docs bench` explains the figures.
     """
-    names = choose([*(scenario or []), *(["growth"] if growth else [])], target, endpoints)
+    names = select_scenarios([*(scenario or []), *(["growth"] if growth else [])], target, endpoints)
     if growth and find_spec("matplotlib") is None:
         raise typer.BadParameter("--growth draws with matplotlib; run `pip install matplotlib`")
     if operations is not None and duration is not None:
@@ -100,7 +100,7 @@ def _run_benchmarks(runs: Sequence[Run], endpoints: str | None, rounds: int | No
         with interrupted_by_termination():
             note(*describe_environment("at the beginning"))
             for run in runs:
-                rows += in_turns(run, endpoints, rounds)
+                rows += measure_in_rounds(run, endpoints, rounds)
             note(format_load_average("at the end"))
     except (BenchError, NoFreePorts) as error:
         note(*f"Error: {error}".splitlines())  # the error may include several lines of a node's log

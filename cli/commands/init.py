@@ -14,12 +14,12 @@ from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.commands.docs import SHARE
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, note, say
-from garbagetruck.cli.setup.choices import SCRATCH, hosts_of, root_of
+from garbagetruck.cli.setup.choices import SCRATCH, parse_hosts, parse_root
 from garbagetruck.cli.setup.folder import CLUSTER, Folder
 from garbagetruck.cli.setup.kubernetes import options
 from garbagetruck.cli.setup.kubernetes.commands import next_commands
 from garbagetruck.cli.setup.kubernetes.folder import RECORD_KEY, VALUES, KubernetesFolder
-from garbagetruck.cli.setup.kubernetes.values import choices_of
+from garbagetruck.cli.setup.kubernetes.values import values_set_by_options
 from garbagetruck.cli.setup.operator_folder import OperatorFolder, SetupError, read_record, shell_path
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.values import InvalidValueError
@@ -94,14 +94,14 @@ def init(
     Run it again after an edit, or to add machines, a root for scratch data or a database. It never overwrites a key or
     an edit, and contacts neither the machines nor Kubernetes.
     """
-    hosts = hosts_of(node or ())
-    roots = list(dict.fromkeys(root_of(each, "--root") for each in root or ()))
-    scratch = "" if scratch is None else root_of(scratch, "--scratch")
+    hosts = parse_hosts(node or ())
+    roots = list(dict.fromkeys(parse_root(each, "--root") for each in root or ()))
+    scratch = "" if scratch is None else parse_root(scratch, "--scratch")
     given = ReleaseOptions(
-        release=None if kubernetes is None else options.release_of(kubernetes),
-        image=None if image is None else options.image_of(image),
-        claim=None if claim is None else options.claim_of(claim),
-        user=None if user is None else options.user_of(user),
+        release=None if kubernetes is None else options.parse_release(kubernetes),
+        image=None if image is None else options.parse_image(image),
+        claim=None if claim is None else options.parse_claim(claim),
+        user=None if user is None else options.parse_user(user),
     )
     if _is_for_kubernetes(path, given):
         if hosts:
@@ -110,7 +110,7 @@ def init(
             raise UsageError("is for machines; see `garbagetruck docs deploy/scratch-disk`", "--scratch")
         _init_helm_release(path, given, roots, postgres)
     else:
-        if flags := choices_of(given.image, given.claim, given.user):
+        if flags := values_set_by_options(given.image, given.claim, given.user):
             raise UsageError("is for a Helm release; add --kubernetes, or leave it out", next(iter(flags)))
         _init_machines(path, hosts, roots, scratch, postgres)
 
@@ -166,10 +166,10 @@ def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], 
             _create_helm_release(folder, given, roots)
         else:
             folder.require_roots(roots)
-            for flag, choice in choices_of(given.image, given.claim, given.user).items():
-                folder.choose(flag, choice)
+            for flag, choice in values_set_by_options(given.image, given.claim, given.user).items():
+                folder.apply_option(flag, choice)
         if postgres is not None:
-            folder.add_storage(options.dsn_of(postgres))
+            folder.add_storage(options.validate_dsn(postgres))
         folder.write()
     for change in folder.changes:
         note(change)

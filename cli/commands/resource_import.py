@@ -20,7 +20,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.importing.importer import Importer, ImportReport
 from garbagetruck.cli.importing.lines import Templates, read_lines
 from garbagetruck.cli.listings import Format
-from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, opened
+from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, spool_input
 from garbagetruck.cli.output.errors import describe_invalid_field, expand_error_commands
 from garbagetruck.cli.output.render import Column, fail, note, print_one
 from garbagetruck.client import Truck
@@ -84,13 +84,13 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 ) -> None:
     """Track existing things, each under a trial lease. It is safe to run again."""
     report = ImportReport(describe=partial(_describe_line_error, invocation))
-    templates = Templates.of(cleanup, name, format, column)
+    templates = Templates.from_flags(cleanup, name, format, column)
     hosting = Hosting.from_root(root)
     if root:
         hosting = call(as_sign_of_life(invocation), hosting.asked)
     with ExitStack() as stack:
         try:
-            spool, is_truncated = stack.enter_context(opened(file, templates.as_lines if templates else None))
+            spool, is_truncated = stack.enter_context(spool_input(file, templates.to_json_lines if templates else None))
         except OSError as error:
             raise typer.BadParameter(f"{file}: {error.strerror or error}", param_hint="FILE") from error
         except TextError as error:
@@ -127,7 +127,7 @@ def _reject_whole_input(invocation: Invocation, file: str, error: TextError) -> 
     problem = f"{subject} {error.problem}, so nothing was sent; {error.remedy}"
     if invocation.output.is_structured:
         report = ImportReport(lines=1, bad=1, next_line=1)
-        report.refuse(1, None, "BAD_LINE", problem)
+        report.add_refusal(1, None, "BAD_LINE", problem)
         _print_report(invocation, report)
     fail(problem)
 

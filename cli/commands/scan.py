@@ -35,7 +35,7 @@ from garbagetruck.cli.scan.guards import Doubt
 from garbagetruck.cli.scan.inputs import Input, Opened, Reading, References
 from garbagetruck.cli.scan.inventory import SAMPLES_MAX, Inventory, ThingClass
 from garbagetruck.cli.scan.objects import Objects
-from garbagetruck.cli.scan.running import output_of
+from garbagetruck.cli.scan.running import run_and_capture
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 from garbagetruck.cli.scan.trials import Trial, keep_commands
 
@@ -102,7 +102,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     template = Template.parse(cleanup[0])
     pattern = Pattern.parse_name(name)
     if not listing:
-        _check_placeholders({*template.words, *pattern.words}, is_bucket=bool(bucket))
+        _check_placeholders({*template.placeholders, *pattern.placeholders}, is_bucket=bool(bucket))
     if argv and "--" not in context.meta["typed"][1]:
         raise typer.BadParameter(f"{argv[0]!r} belongs to no flag; write a command after --")
     if import_file:
@@ -110,7 +110,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     with interrupted_by_termination(), _exit_on_scan_error(), ExitStack() as stack:
         used = list(inputs.open_references(references, argv or (), format, column or [], stack))
         started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
-        listed = Reading(inputs.title_of(listing), listing_format, listing_column, "--listing-")
+        listed = Reading(inputs.display_name(listing), listing_format, listing_column, "--listing-")
         store: Store
         if bucket:
             store = _open_bucket(bucket, prefix, endpoint_url, stack)
@@ -119,7 +119,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         else:
             store = ListedStore(listed.open(Input(listing, stack).file).rows, prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
-        with listed.naming_errors(), _progress_bar("things") as advance:
+        with listed.as_scan_errors(), _progress_bar("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))
         trials = _compare_with_references(invocation, comparison, used, stack)
         _report_and_write_import_file(invocation, comparison, used, trials, import_file, allow or ())
@@ -182,21 +182,21 @@ def _compare_with_references(
     """
     lists = [_read_references(invocation, comparison, each, stack) for each in used]
     with _progress_bar("second look"):
-        comparison.conclude()
+        comparison.finish_matching()
     if not used:
         return []
     with _progress_bar("mentions"):
-        comparison.read_mentions((each.summary.title, each.text) for each in lists)
+        comparison.search_for_mentions((each.summary.title, each.text) for each in lists)
     for each in used:
         if each.file:
             each.file.check_unchanged()
-    return call(invocation, partial(comparison.read_trials, invocation=invocation))
+    return call(invocation, partial(comparison.find_referenced_trials, invocation=invocation))
 
 
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
-    opened = used.opened or used.reading.open(stack.enter_context(output_of(used.argv, note)))
+    opened = used.opened or used.reading.open(stack.enter_context(run_and_capture(used.argv, note)))
     comparison.inventory.begin_list(opened.summary)
-    with used.reading.naming_errors(), _progress_bar("references") as advance:
+    with used.reading.as_scan_errors(), _progress_bar("references") as advance:
         call(invocation, partial(comparison.read_references, opened.rows, advance=advance))
     return opened
 
@@ -238,12 +238,12 @@ def _report_and_write_import_file(
 
     Exit without writing the file if the result is unreliable for a reason that --allow does not cover.
     """
-    doubts = guards.doubts(comparison.inventory) if used else {}
+    doubts = guards.find_doubts(comparison.inventory) if used else {}
     if any(each.file and each.file.modified_s is None for each in used):
         doubts[Doubt.PIPE] = "a pipe does not tell whether its writer failed half-way; write the command after --"
-    if problem := comparison.store.doubt(comparison.base):
+    if problem := comparison.store.describe_uncertainty(comparison.base):
         doubts[Doubt.UNVERIFIED] = problem
-    fields = report.fields_of(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
+    fields = report.build_fields(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
     keeps = list(keep_commands(invocation, trials))
     on_trial = [{key: getattr(each, key) for key in ("namespace", "resource", "command")} for each in trials]
     report.print_report(invocation.output, fields | {"on_trial": on_trial, "keep_commands": keeps})
@@ -315,7 +315,7 @@ def _write_import_file(invocation: Invocation, comparison: Comparison, file: str
             written.writelines(islice(comparison.import_lines(), LINES_MAX))
     except OSError as error:
         fail(f"{file} was not written: {error.strerror}; name another place")
-    count = sum(1 for _ in comparison.inventory.unexplained())
+    count = sum(1 for _ in comparison.inventory.unexplained_things())
     importing = inline_command(invocation, "resource import", file)
     note(f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}. After {importing} they are deleted in a day.")
     if count > LINES_MAX:

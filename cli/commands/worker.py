@@ -116,7 +116,7 @@ def worker(  # typer reads flags from parameters
         opened = None if root is None else open_root(root, name)
         on_answer = partial(_print_task_result, invocation.output)
         running = RunningWorker(name, argv, opened, concurrency, on_answer, trash or 0, kill_after, free_space_min)
-        raise typer.Exit(call(invocation, running.until_signal))
+        raise typer.Exit(call(invocation, running.run_until_signal))
     except HostError as error:
         fail(f"--root: {error}")
     finally:

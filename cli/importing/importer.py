@@ -85,11 +85,11 @@ class ImportReport:
     """How many lines were refused with each message in `refusals`. It is not part of the JSON output."""
     describe: Callable[[GarbageTruckError], str] = str
 
-    def count(self, line: ImportLine, outcome: Lease | GarbageTruckError | None) -> None:
+    def count_outcome(self, line: ImportLine, outcome: Lease | GarbageTruckError | None) -> None:
         """Count a line's outcome: a new lease, an error, or None if the resource was already imported."""
         if isinstance(outcome, GarbageTruckError):
             self.refused += 1
-            self.refuse(line.line, line.resource, outcome.reason, self.describe(outcome))
+            self.add_refusal(line.line, line.resource, outcome.reason, self.describe(outcome))
         elif outcome is None:
             self.already_there += 1
         else:
@@ -107,7 +107,7 @@ class ImportReport:
             self.similar += 1
             self.remarks.setdefault("similar", leases.similar_name_warning(lease))
 
-    def refuse(self, line: int, resource: str | None, reason: str, message: str) -> None:
+    def add_refusal(self, line: int, resource: str | None, reason: str, message: str) -> None:
         """Record why a line was not imported."""
         if len(self.refusals) < REFUSALS_SHOWN_MAX:
             self.refusals.append({"line": line, "resource": resource, "reason": reason, "message": message})
@@ -153,7 +153,7 @@ class Importer:
             self.report.lines += 1
             if isinstance(each, BadLine):
                 self.report.bad += 1
-                self.report.refuse(each.line, None, "BAD_LINE", each.problem)
+                self.report.add_refusal(each.line, None, "BAD_LINE", each.problem)
                 continue
             if DOT_FOLDER.search(each.resource):
                 dotted += 1
@@ -184,7 +184,7 @@ class Importer:
             errors = await truck.check_acquires([_build_lease_request(each, self.holder) for each in batch])
             for line, error in zip(batch, errors, strict=True):
                 if error is not None and not isinstance(error, DENIED):
-                    self.report.count(line, error)
+                    self.report.count_outcome(line, error)
             progress.note(f"checked up to line {batch[-1].line:,}")
 
         try:
@@ -307,7 +307,7 @@ def _fingerprint(known: Resource) -> int:
     return hash((known.name, *cleanups_in(known)))
 
 
-def request_id_of(wanted: list[ImportLine], holder: str) -> str:
+def derive_request_id(wanted: list[ImportLine], holder: str) -> str:
     """Return a deterministic request id for these lines and this holder, so that a repeated request is idempotent."""
     asked = [
         [
@@ -345,7 +345,7 @@ async def import_batch(
         leased = await _look_up_trial_leases(truck, holder, batch)
     missing = [each for each in batch if leased.get(hash((each.resource, *each.cleanups)), 0) < max(1, each.ttl_ms)]
     requests = [_build_lease_request(each, holder) for each in missing]
-    answers = await truck.acquire_many(requests, request_id=request_id_of(missing, holder)) if missing else []
+    answers = await truck.acquire_many(requests, request_id=derive_request_id(missing, holder)) if missing else []
     # A lease that has already ended is the cached response to an earlier request with this id. Acquire it again.
     ended_indexes = [
         at for at, answer in enumerate(answers) if isinstance(answer, Lease) and answer.state is not LeaseState.ACTIVE
@@ -366,4 +366,4 @@ async def import_batch(
                 problem = f"it is leased, but its hold is missing: {error.message}"
                 outcomes[each.line] = Refused(problem, reason=error.reason)
     for each in batch:
-        report.count(each, outcomes.get(each.line))
+        report.count_outcome(each, outcomes.get(each.line))

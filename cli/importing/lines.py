@@ -71,7 +71,9 @@ class Templates:
     column: str | None
 
     @classmethod
-    def of(cls, cleanups: list[str] | None, name: str | None, form: Format | None, column: str | None) -> Self | None:
+    def from_flags(
+        cls, cleanups: list[str] | None, name: str | None, form: Format | None, column: str | None
+    ) -> Self | None:
         """Parse the flags, or return None if --cleanup is not given. Raise `UsageError` if a flag is invalid."""
         if not cleanups:
             for flag, value in {"--name": name, "--format": form, "--column": column}.items():
@@ -82,12 +84,12 @@ class Templates:
         pattern = None if name is None else Pattern.parse_name(name)
         return cls(Template.parse_all(cleanups), pattern, form, column)
 
-    def as_lines(self, file: IO[bytes]) -> Iterator[bytes]:
+    def to_json_lines(self, file: IO[bytes]) -> Iterator[bytes]:
         """Convert each row of a listing into a JSON line. Raise `TextError` if the listing cannot be converted.
 
         Empty lines are inserted so that each row keeps the line number that it has in the listing.
         """
-        words = NAME_WORDS & {word for each in [self.name, *self.cleanups] if each for word in each.words}
+        words = NAME_WORDS & {word for each in [self.name, *self.cleanups] if each for word in each.placeholders}
         last = 0
         for row in read_rows(file, format=self.format, column=self.column):
             _check_columns(row, words)

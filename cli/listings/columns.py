@@ -58,7 +58,7 @@ class Columns:
     def make_row(self, line: int, cells: Sequence[str]) -> Row:
         name = cells[self.name]
         size = None if self.size is None else parse_size(cells[self.size])
-        modified_s = None if self.modified is None else time_of(cells[self.modified])
+        modified_s = None if self.modified is None else parse_time(cells[self.modified])
         fields = dict(zip(self.titles, cells, strict=True))
         return Row(line, name, size, modified_s, fields, self.titles[self.name])
 
@@ -80,7 +80,7 @@ def parse_size(text: str) -> int | None:
     return int(text) if text.isdecimal() and len(text) <= SIZE_DIGITS_MAX else None
 
 
-def time_of(text: str) -> float | None:
+def parse_time(text: str) -> float | None:
     """Parse a time into a Unix timestamp. Return None if it is invalid or ambiguous, as 01/02/2026 is.
 
     The text may be ISO 8601 (local time if it has no zone), or seconds or milliseconds since 1970.

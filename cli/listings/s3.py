@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import unquote_plus
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.listings.columns import parse_size, time_of
+from garbagetruck.cli.listings.columns import parse_size, parse_time
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.tables import Layout, read_records
 from garbagetruck.cli.listings.text import Text
@@ -43,7 +43,7 @@ def read_ls_output(text: Text) -> Iterator[Row]:
                 key = line[_LS_KEY_AT:]
             if not key.endswith("/"):
                 scale = 1_024 ** "BKMGTPE".index(unit[0]) if unit else 1
-                yield Row(number, key, round(float(size) * scale), time_of(time))
+                yield Row(number, key, round(float(size) * scale), parse_time(time))
         elif total := _LS_TOTAL.fullmatch(line):
             if total[1] and int(total[1]) != count:
                 raise TextError(f"says {line.strip()!r} after {count:,} objects", "list the bucket again")
@@ -89,7 +89,7 @@ def read_inventory(text: Text, schema: Sequence[str] = (), lines_before: int = 0
         key = fields["key"] = unquote_plus(fields["key"], errors="surrogateescape")
         if key and not key.endswith("/"):
             size = parse_size(fields.get("size", ""))
-            time = time_of(fields.get("lastmodifieddate", ""))
+            time = parse_time(fields.get("lastmodifieddate", ""))
             yield Row(lines_before + line, key, size, time, fields)
 
 

@@ -60,15 +60,15 @@ class Input(NamedTuple):
 
 
 @contextmanager
-def opened(path: str, as_lines: Callable[[IO[bytes]], Iterator[bytes]] | None = None) -> Iterator[Input]:
+def spool_input(path: str, convert: Callable[[IO[bytes]], Iterator[bytes]] | None = None) -> Iterator[Input]:
     """Copy the file, or standard input for `-`, into a temporary file of JSON lines, and yield the copy.
 
-    This blocks until the writer of a pipe has finished. `as_lines` converts a file in another format into chunks of
+    This blocks until the writer of a pipe has finished. `convert` converts a file in another format into chunks of
     JSON lines. Raises `OSError` and `TextError`.
     """
     with _create_spool() as spool:
         with nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as file:
-            is_cut = _copy_within_limits((as_lines or _to_json_lines)(file), spool, is_format_unknown=as_lines is None)
+            is_cut = _copy_within_limits((convert or _to_json_lines)(file), spool, is_format_unknown=convert is None)
         yield Input(spool, is_cut)
 
 

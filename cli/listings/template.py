@@ -26,7 +26,7 @@ class Pattern:
 
     texts: tuple[str, ...]
     """The literal text before, between and after the placeholders."""
-    words: tuple[str, ...]
+    placeholders: tuple[str, ...]
     """The names of the placeholders, in lower case."""
 
     @classmethod
@@ -51,7 +51,7 @@ class Pattern:
     def parse_name(cls, text: str) -> Self:
         """Parse the value of --name, which must contain a placeholder."""
         pattern = cls.parse(text, "--name")
-        if not pattern.words:
+        if not pattern.placeholders:
             raise UsageError("has no placeholder; write it as in 'uploads/{name}'", flag="--name")
         return pattern
 
@@ -61,7 +61,7 @@ class Pattern:
         Raise `TextError` if a value is missing or empty, because the remaining text could name a whole folder.
         """
         filled = self.texts[0]
-        for at, word in enumerate(self.words, 1):
+        for at, word in enumerate(self.placeholders, 1):
             value = row.name if word in NAME_WORDS else row.fields.get(word)
             if not value:
                 known = ", ".join(f"{{{each}}}" for each in dict.fromkeys(["name", *row.fields]) if each != word)
@@ -96,15 +96,15 @@ class Template:
             cls(each.handler, {key: Pattern.parse(value, "--cleanup") for key, value in each.parameters.items()})
             for each in read_cleanups(list(texts))
         ]
-        if not all(each.words for each in templates):
+        if not all(each.placeholders for each in templates):
             problem = "has no placeholder, so it is the same for all things; write it as in 'file:path={path}'"
             raise UsageError(problem, flag="--cleanup")
         return templates
 
     @property
-    def words(self) -> set[str]:
+    def placeholders(self) -> set[str]:
         """The names of all placeholders in the cleanup's parameters."""
-        return {word for pattern in self.parameters.values() for word in pattern.words}
+        return {word for pattern in self.parameters.values() for word in pattern.placeholders}
 
     def fill_parameters(self, row: Row) -> dict[str, str]:
         """Return the cleanup's parameters for a row.

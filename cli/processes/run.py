@@ -119,7 +119,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
         except OSError as error:
             raise invalid("dir", f"{error.filename} cannot be made: {error.strerror}; check its folder") from error
         self._warnings = Warnings(folder.path)
-        self._warnings.before_start(self.argv, self.variables)
+        self._warnings.check_before_start(self.argv, self.variables)
         return folder.lease
 
     @override

@@ -52,7 +52,7 @@ class Warnings:
     has_warned_about_sockets: bool = False
     has_warned_about_user: bool = False
 
-    def before_start(self, argv: Sequence[str], variables: Mapping[str, str]) -> None:
+    def check_before_start(self, argv: Sequence[str], variables: Mapping[str, str]) -> None:
         """Print the warnings that follow from the command line and the environment."""
         line = " ".join(argv)
         words = re.split(r"[\s=:;]+", line)

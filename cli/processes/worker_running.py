@@ -68,7 +68,7 @@ class RunningWorker:
     kill_after_ms: int | None = None
     free_space_min: str = ""
 
-    async def until_signal(self, truck: Truck) -> Exit:
+    async def run_until_signal(self, truck: Truck) -> Exit:
         """Run the worker until SIGTERM or SIGINT, and return the exit code.
 
         The first signal lets the running cleanups finish. Further signals stop them.

@@ -56,7 +56,7 @@ class Bucket:
             if not is_internal_file(key) and not (size == 0 and key.endswith(MARKER_ENDINGS)):
                 yield Row(line, key, size, each.get("LastModified"), fields)
 
-    def look(self, key: str) -> Row | None:
+    def find_object(self, key: str) -> Row | None:
         """Fetch the object with this key, or else the first object under `key/`. Return None if there is neither.
 
         This takes one or two requests.

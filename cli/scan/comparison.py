@@ -54,7 +54,7 @@ class Comparison:
         self.inventory = inventory
         self._template = template
         self._name = name
-        self._needs_fields = not NAME_WORDS.issuperset([*template.words, *name.words])
+        self._needs_fields = not NAME_WORDS.issuperset([*template.placeholders, *name.placeholders])
         self.base = ""
         """The prefix that the targets of all scanned things share, such as `file:/srv/uploads/`. Empty if unknown."""
         self.example: tuple[str, str] | None = None
@@ -141,7 +141,7 @@ class Comparison:
         """Derive `base` from one thing's target. Raise `ScanError` if the target points outside the scanned store."""
         if self.store.can_verify_target(target):
             self.base = target.removesuffix(self.store.name_to_key(row.name))
-            if remedy := self.store.mismatch(self.base):
+            if remedy := self.store.describe_mismatch(self.base):
                 raise _wrong_target_error(row, target, remedy)
             self._key_of_thing(row, target)
 
@@ -205,7 +205,7 @@ class Comparison:
             return EVERYTHING
         return f"{OUTSIDE}{target}"
 
-    def conclude(self) -> None:
+    def finish_matching(self) -> None:
         """Finish matching the references to the scanned things.
 
         References to folders and links are applied to their contents, the store is checked again, and the unmatched
@@ -224,7 +224,7 @@ class Comparison:
             self._recheck_store()
         inventory.count_unmatched(lambda key, written: self._name_if_within_scan(key, written) is not None)
 
-    def read_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
+    def search_for_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
         """Search the raw text of the reference lists for the names of unused things, and mark those that are found.
 
         `texts` has the title and the text of each list.
@@ -236,14 +236,14 @@ class Comparison:
         names = [each.name for each in inventory.unused_things()]
         if not names and not self._links:
             return
-        mentions.seek(names + self._links, [each.name for each in inventory.things.values() if each.is_used])
+        mentions.index_names(names + self._links, [each.name for each in inventory.things.values() if each.is_used])
         for title, pieces in texts:
             mentions.search(title, pieces)
         mentions.search_references("the references", whole)
         for thing in inventory.unused_things():
-            if place := mentions.place_of(thing.name):
+            if place := mentions.find_mention(thing.name):
                 inventory.mark_mentioned(thing, place)
-        links = list(filter(mentions.place_of, self._links))
+        links = list(filter(mentions.find_mention, self._links))
         linked = self.store.follow_links(links, ()) if links else None
         if linked:
             self._unlisted += [*links, *linked]
@@ -251,7 +251,7 @@ class Comparison:
                 if not linked.isdisjoint([key, *parent_folders(key)]):
                     inventory.mark_mentioned(thing, "a list, through a symbolic link")
 
-    async def read_trials(self, truck: Truck, invocation: Invocation) -> list[Trial]:
+    async def find_referenced_trials(self, truck: Truck, invocation: Invocation) -> list[Trial]:
         """Return the resources that the cluster is going to delete, although the references name them."""
         things = self.inventory.things.items()
         keys = (key for key, thing in things if thing.kind is ThingClass.TRACKED and thing.is_used)
@@ -281,7 +281,7 @@ class Comparison:
         Things may have been uploaded, rewritten or deleted since the store was listed.
         """
         inventory = self.inventory
-        suspects = iter([*(key for key, _ in inventory.unexplained()), *inventory.unmatched])
+        suspects = iter([*(key for key, _ in inventory.unexplained_things()), *inventory.unmatched])
         for some in batched(suspects, self.store.recheck_batch_max):
             keys = {name: key for key in some if (name := self._name_in_store(key)) is not None}
             for name, modified_s in self.store.fetch_change_times(list(keys)):
@@ -296,7 +296,8 @@ class Comparison:
 
     def import_lines(self) -> Iterable[bytes]:
         return (
-            each.import_line or self._format_import_line(Row(0, each.name)) for _, each in self.inventory.unexplained()
+            each.import_line or self._format_import_line(Row(0, each.name))
+            for _, each in self.inventory.unexplained_things()
         )
 
     def _format_import_line(self, row: Row) -> bytes:

@@ -143,7 +143,7 @@ class Folder(Store):
         return target.startswith("file:") or (bool(self.host) and target.startswith("worker:"))
 
     @override
-    def mismatch(self, base: str) -> str:
+    def describe_mismatch(self, base: str) -> str:
         is_worker = base.startswith("worker:")
         if is_worker:
             is_this_folder = self._matches_worker_root(base)
@@ -165,7 +165,7 @@ class Folder(Store):
         )
 
     @override
-    def doubt(self, base: str) -> str:
+    def describe_uncertainty(self, base: str) -> str:
         if not base:
             return f"the handler is no `file` handler or worker of {self.real}, so its targets may be other things"
         if base.startswith("file:") and not self._matches_node_marker(base):

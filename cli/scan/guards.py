@@ -23,10 +23,10 @@ class Doubt(StrEnum):
     UNVERIFIED = "unverified"
 
 
-def doubts(inventory: Inventory) -> dict[Doubt, str]:
+def find_doubts(inventory: Inventory) -> dict[Doubt, str]:
     """Return each reason to distrust the references, with the warning to print for it."""
     found = {}
-    unexplained = sum(1 for _ in inventory.unexplained())
+    unexplained = sum(1 for _ in inventory.unexplained_things())
     things = len(inventory.things)
     if empty := [each.title for each in inventory.lists if not each.count]:
         found[Doubt.EMPTY] = f"{empty[0]} has no references; did its query fail?"

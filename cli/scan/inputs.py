@@ -40,7 +40,7 @@ class Reading:
     """Extra advice that is appended to any error which suggests --column."""
 
     @contextmanager
-    def naming_errors(self) -> Iterator[None]:
+    def as_scan_errors(self) -> Iterator[None]:
         """Convert a `TextError` into a `ScanError` that names this input and uses its flags."""
         try:
             yield
@@ -83,7 +83,7 @@ class Reading:
     @contextmanager
     def _converting_read_errors(self) -> Iterator[None]:
         try:
-            with self.naming_errors():
+            with self.as_scan_errors():
                 yield
         except OSError as error:
             raise ScanError(f"{self.title} cannot be read: {error.strerror or error}") from error
@@ -137,7 +137,7 @@ class References:
     argv: Sequence[str] = ()
 
 
-def title_of(path: str) -> str:
+def display_name(path: str) -> str:
     return "standard input" if path == "-" else path
 
 
@@ -148,7 +148,7 @@ def open_references(
 
     `columns` holds the --column values: none, one for all lists, or one for each list.
     """
-    titles = [title_of(path) for path in paths]
+    titles = [display_name(path) for path in paths]
     if argv:
         titles.append("the command's output")
     hint = ". With several lists, give --column once for each, in their order; '' chooses none" if titles[1:] else ""

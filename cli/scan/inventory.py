@@ -232,7 +232,7 @@ class Inventory:
         kinds = (ThingClass.UNEXPLAINED, ThingClass.TRACKED)
         return (each for each in self.things.values() if each.kind in kinds and not each.is_used)
 
-    def unexplained(self) -> Iterator[tuple[str, Thing]]:
+    def unexplained_things(self) -> Iterator[tuple[str, Thing]]:
         return ((key, thing) for key, thing in self.things.items() if thing.kind is ThingClass.UNEXPLAINED)
 
     def count_unmatched(self, is_inside: Callable[[str, str], bool]) -> None:

@@ -57,7 +57,7 @@ _TAIL = slice(-3, None)
 class Mentions:
     """An index of names to search for in raw text.
 
-    Call `seek` once, then `search` for each list, and then `place_of` for each name.
+    Call `index_names` once, then `search` for each list, and then `find_mention` for each name.
     """
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class Mentions:
         """The hashes of the references in which a wrong encoding may have replaced letters with question marks."""
         self._found = 0
 
-    def seek(self, names: Sequence[str], used: Sequence[str]) -> None:
+    def index_names(self, names: Sequence[str], used: Sequence[str]) -> None:
         """Index the `names` to search for.
 
         `used` has the names of the things that are already known to be referenced.
@@ -141,7 +141,7 @@ class Mentions:
             for path in _normalized_paths(reference):
                 self._search_cell(path, title)
 
-    def place_of(self, name: str) -> str:
+    def find_mention(self, name: str) -> str:
         """Return a description of where an indexed name is mentioned, or "" if it is not mentioned."""
         for path in _normalized_paths(name):
             marks, cells = self._search_terms(path)

@@ -40,20 +40,20 @@ class Objects(Store):
         return unquote(key)
 
     @override
-    def mismatch(self, base: str) -> str:
+    def describe_mismatch(self, base: str) -> str:
         if self._bucket.is_target_of("key", f"{base}key"):
             return ""
         return f"names are whole keys, so write --cleanup 'HANDLER,bucket={self._bucket.name}:key={{key}}'"
 
     @override
-    def doubt(self, base: str) -> str:
+    def describe_uncertainty(self, base: str) -> str:
         return "" if base else "the handler is no `s3` handler, so its targets may be other things"
 
     @override
     def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
         if len(names) <= LOOKUPS_MAX:
             for name in names:
-                if row := self._bucket.look(name):
+                if row := self._bucket.find_object(name):
                     modified_s = row.modified_s if row.name == name else UNCHANGED
                     yield name, modified_s
             return

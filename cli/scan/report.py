@@ -23,7 +23,7 @@ LIST_COLUMNS = (
 )
 
 
-def fields_of(inventory: Inventory) -> dict[str, object]:
+def build_fields(inventory: Inventory) -> dict[str, object]:
     """Return the fields of the scan's report, as they appear in the JSON output."""
     totals = {each: Tally() for each in ThingClass}
     for thing in inventory.things.values():

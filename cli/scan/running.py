@@ -37,7 +37,7 @@ class _Run(NamedTuple):
 
 
 @contextmanager
-def output_of(argv: Sequence[str], note: Callable[[str], None]) -> Iterator[IO[bytes]]:
+def run_and_capture(argv: Sequence[str], note: Callable[[str], None]) -> Iterator[IO[bytes]]:
     """Run a command, and yield its output as a file if it succeeds.
 
     If PgBouncer rejects `row_security=off`, the command is run again without that option.

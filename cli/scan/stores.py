@@ -57,11 +57,11 @@ class Store:
     def key_to_name(self, key: str) -> str:
         return key
 
-    def mismatch(self, base: str) -> str:
+    def describe_mismatch(self, base: str) -> str:
         """Return advice if the targets with the prefix `base` do not point into this store, and otherwise ""."""
         return ""
 
-    def doubt(self, base: str) -> str:
+    def describe_uncertainty(self, base: str) -> str:
         """Return why the targets might not be the scanned things, or "" if there is no doubt.
 
         `base` is the targets' common prefix. It is empty if the store cannot verify this kind of target.

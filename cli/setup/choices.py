@@ -99,7 +99,7 @@ cleanups = {cleanups}
 """
 
 
-def hosts_of(given: Iterable[str]) -> list[str]:
+def parse_hosts(given: Iterable[str]) -> list[str]:
     """Validate and normalize the --node values, and remove duplicates. Raise `UsageError` for an invalid host name."""
     names = (each.strip().lower().removesuffix(".") for names in given for each in names.split(","))
     return list(dict.fromkeys(map(_parse_host, names)))
@@ -129,7 +129,7 @@ def node_id_for_host(host: str) -> str:
     return f"{start}-{hashlib.sha256(host.encode()).hexdigest()[:8]}"
 
 
-def root_of(given: str, flag: str) -> str:
+def parse_root(given: str, flag: str) -> str:
     """Validate and normalize the path of a root folder. Raise `UsageError`, naming `flag`, if it is invalid."""
     if not given.startswith("/") or ".." in given.split("/") or not given.strip("/."):
         raise UsageError(f"{given!r} is no absolute folder below /; write its path as the machines see it", flag)

@@ -60,7 +60,7 @@ class Folder(OperatorFolder):
 
     @override
     def _load_state(self, record: dict[str, Any]) -> None:
-        recorded = choices.hosts_of(record["machines"])
+        recorded = choices.parse_hosts(record["machines"])
         self.hosts = [each for each in recorded if path_exists(self.path / each)]
         self.warnings += [
             f"{each} has no folder any more, and is forgotten" for each in recorded if each not in self.hosts

@@ -163,9 +163,9 @@ def test_filled_minio_is_not_reported_empty(tmp_path, monkeypatch):
     try:
         store.start()
         assert store.is_empty()
-        store.fill("garbage/", 3)
+        store.create_objects("garbage/", 3)
         assert not store.is_empty()
-        store.delete("garbage/", 3)
+        store.delete_objects("garbage/", 3)
         assert store.is_empty()
     finally:
         store.stop()

@@ -24,7 +24,7 @@ from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine
 from garbagetruck.cli.setup.kubernetes import manifests, node_config, values
-from garbagetruck.cli.setup.kubernetes.options import Image, Release, User, release_of
+from garbagetruck.cli.setup.kubernetes.options import Image, Release, User, parse_release
 from garbagetruck.cli.setup.kubernetes.values import SECRETS_FOLDER, Choice, Values
 from garbagetruck.cli.setup.operator_folder import (
     CERTIFICATE_DAYS,
@@ -67,7 +67,7 @@ class KubernetesFolder(OperatorFolder):
 
     @override
     def _load_state(self, record: dict[str, Any]) -> None:
-        self.release = release_of(record[RECORD_KEY])
+        self.release = parse_release(record[RECORD_KEY])
         self.cluster_id = record["cluster_id"]
         self._choices = {flag: {**choice} for flag, choice in record["options"].items()}
 
@@ -86,7 +86,7 @@ class KubernetesFolder(OperatorFolder):
         """Prepare the source files of a new cluster in memory. `write` saves them."""
         check_new_root(root, "--root", f"name one folder, and add more roots in {VALUES}")
         self.release = release
-        self._choices = values.choices_of(image, claim, user)
+        self._choices = values.values_set_by_options(image, claim, user)
         self.cluster_id = self._create_cluster_identity(release.name)
         self._append_to_source(VALUES, values.initial_text(self.cluster_id, image, claim, user, root))
         self._append_to_source(
@@ -100,7 +100,7 @@ class KubernetesFolder(OperatorFolder):
             remedy = f"add it to a handler in {self.path / VALUES}, and to `cleanups` in {self.path / GRANTS}"
             raise UsageError(f"only the first `init` sets the root, and {missing[0]} is not one; {remedy}", "--root")
 
-    def choose(self, flag: str, choice: Choice) -> None:
+    def apply_option(self, flag: str, choice: Choice) -> None:
         """Write the values of an option into values.yaml, unless the operator has edited them."""
         self._parse_node_config()  # this raises an error if values.yaml is invalid
         text = self._read_text(VALUES)

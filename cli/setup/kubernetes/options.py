@@ -70,7 +70,7 @@ class User:
     gid: int
 
 
-def release_of(given: str) -> Release:
+def parse_release(given: str) -> Release:
     namespace, slash, name = given.strip().partition("/")
     if not slash:
         raise UsageError(f"{given!r} is not NAMESPACE/RELEASE; write both, as in apps/truck", "--kubernetes")
@@ -88,7 +88,7 @@ def release_of(given: str) -> Release:
     return Release(namespace, name)
 
 
-def image_of(given: str) -> Image:
+def parse_image(given: str) -> Image:
     """Parse the value of --image. The default tag is this program's version."""
     found = _IMAGE.fullmatch(given.strip())
     if found is None:
@@ -98,7 +98,7 @@ def image_of(given: str) -> Image:
     return Image(found["repository"], tag + (found["digest"] or ""))
 
 
-def claim_of(given: str) -> str:
+def parse_claim(given: str) -> str:
     claim = given.strip()
     if not re.fullmatch(rf"{_LABEL}(?:\.{_LABEL})*", claim) or len(claim) > CLAIM_CHARACTERS_MAX:
         remedy = "write one name as `kubectl get pvc` shows it, without its namespace"
@@ -106,7 +106,7 @@ def claim_of(given: str) -> str:
     return claim
 
 
-def user_of(given: str) -> User:
+def parse_user(given: str) -> User:
     """Parse `UID` or `UID:GID`. The group id defaults to the user id."""
     found = re.fullmatch(r"([0-9]{1,10})(?::([0-9]{1,10}))?", given.strip())
     if found is None:
@@ -120,7 +120,7 @@ def user_of(given: str) -> User:
     return user
 
 
-def dsn_of(given: str) -> str:
+def validate_dsn(given: str) -> str:
     """Return the PostgreSQL DSN unchanged, but reject one with a password, which would end up in a ConfigMap."""
     address = urlsplit(given)
     if address.password is not None or "password" in parse_qs(address.query):

@@ -92,7 +92,7 @@ def initial_text(cluster_id: str, image: Image, claim: str, user: User, root: st
     )
 
 
-def choices_of(image: Image | None, claim: str | None, user: User | None) -> dict[str, Choice]:
+def values_set_by_options(image: Image | None, claim: str | None, user: User | None) -> dict[str, Choice]:
     """Return the Helm values that each given option sets, keyed by the option's flag."""
     choices: dict[str, Choice] = {}
     if image is not None:

@@ -81,8 +81,8 @@ async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):
         found = list(bucket.rows())
         there = [*ODD, "up/job-4", "up/deep", "up/deep/", "other"]
         asked = [*there, "up/gone", "up/job", "up/unfinished", "up/a b", "up/empty/"]
-        assert [key for key in asked if bucket.look(key)] == there
-        assert bucket.look(ODD[0])[1:4] in [row[1:4] for row in found]
+        assert [key for key in asked if bucket.find_object(key)] == there
+        assert bucket.find_object(ODD[0])[1:4] in [row[1:4] for row in found]
 
     assert sorted((row.name, row.size) for row in found) == sorted(
         [("up/empty", 0), *((k, len(k.encode())) for k in ODD)]

@@ -365,8 +365,8 @@ def test_root_is_known_by_its_marker(site):
     site.scan(IMPORTING, store="--folder mounted")
     assert json.loads(Path("garbage").read_text())["cleanup"]["parameters"] == {"path": "b"}
     here = folder.Folder("mounted", "")
-    assert not here.mismatch(f"file:{here.real}/")
-    assert "another disk" in here.doubt(f"file:{here.real}/")
+    assert not here.describe_mismatch(f"file:{here.real}/")
+    assert "another disk" in here.describe_uncertainty(f"file:{here.real}/")
 
 
 def test_workers_root_gives_the_host(site):

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.moments import MomentError, parse_moment, parse_spelled_duration_ms
-from garbagetruck.cli.listings.columns import time_of
+from garbagetruck.cli.listings.columns import parse_time
 
 ZONE = ZoneInfo("America/New_York")
 NOW = dt.datetime(2020, 1, 7, 21, tzinfo=ZONE)
@@ -73,9 +73,9 @@ def test_capital_m_is_never_taken_for_minutes(typed):
 
 @pytest.mark.parametrize("text", [*MISREAD, "2020-01-03 02.30", "2020-W01"])
 def test_listing_has_no_time_where_it_would_be_misread(text):
-    assert time_of(text) is None
+    assert parse_time(text) is None
 
 
 @pytest.mark.parametrize("text", ["2020-01-03-02:00:00Z", "2020-01-02T21-0500"])
 def test_listing_reads_unusual_forms(text):
-    assert time_of(text) * 1_000 == unix_ms("2020-01-03 02:00Z")
+    assert parse_time(text) * 1_000 == unix_ms("2020-01-03 02:00Z")

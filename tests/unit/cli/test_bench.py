@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.app import app
 from garbagetruck.cli.bench import lifecycle, load
-from garbagetruck.cli.bench.load import Cost, Probe, Run, Samples, in_background, median_row, paced
-from garbagetruck.cli.bench.rounds import choose
+from garbagetruck.cli.bench.load import Cost, Probe, Run, Samples, call_at_fixed_rate, in_background, median_row
+from garbagetruck.cli.bench.rounds import select_scenarios
 from garbagetruck.cli.bench.scenarios import SCENARIOS
-from garbagetruck.cli.bench.subject import processor_s, resident_mib, with_descendants
+from garbagetruck.cli.bench.subject import cpu_time_s, resident_mib, with_descendants
 from garbagetruck.cli.commands.bench import table
 from garbagetruck.cli.exits import UsageError
 
@@ -74,10 +74,10 @@ def test_misuse_is_usage_error_with_hint(closed_port, arguments: list[str], repo
 
 
 def test_scenario_order_and_defaults(closed_port):
-    assert choose(["renew", "memory", "renew"], "self", None) == ["renew", "memory"]
+    assert select_scenarios(["renew", "memory", "renew"], "self", None) == ["renew", "memory"]
     harmless = ["acquire", "acquire-follower", "renew", "renew-batch", "session-heartbeat", "release"]
-    assert choose([], "self", f"127.0.0.1:{closed_port}") == harmless
-    assert choose([], "self", None) == [
+    assert select_scenarios([], "self", f"127.0.0.1:{closed_port}") == harmless
+    assert select_scenarios([], "self", None) == [
         *harmless[:2],
         "acquire-client",
         *harmless[2:],
@@ -98,16 +98,20 @@ def checkout(folder, script):
 def test_old_version_refuses_unsupported_scenarios(tmp_path):
     python = checkout(tmp_path, "echo 0.2.0")
 
-    assert choose(["cleanup"], str(tmp_path), None) == choose(["cleanup"], str(python), None) == ["cleanup"]
+    assert (
+        select_scenarios(["cleanup"], str(tmp_path), None)
+        == select_scenarios(["cleanup"], str(python), None)
+        == ["cleanup"]
+    )
     with pytest.raises(UsageError, match=r"has version 0\.2, which cannot run cleanup-worker, keeps$"):
-        choose(["cleanup", "cleanup-worker", "keeps"], str(tmp_path), None)
+        select_scenarios(["cleanup", "cleanup-worker", "keeps"], str(tmp_path), None)
 
 
 def test_a_target_without_an_installation_is_refused(tmp_path):
     with pytest.raises(UsageError, match=r"a checkout with a \.venv"):
-        choose([], str(tmp_path), None)
+        select_scenarios([], str(tmp_path), None)
     with pytest.raises(UsageError, match="cannot import garbagetruck"):
-        choose([], str(checkout(tmp_path, "exit 1")), None)
+        select_scenarios([], str(checkout(tmp_path, "exit 1")), None)
 
 
 def test_endpoints_variable_is_ignored():
@@ -175,7 +179,7 @@ async def test_paced_calls_continue_during_stall():
             raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
         await answering.wait()
 
-    async with paced(call, 1_000) as samples:
+    async with call_at_fixed_rate(call, 1_000) as samples:
         await stalled.wait()
         answering.set()
 
@@ -190,9 +194,9 @@ def test_probe_call_counts_in_overlapping_spans():
 
 
 def test_row_has_none_for_unmeasured_figures():
-    row = run().row(Samples([2 * NS_PER_MS, 4 * NS_PER_MS]), 2, Cost(NS_PER_S, 0.12, 1.0), 64)
+    row = run().make_row(Samples([2 * NS_PER_MS, 4 * NS_PER_MS]), 2, Cost(NS_PER_S, 0.12, 1.0), 64)
     assert list(row.values()) == ["renew", "self", 64, 2, 2.0, 2.0, 4.0, 0.12, 1.0, 0]
-    assert list(run().row(Samples(), 0, Cost()).values())[3:] == [0, None, None, None, None, None, 0]
+    assert list(run().make_row(Samples(), 0, Cost()).values())[3:] == [0, None, None, None, None, None, 0]
 
 
 def test_only_a_running_process_reports_memory():
@@ -228,9 +232,9 @@ def test_markdown_table_merges_extra_columns() -> None:
 
 
 def test_cpu_time_counts_only_existing_processes() -> None:
-    before, own, after = os.times(), processor_s([os.getpid()]), os.times()
+    before, own, after = os.times(), cpu_time_s([os.getpid()]), os.times()
     assert before.user + before.system - 0.1 <= own <= after.user + after.system + 0.1
-    assert processor_s([2**22 + 1]) == 0.0
+    assert cpu_time_s([2**22 + 1]) == 0.0
 
 
 def test_process_tree_includes_grandchildren():
@@ -248,11 +252,11 @@ def test_lateness_runs_from_deadline_to_deletion(tmp_path):
         (path := tmp_path / str(deadline_ns)).touch()
         watch.coming.append((deadline_ns, path))
 
-    watch.look(25)
+    watch.check_files(25)
     (tmp_path / "20").unlink()
-    watch.look(27)
+    watch.check_files(27)
     (tmp_path / "10").unlink()
-    watch.look(40)
+    watch.check_files(40)
 
     assert (watch.lateness.latencies_ns, watch.overdue_max, watch.overdue, len(watch.coming)) == ([7, 30], 2, [], 1)
 
@@ -269,7 +273,7 @@ async def test_lifecycle_run_waits_for_unwatched_files(tmp_path, monkeypatch):
             path.unlink()
 
     async with in_background(reap()):
-        row = await lifecycle.live(run(), paths.put, tmp_path, 3, math.inf)
+        row = await lifecycle.run_workload(run(), paths.put, tmp_path, 3, math.inf)
 
     assert (row["operations"], row["errors"], list((tmp_path / "full").iterdir())) == (3, 0, [])
 
@@ -277,7 +281,7 @@ async def test_lifecycle_run_waits_for_unwatched_files(tmp_path, monkeypatch):
 async def test_no_file_is_created_under_expired_lease(tmp_path, monkeypatch):
     monkeypatch.setattr(lifecycle, "TTL_S", -1)
 
-    row = await lifecycle.live(run(), asyncio.Queue().put, tmp_path, 3, math.inf)
+    row = await lifecycle.run_workload(run(), asyncio.Queue().put, tmp_path, 3, math.inf)
 
     assert (row["operations"], row["errors"]) == (0, 3)
 

@@ -28,9 +28,9 @@ ENCODINGS = {
 
 def mentioned(names, *pieces, used=()):
     mentions = Mentions()
-    mentions.seek(names, used)
+    mentions.index_names(names, used)
     mentions.search("list", pieces)
-    return list(filter(mentions.place_of, names))
+    return list(filter(mentions.find_mention, names))
 
 
 @pytest.mark.parametrize("name", NAMES)

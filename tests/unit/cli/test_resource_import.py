@@ -15,11 +15,11 @@ from garbagetruck.cli.app import app
 from garbagetruck.cli.commands import resource_import as commands
 from garbagetruck.cli.importing import importer
 from garbagetruck.cli.importing import lines as import_lines
-from garbagetruck.cli.importing.importer import ImportReport, import_batch, request_id_of
+from garbagetruck.cli.importing.importer import ImportReport, derive_request_id, import_batch
 from garbagetruck.cli.importing.lines import BadLine, ImportLine, read_lines
 from garbagetruck.cli.listings import documents, spool
 from garbagetruck.cli.listings import text as pieces
-from garbagetruck.cli.listings.spool import opened
+from garbagetruck.cli.listings.spool import spool_input
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
 from garbagetruck.cluster.api import server
@@ -113,24 +113,24 @@ def test_too_many_lines_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_import_needs_no_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spool.tempfile, "tempdir", str(tmp_path / "missing"))
     (tmp_path / "lines").write_text(f"{json.dumps(line('a'))}\n{json.dumps(line('b'))}\n")
-    with opened(str(tmp_path / "lines")) as (file, _):
+    with spool_input(str(tmp_path / "lines")) as (file, _):
         assert list(read_lines(file, 86_400_000, None)) == wanted("a", "b")
     with (tmp_path / "lines").open("a") as file:
         file.write("\n" * LINE_BYTES_MAX)
     monkeypatch.setattr(spool, "MEMORY_BYTES_MAX", 10)
-    with pytest.raises(OSError, match="set TMPDIR"), opened(str(tmp_path / "lines")):
+    with pytest.raises(OSError, match="set TMPDIR"), spool_input(str(tmp_path / "lines")):
         pass
 
 
 def test_request_id_derives_from_batch_content() -> None:
-    assert request_id_of(wanted("a", "b"), "h") == request_id_of(wanted("a", "b"), "h")
+    assert derive_request_id(wanted("a", "b"), "h") == derive_request_id(wanted("a", "b"), "h")
     others = {
-        request_id_of(wanted("a"), "h"),
-        request_id_of(wanted("b", "a"), "h"),
-        request_id_of(wanted("a", "b"), "other"),
+        derive_request_id(wanted("a"), "h"),
+        derive_request_id(wanted("b", "a"), "h"),
+        derive_request_id(wanted("a", "b"), "other"),
     }
-    assert len(others | {request_id_of(wanted("a", "b"), "h")}) == 4
-    assert len(request_id_of(wanted("a"), "h")) <= 64
+    assert len(others | {derive_request_id(wanted("a", "b"), "h")}) == 4
+    assert len(derive_request_id(wanted("a"), "h")) <= 64
 
 
 # -- against an API -----------------------------------------------------------------------------------------------
@@ -163,7 +163,7 @@ async def test_i6_renewed_trial_is_already_there() -> None:
 
 async def test_i6_resent_batch_applies_once() -> None:
     """Nobody knew of it when the next look was taken, so it is sent again: under the id that follows from its lines."""
-    request_id = request_id_of(wanted("a", "b"), "importer")
+    request_id = derive_request_id(wanted("a", "b"), "importer")
     requests = [LeaseRequest(resource=name, holder="importer", ttl=60.0) for name in ("a", "b")]
     async with stand() as api, connect(f"127.0.0.1:{api.port}") as truck:
         first = await truck.acquire_many(requests, request_id=request_id)
@@ -269,7 +269,7 @@ TWO = [line("ä"), line("b")]
 )
 def test_every_layout_and_encoding_reads_the_same(tmp_path, text, encoding):
     (tmp_path / "file").write_text(text, encoding=encoding)
-    with opened(str(tmp_path / "file")) as (file, _):
+    with spool_input(str(tmp_path / "file")) as (file, _):
         assert list(read_lines(file, 86_400_000, None)) == wanted("ä", "b")
 
 
@@ -400,18 +400,18 @@ def endless(monkeypatch, start, unit):
 )
 def test_endless_input_is_refused(monkeypatch, start, unit, problem):
     endless(monkeypatch, start, unit)
-    with pytest.raises(TextError, match=problem), opened("-"):
+    with pytest.raises(TextError, match=problem), spool_input("-"):
         pass
 
 
 def test_endless_zeros_are_refused():
-    with pytest.raises(TextError, match="is not text"), opened("/dev/zero"):
+    with pytest.raises(TextError, match="is not text"), spool_input("/dev/zero"):
         pass
 
 
 def test_endless_lines_are_cut(monkeypatch):
     endless(monkeypatch, b"{}\n", b'{"resource": "a"}\n')
-    with opened("-") as found:
+    with spool_input("-") as found:
         assert found.is_cut
 
 
@@ -422,7 +422,7 @@ def test_document_is_read_across_pieces(tmp_path, monkeypatch, encoding):
     names = [f"😀ä{number}" for number in range(300)]
     listing = {"resources": list(map(line, names)), "next_page_token": ""}
     (tmp_path / "file").write_text(json.dumps(listing, indent=1, ensure_ascii=False), encoding=encoding)
-    with opened(str(tmp_path / "file")) as (file, _):
+    with spool_input(str(tmp_path / "file")) as (file, _):
         assert list(read_lines(file, 86_400_000, None)) == wanted(*names)
 
 

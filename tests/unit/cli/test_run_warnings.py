@@ -11,7 +11,7 @@ OPTION = "-Djava.io.tmpdir=/scratch"
 
 
 def warnings_of(line, capsys, **variables):
-    Warnings(Path("/scratch/gt0")).before_start(shlex.split(line), variables)
+    Warnings(Path("/scratch/gt0")).check_before_start(shlex.split(line), variables)
     return capsys.readouterr().err
 
 
