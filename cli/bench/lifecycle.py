@@ -132,7 +132,7 @@ async def run_workload(run: Run, lease: Lease, root: Path, count: int, rate_per_
         if number % step == 0:
             watch.coming.append((sent_ns + KEPT_NS, path))
 
-    run.print_progress(f"{count} lives at {load} load")
+    run.print_progress(f"leasing and creating {count} files at {load} load")
     async with in_background(watch.run()):
         with run.timed() as cost:
             began_ns = time.perf_counter_ns()

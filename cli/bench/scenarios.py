@@ -415,7 +415,7 @@ async def measure_memory(subject: Subject, run: Run) -> list[Row]:
             due_s = max(due_s + RENEWERS * len(lease_ids) / RENEWALS_PER_S, time.perf_counter())
             await asyncio.sleep(due_s - time.perf_counter())
 
-    run.print_progress("renewing them until every node has taken a snapshot, while another client acquires")
+    run.print_progress("renewing the leases until every node has taken a snapshot, while another client acquires")
     async with in_background(probe.run(subject.acquire), *map(renew_repeatedly, range(RENEWERS))):
         spans = await _watch_snapshots(subject.processes)
     more = {

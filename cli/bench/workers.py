@@ -128,7 +128,9 @@ async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], 
 
     No cleanup of any handler is claimed while the expiries are being processed, so the other cleanups have to wait.
     """
-    run.print_progress("letting them expire together, while leases of the present hosts are released")
+    run.print_progress(
+        "letting the absent hosts' leases expire together, while leases of the present hosts are released"
+    )
     subject = hosts.subject
     deadline_ns = time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
     for lease_ids in batched(leases, BATCH_ITEMS_MAX):
@@ -145,7 +147,7 @@ async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], 
 
 async def _measure_idle_leaders(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
     """Compare the two leaders' CPU use and log growth during a period in which only the idle workers call them."""
-    run.print_progress(f"leaving both clusters alone for {rest_s:g} s, after a while")
+    run.print_progress(f"waiting for snapshots, and then measuring both idle clusters for {rest_s:g} s")
     await asyncio.sleep(rest_s / 4)  # this lets the snapshots that the orphans triggered finish
     pair = [replace(each, leader_id=await each.fetch_leader_id()) for each in pair]
     first_indexes = [await _applied_index(each) for each in pair]

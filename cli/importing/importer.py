@@ -363,7 +363,7 @@ async def import_batch(
             try:
                 await truck.resources.hold(each.resource, hold_id=hold_id, reason=reason)
             except Refused as error:
-                problem = f"it is leased, but its hold is missing: {error.message}"
+                problem = f"the resource was imported, but its hold could not be placed: {error.message}"
                 outcomes[each.line] = Refused(problem, reason=error.reason)
     for each in batch:
         report.count_outcome(each, outcomes.get(each.line))

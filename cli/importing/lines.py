@@ -108,7 +108,7 @@ def _check_columns(row: Row, name_words: frozenset[str]) -> None:
     for title in FORBIDDEN_COLUMNS:
         if title in row.fields:
             remedy = f"remove that column, or leave --cleanup out and write lines as in {EXAMPLE}"
-            raise TextError(f"has a {title!r} of its own in line {row.line}, which --cleanup would ignore", remedy)
+            raise TextError(f"has a {title!r} column in line {row.line}, which --cleanup would ignore", remedy)
     for word in name_words:
         if row.fields.get(word, row.name) != row.name:
             problem = f"has a column {word!r}, but {{{word}}} stands for the name, {row.name!r} in line {row.line}"
@@ -122,7 +122,7 @@ def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[I
     namespace = ""
     for number, raw in enumerate(_read_raw_lines(file), 1):
         if number > LINES_MAX:
-            yield BadLine(number, f"is one too many; {SPLIT}")
+            yield BadLine(number, f"exceeds the limit on lines; {SPLIT}")
             return
         if not raw.strip() and len(raw) <= LINE_BYTES_MAX:
             continue
@@ -133,7 +133,7 @@ def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[I
             continue
         namespace = namespace or wanted.namespace
         if wanted.namespace and wanted.namespace != namespace:
-            yield BadLine(number, f"is of namespace {wanted.namespace!r}, not {namespace!r}; import one at a time")
+            yield BadLine(number, f"belongs to namespace {wanted.namespace!r}, not {namespace!r}; import one at a time")
             continue
         earlier = seen.setdefault(hash(wanted.resource), number)
         if earlier == number:
@@ -167,7 +167,7 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
         raise InvalidLine(f"is not an object; write one a line, as in {EXAMPLE}")
     is_listed = fields.keys() >= {"state", "generation"}
     if not is_listed and (unknown := [key for key in fields if key not in FIELDS]):
-        raise InvalidLine(f"has {unknown[0]!r}, which is unknown; there are {', '.join(FIELDS)}")
+        raise InvalidLine(f"has the unknown key {unknown[0]!r}; the valid keys are {', '.join(FIELDS)}")
     labels = fields.get("labels") or {}
     if not isinstance(labels, dict) or not all(isinstance(each, str) for each in labels.values()):
         raise InvalidLine(f"labels are {json.dumps(labels)}; write an object of strings")

@@ -41,7 +41,7 @@ def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row
         if isinstance(entry, dict) and number == 1 and "fileSchema" in entry:
             yield from s3.read_manifest(entry, path)
             if next(entries, None):
-                raise TextError("has more after its manifest", "name one manifest")
+                raise TextError("has more JSON after its S3 Inventory manifest", "name one manifest")
         elif isinstance(entry, dict):
             if columns is None or keys != tuple(entry):
                 keys = tuple(entry)
@@ -93,7 +93,7 @@ def _find_columns(entry: dict[str, object], column: str | None, number: int) -> 
             raise TextError(f"has other keys in entry {number}", f"give each entry one key {column!r}") from None
         if lists := [key for key, each in entry.items() if isinstance(each, list)]:
             jq = "jq " + shlex.quote(f".. | .[{json.dumps(lists[0])}]? | arrays")
-            raise TextError(error.problem, f"{error.remedy}, or take a list out, as with `{jq}`") from None
+            raise TextError(error.problem, f"{error.remedy}, or extract a list, as with `{jq}`") from None
         raise
 
 
@@ -107,7 +107,7 @@ def _scalar_text(value: object) -> str:
 def _check_empty(value: object, number: int) -> None:
     """Raise `TextError` if an entry's name is neither text nor empty, for example if it is a list."""
     if value not in ("", None):  # this is not a set, because `value` may be an unhashable list
-        raise TextError(f"has no text as the name in entry {number}", "give each name an entry of its own")
+        raise TextError(f"has a name that is not a string in entry {number}", "give each name an entry of its own")
 
 
 class Document:

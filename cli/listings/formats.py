@@ -32,18 +32,22 @@ _UNSUPPORTED_FORMATS = (
     (r"\s*<[?!a-zA-Z].*>", "is XML or HTML", _ONE_A_LINE),
     (r"(total \S+\s+)?[-dl]([-r][-w][-xsStT]){3}\S? ", "is the output of `ls -l`", "use `find . -type f`"),
     (r"(---\r?\n)?(\w+:\r?\n *)?- \S.*\r?\n *(- |\w+: )", "is YAML or a list with dashes", _ONE_A_LINE),
-    (r"(.*\n){0,2}(-\[ RECORD |[+|][ :]?--|.{0,2}───)", "is a drawn table", "export it as CSV"),
-    (r"RESOURCE  +[A-Z]", "is a table for people", "print it with `-o name`"),
+    (r"(.*\n){0,2}(-\[ RECORD |[+|][ :]?--|.{0,2}───)", "is a table with drawn borders", "export it as CSV"),
+    (r"RESOURCE  +[A-Z]", "is the table output of `resource list`", "print it with `-o name`"),
 )
 """Patterns that match the start of unsupported formats, each with the problem and the remedy to report."""
 _DETECTION_CHARACTERS_MAX = 2_000
 _MANGLED_NAMES = (
     (r"\s.*|.*\s", "begins or ends with a space", "remove the spaces (psql adds none with -At)"),
     (r"""".*"|'.*'""", "is in quotes", "add --format json, or --format csv --column 1, to drop double quotes"),
-    (r"\\N|.*\\[\\nrt0-3].*", "has an escape", "write it without escapes (COPY needs the option csv)"),
+    (r"\\N|.*\\[\\nrt0-3].*", "has a backslash escape", "write it without escapes (COPY needs the option csv)"),
     (r'\d([.,]\d+)?E\+\d+|=".*"', "was changed by a spreadsheet", "export it again, with that column as text"),
     (r".*[\r\ufffd].*", "has a stray line end or a lost character", "export it again as UTF-8"),
-    (r'[\[{]+\s*".*|```.*|[\d-]{10} [\d:]{8}  +\d+ .*', "is of another format", "remove the text around the listing"),
+    (
+        r'[\[{]+\s*".*|```.*|[\d-]{10} [\d:]{8}  +\d+ .*',
+        "looks like part of another format",
+        "remove the text around the listing",
+    ),
     (r".*:", "is a folder's heading, as from `ls -R`, whose names lack their folder", "use `find FOLDER -type f`"),
     (r"\(\d+ rows?\)", "is psql's count of rows", "use `psql -At`, or add --column with the first line's title"),
 )

@@ -125,7 +125,7 @@ def read_manifest(manifest: Mapping[str, Any], path: Path | None) -> Iterator[Ro
 def _read_data_file(path: Path, checksum: object, schema: Sequence[str], lines_before: int) -> Iterator[Row]:
     with path.open("rb") as file:
         if checksum and hashlib.file_digest(file, partial(hashlib.md5, usedforsecurity=False)).hexdigest() != checksum:
-            raise TextError("does not have the manifest's checksum", "fetch it again, and leave it packed")
+            raise TextError("does not have the manifest's checksum", "download it again, and do not decompress it")
         file.seek(0)
         yield from read_inventory(Text.from_file(file), schema, lines_before)
 

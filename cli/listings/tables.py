@@ -128,7 +128,7 @@ def _csv_lines(lines: Iterator[str], delimiter: str) -> Iterator[str]:
     for line in lines:
         has_quotes = has_quotes or line.startswith('"') or opening in line
         if has_quotes and line.startswith("(") and _COUNT.fullmatch(line.rstrip()):
-            raise TextError("has quotes that may belong to its values, and psql's count of rows", USE_CSV)
+            raise TextError("looks like output of `psql -A`, in which quotes are ambiguous", USE_CSV)
         yield f"{line}\n"
 
 

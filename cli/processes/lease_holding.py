@@ -71,7 +71,7 @@ class Holding:
                 await self._renew_once()
             except GarbageTruckError as error:
                 if not failing and not self._ended:
-                    ends = "is in doubt" if self.resume else "ends"
+                    ends = "may expire" if self.resume else "ends"
                     left = f"{ends} in {self.lease.remaining:.1f} s"
                     note(f"Warning: the lease could not be renewed and {left}: {error.message}")
                 failing = True

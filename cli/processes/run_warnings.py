@@ -92,7 +92,7 @@ class Warnings:
         if len(bytes(self.folder)) > bytes_max and not self.has_warned_about_sockets:
             self.has_warned_about_sockets = True
             note(
-                f"Warning: TMPDIR has over {bytes_max} bytes, too many for sockets in {where}; use a shorter --dir, "
+                f"Warning: TMPDIR is over {bytes_max} bytes, too long for sockets in {where}; use a shorter --dir, "
                 f"of at most {dir_bytes_max} bytes, such as the root of `garbagetruck worker host --root DIR`"
             )
 

@@ -72,7 +72,7 @@ def find_program(name: str) -> str:
     elif name and Path(name).is_file():
         problem = f"is not on PATH; write ./{name}"
     else:
-        problem = "is not on PATH; name a program, and each argument by itself: no shell reads them"
+        problem = "is not on PATH; pass the program and each argument separately, because no shell is used"
     raise UsageError(f"{name!r} {problem}", flag="COMMAND")
 
 

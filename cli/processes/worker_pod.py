@@ -34,7 +34,7 @@ def change_owner(root: Path, user: int, group: int) -> None:
     else:
         os.chown(root, user, group, follow_symlinks=False)
         return
-    sys.stderr.write(f"Note: {root} is not given to user {user}, because {problem}\n")
+    sys.stderr.write(f"Note: the owner of {root} was not changed to user {user}, because {problem}\n")
 
 
 def create_host_id(root: Path, handler: str, node: str) -> None:

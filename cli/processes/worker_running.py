@@ -85,7 +85,7 @@ class RunningWorker:
                 note("stopping the running commands")
                 command.stopping.set()
             else:
-                note("killing the running cleanups" if is_leaving else "leaving once the running cleanups have ended")
+                note("killing the running cleanups" if is_leaving else "exiting once the running cleanups have ended")
                 working.cancel()
 
         for number in (signal.SIGTERM, signal.SIGINT):

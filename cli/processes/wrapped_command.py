@@ -119,7 +119,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
             await asyncio.wait({acquiring})
             received = self._first_signal.result()
             name = next((each.name for each in signal.Signals if each == received), f"signal {received}")
-            note(f"{name} before the command was started; if a lease was taken, it ends after its TTL")
+            note(f"received {name} before the command was started; if a lease was taken, it ends after its TTL")
             return SIGNAL_BASE + received
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -203,7 +203,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                 case GuardianReport.OVERDUE, _:
                     self._on_lease_lost(f"{NOT_RENEWED}, and this process was stopped" if is_patient else NOT_RENEWED)
                 case GuardianReport.KILLED, _:
-                    note("it did not end; SIGKILL")
+                    note("the command did not exit after SIGTERM; sending SIGKILL")
                 case GuardianReport.SENT_TO_ALL, number:
                     self._count_signal_copy(number, Receiver.ALL)
                 case GuardianReport.SENT_TO_JOB, number:
@@ -233,7 +233,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
             self._loss = reason
             self._command.send_order(Order.END)
             delay = format_duration(round(self.kill_after_s * 1_000))
-            note(f"the lease on {self._resource} is lost: {reason}; SIGTERM, and SIGKILL after {delay}")
+            note(f"the lease on {self._resource} is lost: {reason}; sending SIGTERM, and SIGKILL after {delay}")
 
     def _on_signal(self, number: int, receiver: Receiver) -> None:
         if number not in self.inherited.non_fatal_signals:

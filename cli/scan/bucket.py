@@ -90,7 +90,7 @@ class Bucket:
             token = page.get("NextContinuationToken")
             # botocore parses an empty body, a web page or a list of buckets as a listing without objects.
             if not page.get("Name"):
-                self._fail_on_bad_response("its answer is no listing of a bucket")
+                self._fail_on_bad_response("the response is not a bucket listing")
             if not all(each.get("Key") and each["Key"].startswith(prefix) for each in objects):
                 self._fail_on_bad_response(f"it listed keys that do not begin with {prefix!r}")
             if not self._has_answered:
@@ -125,7 +125,7 @@ class Bucket:
 def open_bucket(address: str, *, endpoint_url: str = "") -> Iterator[Bucket]:
     """Connect to `s3://BUCKET/PREFIX`. The prefix is treated as a folder, so `s3://b/job-4` excludes `job-42/`."""
     if not (found := _ADDRESS.fullmatch(address)):
-        raise UsageError(f"{address!a} is no bucket; write it as in s3://media/uploads/", flag="--bucket")
+        raise UsageError(f"{address!a} is not a bucket address; write it as in s3://media/uploads/", flag="--bucket")
     if find_spec("botocore") is None:
         fail("--bucket: needs botocore, which is not installed; run pip install '.[s3]' in a checkout", Exit.USAGE)
     try:
@@ -182,7 +182,7 @@ def _exit_on_s3_error(place: str) -> Iterator[None]:
                 remedy = "try again later"
                 code = Exit.UNREACHABLE
         elif isinstance(error, exceptions.SSLError):
-            remedy = f"name the store's authority in AWS_CA_BUNDLE, or {_ENDPOINT}"
+            remedy = f"set AWS_CA_BUNDLE to the store's CA certificate, or {_ENDPOINT}"
             code = Exit.UNREACHABLE
         elif isinstance(error, exceptions.ConnectionError | exceptions.HTTPClientError):
             code = Exit.UNREACHABLE

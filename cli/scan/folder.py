@@ -167,7 +167,7 @@ class Folder(Store):
     @override
     def describe_uncertainty(self, base: str) -> str:
         if not base:
-            return f"the handler is no `file` handler or worker of {self.real}, so its targets may be other things"
+            return f"the handler is not a `file` handler or worker of {self.real}, so it may delete something else"
         if base.startswith("file:") and not self._matches_node_marker(base):
             return f"no node has left its marker in {self.real} or above it, so the nodes may see another disk there"
         if self._unreadable:

@@ -37,7 +37,7 @@ def find_doubts(inventory: Inventory) -> dict[Doubt, str]:
     if mentioned:
         first = inventory.mentions[0]
         found[Doubt.LOOKALIKE] = (
-            f"no reference names {counted(mentioned, 'thing')} that the lists mention, such as {first['name']!r} in "
+            f"the lists mention {counted(mentioned, 'thing')} with no exact reference, such as {first['name']!r} in "
             f"{first['place']}; such things are never imported, but check each list's column and spelling"
         )
     if unexplained > things * UNEXPLAINED_SHARE_MAX:

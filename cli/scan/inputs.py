@@ -170,7 +170,7 @@ def copy_to_temporary_file(pipe: IO[bytes]) -> IO[bytes]:
             file = stack.enter_context(tempfile.TemporaryFile())
             while piece := pipe.read(PIECE_BYTES):
                 if file.tell() + len(piece) > INPUT_BYTES_MAX:
-                    problem = f"a pipe or command gives more than {INPUT_BYTES_MAX >> 30} GiB"
+                    problem = f"a pipe or command prints more than {INPUT_BYTES_MAX >> 30} GiB"
                     raise ScanError(f"{problem}; if it ends at all, save its output in a file, and name that")
                 file.write(piece)
             file.seek(0)

@@ -47,7 +47,11 @@ class Objects(Store):
 
     @override
     def describe_uncertainty(self, base: str) -> str:
-        return "" if base else "the handler is no `s3` handler, so its targets may be other things"
+        return (
+            ""
+            if base
+            else "the handler is not an `s3` handler, so it may delete something other than the scanned objects"
+        )
 
     @override
     def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:

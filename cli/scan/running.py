@@ -66,7 +66,7 @@ def _check_output_is_complete(name: str, run: _Run) -> None:
         problem = f"{name} ran a psql that failed"
     else:
         return
-    message = f"{problem}, so its references may be incomplete; mend it, and scan again"
+    message = f"{problem}, so its references may be incomplete; fix it, and scan again"
     if run.has_psql_failed:  # psql's error may have been redirected or translated, and so not recognized
         message += f". If the cause is row-level security, {_REMEDY}"
     raise ScanError(message)

@@ -115,7 +115,7 @@ def _parse_host(name: str) -> str:
     if is_list_of_words(name):
         raise UsageError(list_problem(name, "repeat --node for each machine"), "--node")
     remedy = "write a DNS name or an IP address, without a user, a port or a zone"
-    raise UsageError(f"{name!r} is no machine's name; {remedy}", "--node")
+    raise UsageError(f"{name!r} is not a valid host name; {remedy}", "--node")
 
 
 def node_id_for_host(host: str) -> str:
@@ -132,7 +132,7 @@ def node_id_for_host(host: str) -> str:
 def parse_root(given: str, flag: str) -> str:
     """Validate and normalize the path of a root folder. Raise `UsageError`, naming `flag`, if it is invalid."""
     if not given.startswith("/") or ".." in given.split("/") or not given.strip("/."):
-        raise UsageError(f"{given!r} is no absolute folder below /; write its path as the machines see it", flag)
+        raise UsageError(f"{given!r} is not an absolute folder below /; write its path as the machines see it", flag)
     if not given.isprintable() or given != given.strip() or {*given} & {*'*"\\'}:
         raise UsageError(f'{given!r} cannot be a root; use a path without *, ", \\ and control characters', flag)
     return "/" + posixpath.normpath(given).lstrip("/")

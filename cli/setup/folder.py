@@ -63,7 +63,9 @@ class Folder(OperatorFolder):
         recorded = choices.parse_hosts(record["machines"])
         self.hosts = [each for each in recorded if path_exists(self.path / each)]
         self.warnings += [
-            f"{each} has no folder any more, and is forgotten" for each in recorded if each not in self.hosts
+            f"{each} is removed from the list of machines, because its folder is gone"
+            for each in recorded
+            if each not in self.hosts
         ]
         if not self.hosts:
             self.warnings.append("no machine is left to join; restore the cluster, or name a new folder to found one")
@@ -99,7 +101,7 @@ class Folder(OperatorFolder):
             return False
         check_new_root(root, "--scratch", "name one folder")
         if root in self._configured_roots():
-            raise UsageError(f"{root} is a root already; name a folder of its own", "--scratch")
+            raise UsageError(f"{root} is a root already; name a separate folder", "--scratch")
         grant = self._read_toml(GRANTS).get(SCRATCH)  # an interrupted run may have added it
         if handler is not None or (grant is not None and f"{root}/" not in str(grant)):
             remedy = f"edit {self.path / CLUSTER} and {self.path / GRANTS}"
@@ -121,7 +123,7 @@ class Folder(OperatorFolder):
     def add_machine(self, host: str) -> None:
         """Add a machine, and issue its certificates. If `tls/` already has keys for the machine, they are reused."""
         if _RESERVED.fullmatch(host) or any(f"api-{host}" == each or f"api-{each}" == host for each in self.hosts):
-            raise UsageError(f"the folder needs the name {host!r} for other files; use another one", "--node")
+            raise UsageError(f"the name {host!r} clashes with other files of `init`; use another one", "--node")
         if self.hosts and is_loopback(host) != is_loopback(self.hosts[0]):
             problem = f"{host} and {self.hosts[0]} could not reach each other, because one is on loopback"
             raise UsageError(f"{problem}; use names that all machines resolve alike", "--node")

@@ -72,7 +72,7 @@ def check_roots_avoid_node_folders(roots: Iterable[str], own_folders: Iterable[s
     """Raise `SetupError` if a root overlaps a folder that holds the node's own files."""
     for root, own in product(roots, own_folders):
         if f"{own}/".startswith(f"{root}/") or root.startswith(f"{own}/"):
-            raise SetupError(f"the root {root} overlaps the node's own {own}; name a folder of its own")
+            raise SetupError(f"the root {root} overlaps the node's own {own}; name a separate folder")
 
 
 def render_systemd_unit(template: Path, roots: Sequence[str]) -> str:

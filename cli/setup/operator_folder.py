@@ -57,7 +57,7 @@ def read_record(path: Path) -> dict[str, Any] | None:
 
 
 def _damaged_record_error(path: Path) -> SetupError:
-    return SetupError(f"{path / RECORD} is damaged; bring it back from a copy")
+    return SetupError(f"{path / RECORD} is damaged; restore it from a backup")
 
 
 def shell_path(folder: Path, name: str) -> str:
@@ -161,7 +161,9 @@ class OperatorFolder(ABC):
         for name in token_names:
             file = f"{name}.token"
             if self._has_file(file) and self._token_proof(name) not in self._read_text(GRANTS).lower():
-                self.warnings.append(f"no grant has the proof of {self.path / file}, so its variables will be refused")
+                self.warnings.append(
+                    f"no grant has the proof of {self.path / file}, so the cluster will refuse that token"
+                )
 
     def _read_secrets(self, taken_names: Collection[str]) -> dict[str, bytes]:
         """Return the files in the folder `secrets`, by name, to be copied to every node.
@@ -174,13 +176,15 @@ class OperatorFolder(ABC):
         for secret in list_folder(self.path / "secrets", "[!.]*"):
             content = self._read_bytes(f"secrets/{secret.name}")
             if secret.name in taken_names or any(key.strip() in content for key in keys):
-                raise SetupError(f"{secret} has the name of a node's own file, or an authority's key; take it out")
+                raise SetupError(f"{secret} has the name of a node's own file, or contains a CA's key; remove it")
             files[secret.name] = content
         return files
 
     def _stage_certificate(self, name: str, signed: issuing.Signed) -> None:
         if self._has_file(f"tls/{name}.pem"):
-            raise SetupError(f"{self.path}/tls/{name}.pem has lost its key; bring that back, or remove it, too")
+            raise SetupError(
+                f"{self.path}/tls/{name}.pem has no key file; restore the key, or remove the certificate too"
+            )
         self._sources[f"tls/{name}.pem"], self._sources[f"tls/{name}.key"] = issuing.encoded(signed)
         self._signed[name] = signed
 
@@ -222,7 +226,9 @@ class OperatorFolder(ABC):
             self.warnings.append(f"{self.path / name} stays as it is, because its token's file is gone")
         outdated = [name for name, content in present.items() if content != derived.get(name)]
         if keys := [name for name in outdated if name.endswith(("/node.key", "/api.key"))]:
-            raise SetupError(f"{self.path / keys[0]} is not the key in {self.path / 'tls'}; delete it to get that one")
+            raise SetupError(
+                f"{self.path / keys[0]} is not the key in {self.path / 'tls'}; delete it, and run `init` again"
+            )
         unedited = {name: present[name] for name in outdated if _digest(present[name]) in self._digests.get(name, ())}
         for name in (each for each in outdated if each not in unedited):
             self.warnings.append(f"{self.path / name} was edited by hand, so `init` does not update it; {_REMAKE}")

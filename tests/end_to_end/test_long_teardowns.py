@@ -57,7 +57,7 @@ async def test_teardown_meets_an_election_and_a_stop(tmp_path):
 
             await begin("second")
             worker.terminate()
-            await worker.stderr.readuntil(b"leaving")
+            await worker.stderr.readuntil(b"exiting")
             worker.terminate()
             assert await worker.wait() == 0
             assert not (tmp_path / "lock").exists()

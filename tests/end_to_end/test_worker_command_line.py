@@ -207,7 +207,7 @@ def test_sigterm_lets_running_command_finish(run, start, tmp_path):
     orphan(run, "graceful", "worker:path=graceful")
     until((tmp_path / "began").exists)
     worker.terminate()
-    until(lambda: "leaving" in worker.notes())
+    until(lambda: "exiting" in worker.notes())
     (tmp_path / "go").touch()
     assert worker.wait(PATIENCE_S) == 0
     until(lambda: outcome(run, "graceful") == "deleted")
@@ -220,7 +220,7 @@ def test_i1_stopped_worker_leaves_no_process(run, start, tmp_path, how):
     pid = sleeper(tmp_path)
     worker.send_signal(signal.Signals[how])
     if how == "SIGINT":
-        until(lambda: "leaving" in worker.notes())
+        until(lambda: "exiting" in worker.notes())
         worker.send_signal(signal.SIGINT)
         assert worker.wait(PATIENCE_S) == 130
     until(lambda: run.json("resource get", how)["state"] == "dead_letter")

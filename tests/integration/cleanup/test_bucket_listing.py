@@ -154,8 +154,8 @@ async def test_each_failure_has_its_code_and_remedy(plain, capsys, monkeypatch):
 @pytest.mark.parametrize(
     ("status", "text", "problem"),
     [
-        (200, "", "no listing"),
-        (200, "<html><body>Sign in</body></html>", "no listing"),
+        (200, "", "not a bucket listing"),
+        (200, "<html><body>Sign in</body></html>", "not a bucket listing"),
         (200, LISTED[:-30], "cannot list"),
         (200, LISTED.replace("tmp/42", "other/42"), "do not begin with"),
         (200, BROKEN_OFF, "breaks off"),

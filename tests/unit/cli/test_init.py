@@ -107,7 +107,7 @@ def test_founder_joins_like_any_other_afterwards(folder):
 def test_deleted_machine_is_forgotten(folder):
     init(*FIRST, "--node", "n2")
     shutil.rmtree(folder / "n2")
-    assert "n2 has no folder" in init().stderr
+    assert "n2 is removed from the list" in init().stderr
     assert (folder / "machines").read_text() == "n1\n"
     assert variables_of(folder / "app.env")["ENDPOINTS"] == "n1:7601"
 

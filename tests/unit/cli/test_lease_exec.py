@@ -159,7 +159,7 @@ async def test_i1_lost_lease_terminates_command(cluster: Cluster, capsys, tmp_pa
     assert await running == Exit.PRECONDITION
     assert (tmp_path / "term").exists()
     printed = capsys.readouterr().err
-    assert "lease-1 was released by somebody; SIGTERM, and SIGKILL after 1m" in printed
+    assert "lease-1 was released by somebody; sending SIGTERM, and SIGKILL after 1m" in printed
     assert "was lost before the command ended" in printed
     assert cluster.released == [], "there is nothing to release"
 
@@ -182,7 +182,7 @@ async def test_ignored_sigterm_kills_process_tree(cluster: Cluster, capsys, tmp_
     await eventually(lambda: (tmp_path / "child").exists() and (tmp_path / "child").read_text())
     await cluster.next_renewal()
     assert await running == Exit.PRECONDITION
-    assert "it did not end; SIGKILL" in capsys.readouterr().err
+    assert "did not exit after SIGTERM; sending SIGKILL" in capsys.readouterr().err
     pid = int((tmp_path / "child").read_text())
     await eventually(lambda: not _is_running(pid))
 

@@ -85,7 +85,7 @@ def test_flags_supply_line_defaults() -> None:
         (line("a", grace="-1s"), "grace: '-1s' is not a duration"),
         (line("a", labels=["x"]), "labels are"),
         (line("a", labels={"x": 1}), "labels are"),
-        (line("a", holder="me"), "has 'holder', which is unknown; there are resource, cleanup, ttl, grace, labels"),
+        (line("a", holder="me"), "unknown key 'holder'; the valid keys are resource, cleanup, ttl, grace, labels"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

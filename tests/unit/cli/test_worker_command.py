@@ -165,7 +165,7 @@ async def test_a_program_that_has_vanished_fails_untouched(tmp_path):
         (["--", "./missing"], "'./missing' does not exist"),
         (["--", "./plain"], "chmod +x"),
         (["--", "plain"], "write ./plain"),
-        (["--", "echo $CLEANUP_PATH"], "no shell reads them"),
+        (["--", "echo $CLEANUP_PATH"], "no shell is used"),
         (["--", "rm", "-f", "$CLEANUP_PATH"], "runs without a shell"),
         (["--", "rm", "-f", "/srv/${CLEANUP_PATH}.jpg"], "runs without a shell"),
         (["--", "./missing", ""], "last argument is empty"),

@@ -38,7 +38,7 @@ def test_folder_of_somebody_else_stays_theirs(root, use, capsys):
     before = owner(root)
     main(["give", str(root), "1000:1000"])
     assert owner(root) == before
-    assert "is not given" in capsys.readouterr().err
+    assert "was not changed" in capsys.readouterr().err
 
 
 def test_new_host_is_named_after_its_node(root):
