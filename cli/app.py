@@ -332,7 +332,7 @@ app = typer.Typer(
         "garbagetruck docs tutorial",
     )
     + "\n\n"
-    "Every flag has a variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as --endpoints, "
+    "Every flag has an environment variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as --endpoints, "
     "GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease acquire`.",
     no_args_is_help=True,
     context_settings={"auto_envvar_prefix": ENV_PREFIX, "help_option_names": ["-h", "--help"]},

@@ -239,7 +239,7 @@ def print_listing(
         last = _read_pages(invocation, listing, lambda items: printer.add(list(map(shape, items))))
     except typer.Exit as ended:
         if printer.printed and isinstance(ended.__cause__, errors.GarbageTruckError):
-            note(f"The list is incomplete: it broke off after {counted(printer.printed, 'row')}.")
+            note(f"The list is incomplete: it was interrupted after {counted(printer.printed, 'row')}.")
         raise
     fields = closing(last)
     printer.finish(last.next_page_token, **fields)
@@ -295,7 +295,10 @@ def list_across_namespaces(
     if not invocation.all_namespaces:
         return listing
     if invocation.page_token and "/" not in invocation.page_token:
-        raise typer.BadParameter("belongs to a list without --all-namespaces", param_hint="--page-token")
+        raise typer.BadParameter(
+            "comes from a list without --all-namespaces; omit that flag, or start again without the token",
+            param_hint="--page-token",
+        )
     names: list[str] = []
 
     async def read_page(truck: Truck, size: int, token: str) -> Page[T]:

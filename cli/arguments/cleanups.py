@@ -80,7 +80,7 @@ def _cleanup_from_text(text: str) -> Cleanup:
         raise UsageError(
             f"--cleanup {text!r}: {parts[1]}= would be a part of {key}; for more than one parameter write "
             f"{quoted(cleanup_argument(Cleanup(cleanup.handler, **meant)))}; "
-            f"or, if {key} is meant to be all of that: {quoted(cleanup_argument(cleanup))}"
+            f"or, if the value of {key} is all of that: {quoted(cleanup_argument(cleanup))}"
         )
     if lists.has_another_cleanup(value):
         lists.warn_of_list(text, "--cleanup", "cleanup", "repeat --cleanup for each")

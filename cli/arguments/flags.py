@@ -106,7 +106,7 @@ def _reject_empty_value(context: typer.Context, parameter: typer.CallbackParam, 
     """Reject a filter flag with an empty value, because an unset shell variable would otherwise select everything."""
     source = context.get_parameter_source(parameter.name or "")
     if not value and source is not None and source.name == "COMMANDLINE":
-        raise typer.BadParameter("is empty, which would choose everything; give it a value, or leave the flag out")
+        raise typer.BadParameter("is empty, which would select everything; give it a value, or leave the flag out")
     return value
 
 
@@ -166,7 +166,7 @@ SELECTION = ("label", "selector")
 Root = Annotated[
     str,
     typer.Option(
-        metavar="DIR", help="For a per_host handler: this host's folder. Its id becomes the cleanup's `host`."
+        metavar="DIR", help="The local folder of a per_host handler. Its host id is added to the cleanup as `host`."
     ),
 ]
 
@@ -184,7 +184,7 @@ class Invocation:
             envvar=f"{ENV_PREFIX}_ENDPOINTS",
             metavar="HOST:PORT,...",
             show_default=False,
-            help="Nodes to ask; one that answers is enough. Default: those of `up`, 127.0.0.1:7101 to 7103.",
+            help="Addresses of nodes; one reachable node is enough. Default: 127.0.0.1:7101 to 7103, as for `up`.",
         ),
     ] = DEFAULT_ENDPOINTS
     namespace: Annotated[
@@ -200,7 +200,7 @@ class Invocation:
     token_file: Annotated[str, _credential_option("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")] = (
         ""
     )
-    tls_authority: Annotated[str, _credential_option("TLS_AUTHORITY", "Use TLS, and trust this authority.")] = ""
+    tls_authority: Annotated[str, _credential_option("TLS_AUTHORITY", "Use TLS, and trust this CA certificate.")] = ""
     tls_certificate: Annotated[str, _credential_option("TLS_CERTIFICATE", "Your client certificate.")] = ""
     tls_key: Annotated[str, _credential_option("TLS_KEY", "The private key of your certificate.")] = ""
     all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", help="In every namespace.")] = False
@@ -219,7 +219,7 @@ class Invocation:
             help=f"List at most N. Default: {DEFAULT_LIMIT} at a terminal, otherwise all.",
         ),
     ] = None
-    all: Annotated[bool, typer.Option("--all", help="List all, also at a terminal.")] = False
+    all: Annotated[bool, typer.Option("--all", help="List everything, without a terminal's default limit.")] = False
     page_token: Annotated[
         str, typer.Option(metavar="TOKEN", help="Continue where an earlier list ended (next_page_token).")
     ] = ""
@@ -261,7 +261,10 @@ class Invocation:
         one.
         """
         if self.all and self.limit is not None:
-            raise typer.BadParameter("cannot be combined with --all; remove one, or its variable", param_hint="--limit")
+            raise typer.BadParameter(
+                "cannot be combined with --all; remove one of them, or unset its environment variable",
+                param_hint="--limit",
+            )
         if self.limit:
             return self.limit
         return DEFAULT_LIMIT if prints_to_terminal() and not self.all else None

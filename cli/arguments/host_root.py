@@ -52,7 +52,9 @@ class Hosting:
         """
         takes_host = [self.per_host.get(each.handler, True) for each in cleanups]
         if cleanups and not any(takes_host):
-            problem = f"{cleanups[0].handler} is no handler with per_host, and would not clean in the folder of --root"
+            problem = (
+                f"{cleanups[0].handler} is not a per_host handler, so it would not clean in the folder given by --root"
+            )
             raise UsageError(f"{problem}; name the handler of that folder's worker, or leave --root out")
         return [
             Cleanup(each.handler, **{"host": self.host, **each.parameters}) if takes else each

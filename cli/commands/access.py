@@ -32,7 +32,7 @@ app = typer.Typer(name="access", help="Make tokens, check grants, and show your 
 def create_token(
     invocation: Invocation,
     save: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write the token to this new file, and print only the proof.")
+        Path | None, typer.Option(metavar="FILE", help="Write the token to this new file, and print only its hash.")
     ] = None,
     expires: Annotated[str, typer.Option(metavar="DATE", help="Add this expiry to the line for the grants file.")] = "",
 ) -> None:
@@ -62,7 +62,9 @@ def create_token(
 def check_grants(
     invocation: Invocation,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A grants file.")],
-    offline: Annotated[bool, typer.Option("--offline", help="Check only the file, and ask no cluster.")] = False,
+    offline: Annotated[
+        bool, typer.Option("--offline", help="Only check the file, without contacting a cluster.")
+    ] = False,
 ) -> None:
     """Check a grants file, and say what it would do to the leases that exist.
 

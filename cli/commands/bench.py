@@ -50,19 +50,21 @@ def bench(
     target: Annotated[
         str,
         typer.Option(
-            help="self; or in turns with it etcd (from the PATH), postgres (a table and a reaper, for lifecycle), closed"
+            help="What to compare GarbageTruck with, in alternating runs: self (nothing), etcd (from the PATH), postgres (a"
+            " table and a reaper, for the lifecycle scenario), closed"
             " (TLS and enforced grants), or the path of another version: its Python, or a checkout with a .venv."
         ),
     ] = "self",
     rounds: Annotated[
         int | None,
-        typer.Option(min=1, max=ROUNDS_MAX, help="Repeat, and show medians and spread. Default: 1; 3 in turns."),
+        typer.Option(min=1, max=ROUNDS_MAX, help="Repeat, and show medians and spread. Default: 1; 3 to compare."),
     ] = None,
     growth: Annotated[
-        bool, typer.Option("--growth", help=f"Run the scenario growth, and draw it into {CHART}.")
+        bool, typer.Option("--growth", help=f"Run the `growth` scenario, and save its chart as {CHART}.")
     ] = False,
     operations: Annotated[
-        int | None, typer.Option(min=1, max=OPERATIONS_MAX, help="Operations for each row, instead of a duration.")
+        int | None,
+        typer.Option(min=1, max=OPERATIONS_MAX, help="Run this many operations for each row, not a duration."),
     ] = None,
     duration: Annotated[
         int | None,

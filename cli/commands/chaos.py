@@ -75,12 +75,10 @@ class SimulatedWorld(StrEnum):
 def simulate(
     seeds: Annotated[int, typer.Option(min=1, help="How many seeds to run.")] = 20,
     start: Annotated[int, typer.Option(min=0, help="The first seed.")] = 1,
-    jobs: Annotated[int, typer.Option(min=1, help="How many processes share them.")] = 1,
+    jobs: Annotated[int, typer.Option(min=1, help="How many processes run the seeds.")] = 1,
     world: Annotated[
         SimulatedWorld,
-        typer.Option(
-            help="`cluster` or `programs`: clusters with programs on the Python client. `raft`: the log alone."
-        ),
+        typer.Option(help="`cluster` or `programs`: whole clusters with Python clients. `raft`: only the Raft log."),
     ] = SimulatedWorld.CLUSTER,
     output: Output = Shape.TABLE,
 ) -> None:
@@ -225,7 +223,7 @@ async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | Non
     from garbagetruck.chaos.mutants.run import ProcessPool
 
     bench = ProcessPool(jobs)
-    note(f"control: what catches {len(chosen)} mutants has to pass without any")
+    note(f"control: first running the checks for {len(chosen)} mutants on the unmodified code")
     control_failure = await bench.control(chosen)
     if control_failure is not None:
         return control_failure, []
@@ -286,13 +284,13 @@ Flags = Mapping[str, str | int | None]
 Clients = Annotated[
     int | None,
     typer.Option(
-        min=1, max=200, help=f"How many clients work meanwhile, beside one that only takes leases. Default: {CLIENTS}."
+        min=1, max=200, help=f"How many clients run the workload, plus one that only takes leases. Default: {CLIENTS}."
     ),
 ]
 Nodes = Annotated[int | None, typer.Option(min=3, max=9, help="How many nodes. Default: the scenario's, 3 or 5.")]
 Size = Annotated[
     int | None,
-    typer.Option(min=1, max=SIZE_MAX, help="The number that `chaos list` marks with --size. Default: the scenario's."),
+    typer.Option(min=1, max=SIZE_MAX, help="The scenario's size, as `chaos list` describes it. Default: its own."),
 ]
 
 
@@ -311,7 +309,7 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
     for each in SCENARIOS.values():
         numbers = f" [{', '.join(map(str, each.covers))}]" if each.covers else ""
         say(f"{each.name:<{width}}  {each.summary}{numbers}")
-    say("In brackets: its dangers in `garbagetruck docs chaos`. Every run is judged by 1, 8, 12 and 21, too.")
+    say("In brackets: the dangers tested; see `garbagetruck docs chaos`. Every run also checks 1, 8, 12 and 21.")
 
 
 @app.command(
@@ -323,11 +321,11 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
 def run(  # noqa: PLR0917  # typer reads flags from parameters
     scenario: Annotated[list[str], typer.Argument(metavar="SCENARIO", help="Names from `chaos list`.")],
     duration: Annotated[
-        str | None, typer.Option(help="How long, for scenarios that end by time. Default: the scenario's.")
+        str | None, typer.Option(help="How long a timed scenario runs. Default: the scenario's.")
     ] = None,
     outage: Annotated[str | None, typer.Option(help="How long one fault lasts. Default: the scenario's.")] = None,
     times: Annotated[
-        int | None, typer.Option(min=1, help="How often, for scenarios that repeat. Default: the scenario's.")
+        int | None, typer.Option(min=1, help="How often a scenario repeats its fault. Default: the scenario's.")
     ] = None,
     clients: Clients = None,
     nodes: Nodes = None,
@@ -377,7 +375,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     if keep is None and code is Exit.DONE:
         shutil.rmtree(folder, ignore_errors=True)
     else:
-        note(f"Histories, reports and what is left of nodes: {folder}")
+        note(f"Histories, reports and any remaining node data are in {folder}")
     raise typer.Exit(code)
 
 

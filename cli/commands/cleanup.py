@@ -80,7 +80,7 @@ class Filtered(Invocation):
     handler: Annotated[str, filter_option(help="Only cleanups by this handler.")] = ""
     prefix: Annotated[str, filter_option(help="Only resources whose names have this prefix.")] = ""
     error_contains: Annotated[
-        str, filter_option(metavar="TEXT", help="Only if the last error contains this text, in any case.")
+        str, filter_option(metavar="TEXT", help="Only if the last error contains this text, ignoring case.")
     ] = ""
     older_than: Annotated[
         int, duration_option("--older-than", help="Only if the last lease ended at least this long ago.")
@@ -189,7 +189,9 @@ def list_(
     *,
     outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
     resource: Annotated[str, filter_option(help="Only cleanups of this resource.")] = "",
-    target: Annotated[str, filter_option(help="Only if the target contains this text, or is a folder above it.")] = "",
+    target: Annotated[
+        str, filter_option(help="Only if the target contains this text, or is a parent folder of it.")
+    ] = "",
     since: Annotated[
         Moment | None,
         time_option("--since", help="Only cleanups done since then: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."),
@@ -244,7 +246,9 @@ def _parse_states(texts: list[str], *, implies_done: bool) -> list[ResourceState
     if DONE not in texts and not implies_done:
         return pending
     if pending:
-        wrong = f"{pending[0]} does not go with done, --since, --until or an outcome of what is done; ask for one list"
+        wrong = (
+            f"{pending[0]} cannot be combined with done, --since, --until or a final --outcome; list them separately"
+        )
         raise typer.BadParameter(wrong, param_hint="--state")
     return [ResourceState.CLEANED]
 
@@ -258,7 +262,10 @@ def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, i
     since = format_local_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
     extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
     further = inline_command(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
-    note(f"The record {extent}.", f"For earlier deletions, use {further}, or the nodes' logs if there is no storage.")
+    note(
+        f"The record of deletions {extent}.",
+        f"For earlier deletions, use {further}, or the nodes' logs if there is no storage.",
+    )
     if not invocation.all_namespaces:
         note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
 
@@ -299,7 +306,7 @@ def preview(
     held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
     causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
     coming = f"{len(rows) - held.total()} cleaned within {format_duration(within)}, {held.total()} held back"
-    prefix = "Of these: " if more else ""
+    prefix = "Of the rows shown: " if more else ""
     suffix = f" ({causes})" if causes else ""
     note(f"{prefix}{coming}{suffix}")
 
@@ -346,7 +353,7 @@ def resume(
     ] = False,
     end_wait: Annotated[
         bool,
-        typer.Option("--end-wait", help="Allow the cleanup of what a restore has held back. A pause stays."),
+        typer.Option("--end-wait", help="Allow the cleanups that a restore has held back. It lifts no pause."),
     ] = False,
     reason: Reason = "",
 ) -> None:
@@ -362,7 +369,7 @@ def resume(
     elif release_brake:
         whose = "the whole fleet" if all_namespaces else invocation.namespace
         invocation.confirm_or_warn(
-            f"Everything that the brake of {whose} holds back will be deleted, {IN_USE_RISK}. A pause there ends, too."
+            f"Everything that the brake of {whose} holds back will be deleted, {IN_USE_RISK}. Any pause there ends, too."
         )
     elif all_namespaces:
         invocation.confirm("Everything that is due in any namespace will be deleted.")
@@ -379,11 +386,11 @@ def resume(
 
     left = call(invocation, resume_and_list_notices)
     where, fields = _describe_pause_scope(invocation, all_namespaces, paused=False)
-    sentence = f"cleanups go on {where}"
+    sentence = f"cleanups are resumed {where}"
     if left:
         sentence += ", except:"
     if end_wait and any(each.kind == Wait.PAUSED for each in left):
-        sentence = f"the wait is ended {where}, but:"
+        sentence = f"the wait after the restore has ended {where}, but:"
     print_done(invocation.output, fields, "namespace", sentence)
     for each in left:
         note(f"- {printable(each.description)}")
@@ -411,7 +418,9 @@ def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
 
     call(invocation, print_affected_resources)
     where = "any namespace" if everywhere else invocation.namespace
-    invocation.confirm_or_warn(f"This concerns everything in {where} that is due or in doubt: {END_WAIT_RISK}.")
+    invocation.confirm_or_warn(
+        f"Ending the wait affects everything in {where} that is due or in doubt: {END_WAIT_RISK}."
+    )
 
 
 @command(
@@ -432,7 +441,7 @@ def close_breaker(
     """
     invocation.confirm(f"All cleanups of {handler} will be tried again, and each failure uses up an attempt.")
     call(invocation, lambda truck: truck.cleanups.close_breaker(handler, reason=reason))
-    print_done(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} go on")
+    print_done(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} are resumed")
 
 
 @command(
@@ -445,7 +454,8 @@ def close_breaker(
 def configure_fleet_brake(
     invocation: Invocation,
     enabled: Annotated[
-        bool | None, typer.Option("--enabled/--disabled", help="Stop all cleanups when holders everywhere go silent.")
+        bool | None,
+        typer.Option("--enabled/--disabled", help="Pause cleanups when many holders in the cluster go silent."),
     ] = None,
     holders_min: Annotated[
         int | None, typer.Option(metavar="N", help="At least this many holders must be silent.")
@@ -462,11 +472,13 @@ def configure_fleet_brake(
     if enabled is None and holders_min is None and share is None:
         raise typer.BadParameter("nothing is given; set at least one of --enabled, --disabled, --holders-min, --share")
     if enabled is False:
-        invocation.confirm("Without the brake of the fleet, a cut network may delete what is in use.")
+        invocation.confirm("Without the cluster-wide brake, a network outage may cause resources in use to be deleted.")
     revision = call(
         invocation, lambda truck: truck.cleanups.set_fleet_brake(enabled=enabled, holders_min=holders_min, share=share)
     )
-    print_done(invocation.output, {"revision": revision}, "revision", f"the fleet's brake is at revision {revision}")
+    print_done(
+        invocation.output, {"revision": revision}, "revision", f"updated the cluster-wide brake (revision {revision})"
+    )
 
 
 def _describe_pause_scope(invocation: Invocation, everywhere: bool, *, paused: bool) -> tuple[str, shapes.Fields]:
@@ -490,20 +502,20 @@ REFUSALS_SHOWN_MAX = 100
 CHANGED = frozenset({"RESOURCE_CHANGED", "RESOURCE_NOT_FOUND"})
 """The error reasons which mean that a resource changed concurrently. They do not count as failures."""
 EFFECTS = {
-    Verdict.NOW: "cleaned without the rest of the grace, and without a trash",
-    Verdict.RETRY: "due again, with all attempts",
+    Verdict.NOW: "cleaned without waiting for the grace, and without using a trash",
+    Verdict.RETRY: "retried, with the count of attempts reset",
     Verdict.ABANDONED: "forgotten, and never cleaned",
 }
 TO_PURGE = "`garbagetruck trash purge PATH --root DIR` erases it there."
 ERASABLE = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER)
 SOON_S = 5
-OLD_STAYS = "Whatever lies at the old target stays, and nobody will clean it."
+OLD_STAYS = "Any data at the old target stays, and will never be cleaned."
 
-MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="One resource; or choose several by flags.")]
+MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="A resource. Omit it to select several by flags.")]
 Actor = Annotated[str, typer.Option(help="The name to record with the reason. Default: user@host.")]
 Retarget = Annotated[
     bool,
-    typer.Option("--retarget", help="Clean at the new place of a moved root. Default: every resource that moved."),
+    typer.Option("--retarget", help="Clean at a moved root's new location. Without filters: all that moved."),
 ]
 BULK = (*FILTERS, "all", "limit", "dry_run")
 
@@ -512,9 +524,9 @@ BULK = (*FILTERS, "all", "limit", "dry_run")
 class Bulk(Filtered):
     """An `Invocation` with the flags of commands that act on many cleanups."""
 
-    all: Annotated[
-        bool, typer.Option("--all", help="All that match the filters, or without filters the whole namespace.")
-    ] = False
+    all: Annotated[bool, typer.Option("--all", help="Act on every match; without filters, on the whole namespace.")] = (
+        False
+    )
     limit: Annotated[
         int | None,
         typer.Option(
@@ -722,9 +734,7 @@ def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str,
     seen = call(invocation, lambda truck: truck.cleanups.get(resource))
     if not seen.new_target:
         remedy = "if it has failed, retry without --retarget, or discard it"
-        fail(
-            f"--retarget: the node finds no other target for {resource} than {seen.target}; {remedy}", Exit.PRECONDITION
-        )
+        fail(f"--retarget: the target of {resource} has not moved from {seen.target}; {remedy}", Exit.PRECONDITION)
     message = f"{_describe_retarget(_retarget_fields(seen))}. {OLD_STAYS}"
     invocation.confirm(message)
 
@@ -765,9 +775,7 @@ def discard(
     *,
     reason: Reason = "",
     actor: Actor = "",
-    host: Annotated[
-        str, filter_option(metavar="ID", help="Give up all resources on this host, which is gone for good.")
-    ] = "",
+    host: Annotated[str, filter_option(metavar="ID", help="Forget all resources on this permanently lost host.")] = "",
 ) -> None:
     """Give up failed cleanups, or those of a host that is gone.
 
@@ -820,10 +828,10 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     No handler runs, now or later. The name cannot be leased while a running attempt could still delete it.
     """
     if done == abandoned:
-        raise typer.BadParameter("say what became of it: --done when it is gone, or --abandoned when it stays")
+        raise typer.BadParameter("give either --done if the target was removed by hand, or --abandoned if it stays")
     verdict = Verdict.DONE if done else Verdict.ABANDONED
-    meant = "you say that it is gone" if done else "it stays as it is"
-    invocation.confirm(f"Nobody will ever clean what {resource} names: {meant}.")
+    meant = "you confirm that it is already gone" if done else "it stays as it is"
+    invocation.confirm(f"The cluster will never clean the target of {resource}: {meant}.")
     waits = call(
         invocation,
         lambda truck: truck.cleanups.settle(
@@ -832,7 +840,7 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     )
     message = f"{resource} is {verdict}"
     if waits:
-        message += ", once the running attempt can have no effect; until then its name is blocked"
+        message += " as soon as the running attempt can no longer delete anything; until then its name cannot be leased"
         message += f" ({inline_command(invocation, 'resource explain', resource)} shows how long)"
     print_done(invocation.output, {"resource": resource, "verdict": verdict.value, "waits": waits}, "resource", message)
 
@@ -869,7 +877,7 @@ def _settle_matching_cleanups(
     found, more = call(
         invocation, lambda truck: _find_matching_cleanups(truck, invocation, states, limit, moved=retarget)
     )
-    suffix = ", of more," if more else ""
+    suffix = " (more remain)" if more else ""
     chosen = counted(len(found), "orphan" if is_now else "dead letter") + suffix
     effect = EFFECTS[verdict]
     if retarget and found:
@@ -877,7 +885,7 @@ def _settle_matching_cleanups(
             f"retargeted; for example, {_describe_retarget(_retarget_fields(found[0]))}. {OLD_STAYS.removesuffix('.')}"
         )
     elif retarget:
-        note(f"No such dead letter of namespace {invocation.namespace} has a new target; -n names another namespace.")
+        note(f"No matching dead letter in namespace {invocation.namespace} has a new target; use -n for another one.")
     elif not found:
         _explain_no_matches(invocation, verdict)
     _warn_about_locks(found if is_now else ())
@@ -925,7 +933,7 @@ def _explain_no_matches(invocation: Bulk, verdict: Verdict) -> None:
 def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup], report: SettleReport) -> None:
     """After a bulk `cleanup now`, print what may still prevent the deletions, and how to check the result."""
     if report.changed:
-        note(f"Warning: {report.changed:,} of them changed meanwhile, and may go to a trash. Repeat the command.")
+        note(f"Warning: {report.changed:,} resources changed meanwhile, and may go to a trash. Repeat the command.")
     if not report.settled:
         return
     call(invocation, lambda truck: _warn_about_obstacles(truck, invocation, {each.resource for each in found}))
@@ -1036,7 +1044,7 @@ async def _find_resources_on_host(truck: Truck, invocation: Bulk, host: str) -> 
     If there are none, print which hosts do have resources. Exit if the host's worker is still connected.
     """
     if any(worker.host == host for each in await truck.handlers() for worker in each.workers):
-        fail(f"host {host} is not gone: its worker is connected, and cleans it; stop that first", Exit.PRECONDITION)
+        fail(f"host {host} is not gone: its worker is still connected; stop that worker first", Exit.PRECONDITION)
     found = list[Resource]()
     known = set[str]()
     names = [each.name async for each in truck.namespaces.list()] if invocation.all_namespaces else []
@@ -1063,7 +1071,10 @@ def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str
         unhold = inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
         return "HOLD_CONFLICT", f"it stays, because it is held; run {unhold}, and repeat the command"
     if cleanup_host_ids(resource) != {host}:
-        return "CLEANUP_CONFLICT", f"it stays, because it has a cleanup elsewhere, too; {forget} gives up all of them"
+        return (
+            "CLEANUP_CONFLICT",
+            f"it stays, because it has a cleanup elsewhere, too; {forget} discards all its cleanups",
+        )
     # On an older node, only the expected end reveals a heartbeat lease that has not been renewed yet.
     end = resource.expected_end
     is_renewed = (end and end.kind == Wait.LEASE) or any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)

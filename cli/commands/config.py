@@ -92,7 +92,7 @@ def _exit_on_check_timeout() -> None:
 
     A system call that is blocked on an unresponsive NFS server cannot be cancelled in any other way.
     """
-    note(f"Error: a root or another store has not answered for {CHECK_S_MAX:.0f} s; check the servers of the mounts")
+    note(f"Error: a root or another store has not answered for {CHECK_S_MAX:.0f} s; check any network mounts")
     os._exit(Exit.REFUSED)
 
 
@@ -170,7 +170,7 @@ _AUTHORITIES = ("ca", "api-ca")
 tls_app = typer.Typer(
     name="tls", help="Make and renew certificates of nodes, the API and clients.", no_args_is_help=True
 )
-Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How long they are valid.")]
+Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How many days the certificates are valid.")]
 
 
 @tls_app.command(
@@ -188,13 +188,13 @@ def init_certificates(
     ] = Path("tls"),
     node: Annotated[
         list[str] | None,
-        typer.Option(metavar="ID", help="A node's id; repeat it. Default, without --api and --client: n1, n2, n3."),
+        typer.Option(metavar="ID", help="A node's id; may be repeated. Without --api and --client: n1, n2, n3."),
     ] = None,
     api: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST[,HOST...]", help="The names that clients call a node by; repeat it."),
+        typer.Option(metavar="HOST[,HOST...]", help="A node's host names, as clients use them; may be repeated."),
     ] = None,
-    client: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A client's name; repeat it.")] = None,
+    client: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A client's name; may be repeated.")] = None,
     days: Days = 365,
 ) -> None:
     """Make certificates: for nodes under the authority `ca`, for the API and its clients under `api-ca`.
@@ -212,7 +212,7 @@ def init_certificates(
         if not _HOST.fullmatch(host) or host == "ca":
             raise typer.BadParameter(f"--api {host!r} is not a host: write a DNS name or an IP address, without a port")
     if taken := {*nodes} & {*_AUTHORITIES}:
-        raise typer.BadParameter(f"{min(taken)!r} is the name of an authority's own files; name the node otherwise")
+        raise typer.BadParameter(f"{min(taken)!r} is reserved for a CA's files; choose another id for the node")
     with _exit_on_certificate_error():
         for advice in _issue_certificates(
             folder.absolute(), cluster_id, nodes=nodes, apis=apis, clients=clients, days=days
@@ -268,7 +268,9 @@ def renew_certificates(
     ] = None,
     folder: Annotated[
         Path,
-        typer.Option("--dir", envvar="GARBAGETRUCK_TLS_RENEW_DIR", metavar="DIR", help="The folder of `tls init`."),
+        typer.Option(
+            "--dir", envvar="GARBAGETRUCK_TLS_RENEW_DIR", metavar="DIR", help="The folder that `tls init` wrote."
+        ),
     ] = Path("tls"),
     days: Days = 365,
 ) -> None:

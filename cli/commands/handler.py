@@ -89,7 +89,7 @@ def accept_moved_stores(
     and keeps go on protecting what has moved. All voters that are up must see the same.
     """
     invocation.confirm(
-        f"The cleanups of {', '.join(handlers)}, also those of existing resources, run at the new place."
+        f"The cleanups of {', '.join(handlers)} will delete at the new location, even for existing resources."
     )
     accepted = call(invocation, lambda truck: truck.cleanups.accept_stores(*handlers))
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")

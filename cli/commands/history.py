@@ -78,7 +78,9 @@ def search_history(
     resource: Annotated[str | None, typer.Argument(metavar="[RESOURCE]", help="Only this resource.")] = None,
     *,
     prefix: Annotated[str, filter_option(help="Only resources whose names have this prefix.")] = "",
-    target: Annotated[str, filter_option(help="Only if the target contains this text, or is a folder above it.")] = "",
+    target: Annotated[
+        str, filter_option(help="Only if the target contains this text, or is a parent folder of it.")
+    ] = "",
     since: Annotated[
         Moment | None,
         time_option("--since", help="Only cleanups that ended since then: 30d, 02:00, 'yesterday 23:00', 2026-12-23."),
@@ -144,19 +146,19 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
         return call(invocation, print_pages)
     except typer.Exit as ended:
         if printer.printed and isinstance(ended.__cause__, GarbageTruckError):
-            note(f"The list is incomplete: it broke off after {counted(printer.printed, 'row')}.")
+            note(f"The list is incomplete: it was interrupted after {counted(printer.printed, 'row')}.")
         raise
 
 
 def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
     """Yield lines that state which period the history covers, and where it is incomplete."""
     if not found.history_since_wall_ms:
-        yield "The history has recorded nothing yet, so it does not tell what was deleted."
-        yield f"If that lasts, storage.history_retention is 0, or {inline_command(invocation, 'status')} names the cause."
+        yield "The history has recorded nothing yet, so it cannot show what was deleted."
+        yield f"If it stays empty, storage.history_retention is 0, or {inline_command(invocation, 'status')} names the cause."
         return
     yield words.describe_coverage(found.history_since_wall_ms, found.history_until_wall_ms, shapes.format_local)
     for gap in found.gaps:
-        yield f"Warning: it {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_local)}"
+        yield f"Warning: the history {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_local)}"
     if found.limited_by_grant:
         yield words.LIMITED_BY_GRANT
 
@@ -164,7 +166,7 @@ def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
 def _search_hints(invocation: Invocation, target: str, causes: list[str] | None, *, has_rows: bool) -> Iterator[str]:
     """Yield hints on what the search has left out, and how to widen it."""
     if causes and HistoryCause.UNKNOWN not in causes:
-        yield "Rows without a recorded cause, as before version 0.4, were left out; --cause unknown lists them."
+        yield "Rows without a recorded cause (from before version 0.4) were left out; --cause unknown lists them."
     if not invocation.all_namespaces:
         yield f"Only namespace {invocation.namespace} was searched; -A searches all."
     if not has_rows:

@@ -32,7 +32,7 @@ KubernetesOption = Annotated[
     str | None, typer.Option(metavar="NAMESPACE/RELEASE", help="Write the files of a Helm release instead.")
 ]
 ImageOption = Annotated[
-    str | None, typer.Option(metavar="NAME[:TAG]", help="For Kubernetes: where you have pushed our image.")
+    str | None, typer.Option(metavar="NAME[:TAG]", help="For Kubernetes: the GarbageTruck image in your registry.")
 ]
 ClaimOption = Annotated[
     str | None,
@@ -107,7 +107,9 @@ def init(
         if hosts:
             raise UsageError("is for machines; in Kubernetes the nodes are pods, so leave it out", "--node")
         if scratch:
-            raise UsageError("is for machines; see `garbagetruck docs deploy/scratch-disk`", "--scratch")
+            raise UsageError(
+                "is for machines, not for Kubernetes; see `garbagetruck docs deploy/scratch-disk`", "--scratch"
+            )
         _init_helm_release(path, given, roots, postgres)
     else:
         if flags := values_set_by_options(given.image, given.claim, given.user):
@@ -179,13 +181,13 @@ def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], 
 def _create_helm_release(folder: KubernetesFolder, given: ReleaseOptions, roots: Sequence[str]) -> None:
     assert given.release is not None, "only that option makes a new folder one for Kubernetes"
     if given.image is None:
-        raise UsageError("a new release needs our image; see `garbagetruck docs deploy/image`", "--image")
+        raise UsageError("a new release needs the GarbageTruck image; see `garbagetruck docs deploy/image`", "--image")
     if given.claim is None:
         raise UsageError(
             "a new release needs a volume to clean; name a ReadWriteMany claim of its namespace", "--claim"
         )
     if len(roots) > 1:
-        raise UsageError(f"is where the claim is mounted, so give one; add more roots in {VALUES}", "--root")
+        raise UsageError(f"is where the claim is mounted, so give it only once; add more roots in {VALUES}", "--root")
     user = given.user or options.User(options.IMAGE_USER, options.IMAGE_USER)
     folder.create(given.release, given.image, given.claim, user, roots[0] if roots else KUBERNETES_ROOT)
 

@@ -49,7 +49,7 @@ app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.",
 
 CONCURRENT_READS_MAX = 32
 CONCURRENT_CLOSES_MAX = 32
-CLEANUP_WAITS = "the holder may not know yet, so a cleanup waits for what was left of its lease (not with --own)"
+CLEANUP_WAITS = "the holder may still be running, so the cleanup waits for the rest of its TTL (--own skips that)"
 
 COLUMNS = (
     Column("ID"),
@@ -104,7 +104,7 @@ class Acquiring(Invocation):
     label: Labels = None
     grace: Grace = None
     existing: Annotated[
-        bool, typer.Option("--existing", help="For readers: exit with 4 unless exactly this name is tracked or kept.")
+        bool, typer.Option("--existing", help="Lease only a name that is already tracked or kept; else exit with 4.")
     ] = False
     unkeep: Annotated[
         bool,
@@ -333,7 +333,7 @@ def release(
 def _warn_about_release_on_behalf(invocation: Invocation) -> None:
     note(CLEANUP_WAITS)
     sessions = inline_command(invocation, "session list")
-    note(f"a holder with an open session may notice this too late; to be safe, close the session (see {sessions})")
+    note(f"a holder with an open session may not notice the release in time; to be safe, close it (see {sessions})")
 
 
 async def _includes_non_ticket_lease(truck: Truck, ids: Sequence[str]) -> bool:
@@ -450,13 +450,13 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
     kill_after: Annotated[
-        int, duration_option(help="Time between SIGTERM and SIGKILL. Choose a longer --grace.")
+        int, duration_option(help="Time between SIGTERM and SIGKILL. --grace should be longer.")
     ] = "5s",  # type: ignore[assignment]  # typer runs the parser over defaults, too
     pass_credentials: Annotated[
         bool, typer.Option("--pass-credentials", help="Let COMMAND call the cluster with your token or certificate.")
     ] = False,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Let COMMAND run on during an outage of the cluster.")
+        bool, typer.Option("--resume", help="Keep COMMAND running during an outage of the cluster.")
     ] = False,
 ) -> None:
     """Hold a lease while COMMAND runs, and then release it.
@@ -591,7 +591,7 @@ def close_session(
         ),
     ] = True,
     if_silent: Annotated[
-        bool, typer.Option("--if-silent", help="Spare a holder that is connected, and overrule no lock.")
+        bool, typer.Option("--if-silent", help="Skip sessions whose holder is still connected, and respect file locks.")
     ] = False,
 ) -> None:
     """Close sessions, and release all their leases.
@@ -600,7 +600,7 @@ def close_session(
     sessions it has spared and why, and sparing one is no failure.
     """
     if invocation.request_id and session_id[1:]:
-        raise typer.BadParameter("--request-id names one request; close one session with it")
+        raise typer.BadParameter("--request-id covers only one request; close one session at a time, or leave it out")
     if if_silent:
         if not on_behalf:
             raise typer.BadParameter("cannot be combined with --own; leave one out", param_hint="--if-silent")
@@ -625,7 +625,7 @@ def close_session(
                 sentence = f"closed {each}; released {counted(released, 'lease')}"
                 print_done(invocation.output, {"id": each, "released": released}, "id", sentence)
         if total and on_behalf:
-            note(f"unless it was silent for its whole TTL, {CLEANUP_WAITS}")
+            note(f"unless the session was silent for its whole TTL, {CLEANUP_WAITS}")
         for other in refusals[1:]:
             note(*describe_error(other, invocation, ""))
         if refusals:

@@ -59,12 +59,12 @@ def _address_option(text: str) -> object:
 def add(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     member_id: Id,
-    api: Annotated[str, _address_option("Its gRPC API.")],
-    http: Annotated[str, _address_option("Its console, metrics and health checks.")],
-    raft: Annotated[str, _address_option("Its Raft port.")],
-    peer: Annotated[str, _address_option("Its port for calls that other nodes forward.")],
+    api: Annotated[str, _address_option("The address of the node's gRPC API.")],
+    http: Annotated[str, _address_option("The address of the node's console, metrics and health checks.")],
+    raft: Annotated[str, _address_option("The node's Raft address.")],
+    peer: Annotated[str, _address_option("The node's address for calls that other nodes forward.")],
     disk_id: Annotated[
-        str, typer.Option(metavar="ID", help="Accept only the data folder with this id, even if it is being removed.")
+        str, typer.Option(metavar="ID", help="Admit only the data folder with this id. Cancels a pending removal.")
     ] = "",
     wait: Wait = True,
     wait_timeout: WaitTimeout = "10m",  # type: ignore[assignment]  # typer parses defaults, too
@@ -79,9 +79,9 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
         added = await truck.add_member(member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id)
         is_former_member = bool(added.version)  # a new node has not reported its version yet
         if is_former_member:
-            note(f"{member_id} is taken back")
+            note(f"{member_id} is readmitted")
         else:
-            note(f"{member_id} is let in; unless it runs, start it with `garbagetruck serve --join`")
+            note(f"{member_id} is admitted; if it is not running yet, start it with `garbagetruck serve --join`")
         if wait:
             await _wait_for_membership_change(invocation, truck, member_id, wait_timeout, joins=True)
             # Refresh the member's record. If the member has been removed in the meantime, use the earlier record.
@@ -113,7 +113,7 @@ def remove(
         return removed
 
     record = call(invocation, remove_and_wait)
-    done = f"{member_id} is gone" if wait else f"{member_id} leaves"
+    done = f"{member_id} has been removed" if wait else f"{member_id} is being removed"
     now = {**shapes.to_json(record), "role": "gone" if wait else "leaving"}
     print_done(invocation.output, now, "id", done)
 
@@ -153,7 +153,7 @@ async def _wait_for_membership_change(
                     is_reachable = True
                     member = next((each for each in members if each.id == member_id), None)
                     if joins and member is None:
-                        note("It was removed again meanwhile.")
+                        note("The node was removed from the cluster while it was joining.")
                         raise typer.Exit(Exit.REFUSED)
                     if member is None or (joins and member.role is MemberRole.VOTER):
                         return
@@ -165,12 +165,12 @@ async def _wait_for_membership_change(
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
         ends = (
-            f"{member_id} {undone}" if is_reachable else f"Nobody answers: it is not known whether {member_id} {undone}"
+            f"{member_id} {undone}"
+            if is_reachable
+            else f"No node answers, so it is unknown whether {member_id} {undone}"
         )
         note(
-            expand_commands(
-                invocation, f"{ends}. The cluster goes on with it; `member list` and `status` show the progress."
-            )
+            expand_commands(invocation, f"{ends}. The change continues; `member list` and `status` show the progress.")
         )
         raise typer.Exit(Exit.UNKNOWN) from error
 
@@ -205,4 +205,4 @@ def transfer_leadership(
     It prints the new leader. No acknowledged write is lost.
     """
     leader_id = call(invocation, lambda truck: truck.transfer_leadership(to))
-    print_done(invocation.output, {"leader": leader_id}, "leader", f"{leader_id} leads")
+    print_done(invocation.output, {"leader": leader_id}, "leader", f"{leader_id} is the leader")

@@ -65,7 +65,9 @@ COLUMNS = (
     Column("SCRATCH GRACE", _format_scratch_grace, wide=True),
 )
 Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
-ScratchGrace = Annotated[int | None, duration_option(help="The grace of finished, unshared temporary files.")]
+ScratchGrace = Annotated[
+    int | None, duration_option(help="A shorter grace for released, never shared temporary files.")
+]
 BrakeSwitch = Annotated[
     bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
 ]
@@ -106,19 +108,17 @@ def get(invocation: Invocation, name: Name = "") -> None:
 def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     name: Name = "",
-    leases_max: Annotated[int | None, _count_option("The most leases in the namespace.")] = None,
-    leases_per_holder_max: Annotated[int | None, _count_option("The most leases of one holder.")] = None,
-    resources_max: Annotated[int | None, _count_option("The most resources in the namespace.")] = None,
-    sessions_max: Annotated[int | None, _count_option("The most sessions in the namespace.")] = None,
-    grace_min: Annotated[
-        int | None, duration_option(help="The shortest grace, also for things that already wait.")
-    ] = None,
-    silence_wait: Annotated[
-        int | None, duration_option(help="How long a silent holder is waited for. 0: not at all.")
-    ] = None,
+    leases_max: Annotated[int | None, _count_option("Maximum number of leases in the namespace.")] = None,
+    leases_per_holder_max: Annotated[int | None, _count_option("Maximum number of leases per holder.")] = None,
+    resources_max: Annotated[int | None, _count_option("Maximum number of resources in the namespace.")] = None,
+    sessions_max: Annotated[int | None, _count_option("Maximum number of sessions in the namespace.")] = None,
+    grace_min: Annotated[int | None, duration_option(help="The minimum grace, also for existing orphans.")] = None,
+    silence_wait: Annotated[int | None, duration_option(help="How long to wait for a silent holder; 0 is off.")] = None,
     scratch_grace: ScratchGrace = None,
     attempts_max: Annotated[int | None, _count_option("Failed attempts before a cleanup is given up.")] = None,
-    retry_delay_min: Annotated[int | None, duration_option(help="Delay before the second attempt; it doubles.")] = None,
+    retry_delay_min: Annotated[
+        int | None, duration_option(help="Delay before the first retry; it then doubles.")
+    ] = None,
     retry_delay_max: Annotated[int | None, duration_option(help="Longest delay between attempts.")] = None,
     brake: BrakeSwitch = None,
     brake_holders_min: Annotated[int | None, _count_option("At least this many holders must be silent.")] = None,
@@ -133,7 +133,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     """
     name = name or invocation.namespace
     if brake is False:
-        invocation.confirm(f"Without its brake, {name} deletes what is in use after a network cut.")
+        invocation.confirm(f"Without its brake, {name} may delete resources that are in use after a network outage.")
     effects = []
     if grace_min is not None or scratch_grace is not None:
         effects = _review_grace_change(invocation, name, grace_min, scratch_grace)
@@ -217,7 +217,7 @@ def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="
     """Remove a namespace that has no resource, session or keep."""
     if not name:
         raise typer.BadParameter("is empty; name the namespace", param_hint="NAME")
-    invocation.confirm(f"The settings of {name} are lost, and its clients can acquire nothing any more.")
+    invocation.confirm(f"The settings of {name} will be lost, and its clients can no longer acquire leases.")
     call(replace(invocation, namespace=name), lambda truck: truck.namespaces.delete(name))
     print_done(invocation.output, {"namespace": name}, "namespace", f"deleted namespace {name}")
 
@@ -231,9 +231,15 @@ def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="
 )
 def show_or_set_cluster_limits(
     invocation: Invocation,
-    namespaces_max: Annotated[int | None, _count_option("Default 1,000; at most 10,000.")] = None,
-    leases_per_resource_max: Annotated[int | None, _count_option("Default 1,000; at most 10,000.")] = None,
-    holds_per_resource_max: Annotated[int | None, _count_option("Default 16; at most 1,000.")] = None,
+    namespaces_max: Annotated[
+        int | None, _count_option("Maximum number of namespaces. Default 1,000; at most 10,000.")
+    ] = None,
+    leases_per_resource_max: Annotated[
+        int | None, _count_option("Maximum leases on one resource. Default 1,000; at most 10,000.")
+    ] = None,
+    holds_per_resource_max: Annotated[
+        int | None, _count_option("Maximum holds on one resource. Default 16; at most 1,000.")
+    ] = None,
     history_mib_max: Annotated[
         int | None, _count_option("MiB of each node's memory for history. Default 64; at most 4,096.")
     ] = None,
@@ -254,7 +260,7 @@ def show_or_set_cluster_limits(
     before = call(invocation, lambda truck: truck.status())
     if keeps_mib_max is not None and keeps_mib_max * MIB < before.keeps.bytes:
         invocation.confirm(
-            f"The memory of keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB, and "
+            f"The memory limit for keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB, and "
             f"{'the oldest' if keeps_mib_max else 'all'} of {counted(before.keeps.count, 'keep')} will be forgotten. "
             "A later lease with the same cleanup then deletes what was kept."
         )

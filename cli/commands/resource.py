@@ -114,7 +114,7 @@ def list_(
     search: Annotated[
         str,
         filter_option(
-            metavar="TEXT", help="Only resources with this text in their name, a label or a holder, in any case."
+            metavar="TEXT", help="Only resources with this text in their name, a label or a holder, ignoring case."
         ),
     ] = "",
 ) -> None:
@@ -198,7 +198,7 @@ def hold(
         placed = next((each for each in story.resource.holds if each.id == placed_id), None)
         fields["until_at"] = placed and shapes.format_utc_or_none(placed.until_wall_ms)
         until = f" until {local_time(fields['until_at'])}" if fields["until_at"] else ""
-        until += f"; it ends {_describe_expected_end(story.resource)}"
+        until += f"; the resource ends {_describe_expected_end(story.resource)}"
     undo = command_text(invocation, "resource unhold", resource, placed_id)
     print_done(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
 
@@ -234,7 +234,10 @@ def unhold(
     invocation.confirm(f"Without hold {hold_id} the cleanup of {resource} may begin at once.")
     call(invocation, lambda truck: truck.resources.unhold(resource, hold_id))
     print_done(
-        invocation.output, {"resource": resource, "hold_id": hold_id}, "hold_id", f"took {hold_id} off {resource}"
+        invocation.output,
+        {"resource": resource, "hold_id": hold_id},
+        "hold_id",
+        f"removed hold {hold_id} from {resource}",
     )
 
 
@@ -248,7 +251,7 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
     held = call(invocation, find_held_resources)
     names = [each.name for each in held]
     if not names:
-        fail(f"no such resource of namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
+        fail(f"no matching resource in namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
     chosen = counted(len(names), "resource")
     left = iter(names)
     _warn_about_unprotected_resources(held)
@@ -265,7 +268,7 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
         note("The command did not finish. Run it again, and it skips what is already done.")
         raise
     fields = {"hold_id": hold_id, "resources": len(names)}
-    print_done(invocation.output, fields, "hold_id", f"took {hold_id} off {chosen}")
+    print_done(invocation.output, fields, "hold_id", f"removed hold {hold_id} from {chosen}")
 
 
 def _warn_about_unprotected_resources(held: list[Resource]) -> None:
@@ -277,7 +280,7 @@ def _warn_about_unprotected_resources(held: list[Resource]) -> None:
     for each in unprotected[:NAMES_SHOWN_MAX]:
         note(f"Warning: {printable(each.name)} has no lease, so it will be deleted, {IN_USE_RISK}")
     if len(unprotected) > NAMES_SHOWN_MAX:
-        note(f"Warning: the same goes for {len(unprotected) - NAMES_SHOWN_MAX:,} more")
+        note(f"Warning: {len(unprotected) - NAMES_SHOWN_MAX:,} more resources have no lease, and will be deleted too")
 
 
 def _filter_by_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
@@ -329,7 +332,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
         path = Path(resource)
         exists_locally = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
         if ended.exit_code == Exit.NOT_FOUND and exists_locally:
-            note(f"A temporary thing is named after its absolute path: {os.path.realpath(path)}")
+            note(f"A temporary file's resource is named after its absolute path: {os.path.realpath(path)}")
         raise
     resource = invocation.resource
     if is_text:
@@ -369,7 +372,8 @@ def forget(
 
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
 def set_explain_retention(
-    invocation: Invocation, keep: Annotated[int, duration_option(help="How far back, from a minute to ten years.")]
+    invocation: Invocation,
+    keep: Annotated[int, duration_option(help="How long to keep the records: one minute to ten years.")],
 ) -> None:
     """Set how far back `resource explain` can look.
 
@@ -377,9 +381,9 @@ def set_explain_retention(
     forgets sooner, unless you raise `namespace limits --history-mib-max`.
     """
     age = format_duration(keep)
-    invocation.confirm(f"What ended more than {age} ago is forgotten, in all namespaces.")
+    invocation.confirm(f"All namespaces will forget the leases, cleanups and failures that ended more than {age} ago.")
     call(invocation, lambda truck: truck.resources.bound_stories(keep / 1_000))
-    print_done(invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"stories are kept for {age}")
+    print_done(invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"`resource explain` can look back {age}")
 
 
 # -- The output of `explain` -------------------------------------------------------------------------------------------
@@ -467,7 +471,7 @@ def _resource_detail_lines(resource: Resource) -> list[str]:
         for number, each in enumerate(shapes.to_json(resource).get("steps", ()), 1)
     ]
     lines = steps or [f"  cleanup   {cleanup}"]
-    lines.append(f"  token     {resource.fencing_token} (this generation began with {resource.generation})")
+    lines.append(f"  token     {resource.fencing_token} (this generation began with token {resource.generation})")
     if resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace
         lines.append(f"  grace     {format_duration(resource.grace_ms)}")
     if resource.expected_end:

@@ -47,10 +47,11 @@ CleanupTemplates = Annotated[
 ]
 FormatFlag = Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")]
 ColumnFlag = Annotated[
-    str | None, typer.Option(metavar="NAME", help="The column with the names; its number if there is no header.")
+    str | None, typer.Option(metavar="NAME", help="The column that holds the names; a number if there is no header.")
 ]
 NameTemplate = Annotated[
-    str | None, typer.Option(metavar="TEMPLATE", help="Each row's resource, as in 'uploads/{name}'. Default: its name.")
+    str | None,
+    typer.Option(metavar="TEMPLATE", help="Each row's resource name, as in 'uploads/{name}'. Default: '{name}'."),
 ]
 
 
@@ -139,7 +140,7 @@ def _run_import_phase(invocation: Invocation, importer: Importer, work: Callable
     except typer.Exit:
         importer.report.next_line = importer.next_line
         _print_report(invocation, importer.report)
-        note(f"The import did not finish. Run it again, or go on with --from-line {importer.next_line}.")
+        note(f"The import did not finish. Run it again, or continue with --from-line {importer.next_line}.")
         raise
 
 

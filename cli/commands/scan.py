@@ -43,7 +43,9 @@ app = typer.Typer()
 
 GIVE_REFERENCES = "give --references FILE, or after -- a command that prints them"
 
-CleanupTemplate = Annotated[list[str], typer.Option(metavar="TEMPLATE", help="A thing's cleanup: 'file:path={path}'.")]
+CleanupTemplate = Annotated[
+    list[str], typer.Option(metavar="TEMPLATE", help="Each file's cleanup, as in 'file:path={path}'.")
+]
 ReferencesCommand = Annotated[
     list[str] | None, typer.Argument(metavar="[COMMAND]", help="A program that prints the references, after --.")
 ]
@@ -69,14 +71,12 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     folder: Annotated[str, filter_option(metavar="DIR", help="Scan this folder. Names are relative to it.")] = "",
     bucket: BucketAddress = "",
     listing: Annotated[str, filter_option(metavar="FILE", help="Scan what this file lists; `-` is stdin.")] = "",
-    prefix: Annotated[
-        str, filter_option(help="Of a folder or listing, scan only the names that begin with this.")
-    ] = "",
+    prefix: Annotated[str, filter_option(help="With --folder or --listing: scan only names with this prefix.")] = "",
     references: ReferenceFiles = None,
-    older_than: Annotated[
-        int, duration_option(help="Things that changed within this time are too young to report.")
-    ] = "3d",  # type: ignore[assignment]  # typer parses it
-    import_file: Annotated[str, typer.Option(metavar="FILE", help="List the findings for `resource import`.")] = "",
+    older_than: Annotated[int, duration_option(help="Report only files that have not changed for this long.")] = "3d",  # type: ignore[assignment]  # typer parses it
+    import_file: Annotated[
+        str, typer.Option(metavar="FILE", help="Write the findings here, for `resource import`.")
+    ] = "",
     name: Annotated[str, typer.Option(metavar="TEMPLATE", help="A resource's name in the import file.")] = "{name}",
     allow: Annotated[
         list[Doubt] | None, typer.Option(help="Write the import file despite this problem; may be repeated.")
@@ -84,11 +84,11 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002
     column: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="The references' column of names; once, or once for each list."),
+        typer.Option(metavar="NAME", help="The column of names in the references; give one, or one for each list."),
     ] = None,
     listing_format: Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")] = None,
     listing_column: Annotated[str | None, typer.Option(metavar="NAME", help="The listing's column of names.")] = None,
-    endpoint_url: Annotated[str, typer.Option(metavar="URL", help="The bucket's store, if it is not AWS.")] = "",
+    endpoint_url: Annotated[str, typer.Option(metavar="URL", help="The S3 endpoint, if it is not AWS.")] = "",
 ) -> None:
     """Find files or objects that nothing refers to. It deletes nothing.
 
@@ -104,7 +104,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     if not listing:
         _check_placeholders({*template.placeholders, *pattern.placeholders}, is_bucket=bool(bucket))
     if argv and "--" not in context.meta["typed"][1]:
-        raise typer.BadParameter(f"{argv[0]!r} belongs to no flag; write a command after --")
+        raise typer.BadParameter(f"{argv[0]!r} is not the value of any flag; if it is a command, write it after --")
     if import_file:
         _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
     with interrupted_by_termination(), _exit_on_scan_error(), ExitStack() as stack:
@@ -131,16 +131,18 @@ def _check_flags(invocation: Invocation, stores: list[str], references: list[str
     if [*references, stores[-1]].count("-") > 1:
         raise typer.BadParameter("only one list can come from stdin; save the others in files")
     if cleanups[1:]:
-        raise typer.BadParameter("is given twice; name the cleanup of the scanned things alone", param_hint="--cleanup")
+        raise typer.BadParameter("is given twice; give only the cleanup for the scanned files", param_hint="--cleanup")
     if invocation.output is Output.NAME:
-        raise typer.BadParameter("a report has no names; use --import-file, or -o json", param_hint="--output")
+        raise typer.BadParameter(
+            "`name` is not supported for a scan's report; use --import-file, or -o json", param_hint="--output"
+        )
 
 
 def _check_columns(columns: list[str], references: list[str], *, has_command: bool) -> None:
     """Raise a usage error unless --column is given at most once, or once for each list of references."""
     list_count = len(references) + (1 if has_command else 0)
     if len(columns) > 1 and len(columns) != list_count:
-        raise typer.BadParameter("is given twice or more, but not once for each list", param_hint="--column")
+        raise typer.BadParameter("must be given once, or once for each list of references", param_hint="--column")
 
 
 def _check_placeholders(placeholders: set[str], *, is_bucket: bool) -> None:
@@ -157,7 +159,7 @@ def _check_import_file(file: str, read: list[str], *, has_references: bool) -> N
     if not has_references:
         problem = f"needs references, because untracked does not mean unused; {GIVE_REFERENCES}"
     elif file == "-" or (os.path.lexists(path) and (path.is_symlink() or not path.is_file())):
-        problem = f"{file} is no regular file; name one"
+        problem = f"{file} is not a regular file; name one"
     elif os.path.realpath(file) in [os.path.realpath(each) for each in read if each]:
         problem = f"{file} is an input of this scan; name another file"
     elif not os.access(path.parent, os.W_OK):
@@ -240,7 +242,7 @@ def _report_and_write_import_file(
     """
     doubts = guards.find_doubts(comparison.inventory) if used else {}
     if any(each.file and each.file.modified_s is None for each in used):
-        doubts[Doubt.PIPE] = "a pipe does not tell whether its writer failed half-way; write the command after --"
+        doubts[Doubt.PIPE] = "references from a pipe may be incomplete if its writer failed; write the command after --"
     if problem := comparison.store.describe_uncertainty(comparison.base):
         doubts[Doubt.UNVERIFIED] = problem
     fields = report.build_fields(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
@@ -256,7 +258,7 @@ def _report_and_write_import_file(
     if not file:
         return
     if missing_flags := " ".join(f"--allow {each}" for each in doubts if each not in allowed):
-        stale = " (the file that is there is an older one)" if os.path.lexists(file) else ""
+        stale = " (the existing file is from an earlier run)" if os.path.lexists(file) else ""
         problem = f"{file} was not written{stale}, because it could list things that are in use"
         fail(f"{problem}; remove the cause of each warning, or add {missing_flags}", Exit.PRECONDITION)
     _write_import_file(invocation, comparison, file)
@@ -292,9 +294,9 @@ def _in_doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[
     them.
     """
     if number := sum(each.in_doubt for each in trials):
-        yield f"Warning: the references name {counted(number, 'thing')} in doubt, which the end of the wait would delete"
+        yield f"Warning: the references name {counted(number, 'thing')} in doubt after a restore, which --end-wait would delete"
     if not invocation.output.is_structured:
-        yield from (f"To keep what they name, run `{each}`" for each in keeps)
+        yield from (f"To keep the referenced things, run `{each}`" for each in keeps)
 
 
 def _trial_lease_warnings(trials: list[Trial]) -> Iterator[str]:
@@ -302,11 +304,11 @@ def _trial_lease_warnings(trials: list[Trial]) -> Iterator[str]:
     trials = [each for each in trials if not each.in_doubt]
     for each in trials[:SAMPLES_MAX]:
         yield (
-            f"Warning: {each.resource!r} is referenced, but on trial: it is deleted unless a program holds it. "
+            f"Warning: {each.resource!r} is referenced, but on trial: it is deleted unless a program leases it. "
             f"To end the trial without a deletion, run `{each.command}`"
         )
     if trials[SAMPLES_MAX:]:
-        yield f"Warning: so are {len(trials) - SAMPLES_MAX:,} more; with -o json, `on_trial` has the command for each"
+        yield f"Warning: {len(trials) - SAMPLES_MAX:,} more are on trial; with -o json, `on_trial` has their commands"
 
 
 def _write_import_file(invocation: Invocation, comparison: Comparison, file: str) -> None:
@@ -319,4 +321,4 @@ def _write_import_file(invocation: Invocation, comparison: Comparison, file: str
     importing = inline_command(invocation, "resource import", file)
     note(f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}. After {importing} they are deleted in a day.")
     if count > LINES_MAX:
-        note(f"An import takes no more. Import these, and scan again for the other {count - LINES_MAX:,}.")
+        note(f"That is the limit for one import. Import these, and scan again for the other {count - LINES_MAX:,}.")

@@ -28,7 +28,7 @@ def serve(
     context: typer.Context,
     config: ConfigFile,
     bootstrap: Annotated[
-        bool, typer.Option("--bootstrap", help="Found a new cluster in an empty data folder.")
+        bool, typer.Option("--bootstrap", help="Create a new cluster in an empty data folder.")
     ] = False,
     join: Annotated[bool, typer.Option("--join", help="Join an existing cluster with an empty data folder.")] = False,
     init_only: Annotated[
@@ -42,7 +42,7 @@ def serve(
     Every setting of `garbagetruck docs configuration` is a flag, too: --raft-heartbeat 50ms for raft.heartbeat.
     """
     if bootstrap and join:
-        raise typer.BadParameter("a node founds a cluster, or joins one; give one of --bootstrap and --join")
+        raise typer.BadParameter("a node either creates a cluster or joins one; give one of --bootstrap and --join")
     if init_only and not (bootstrap or join):
         raise typer.BadParameter("--init-only goes with --bootstrap or --join")
     loaded = load(config, context.args)
@@ -71,9 +71,11 @@ Postgres = Annotated[
 ]
 Handlers = Annotated[
     Path | None,
-    typer.Option(metavar="FILE", help="TOML file with more [handlers.NAME] tables. The nodes follow its changes."),
+    typer.Option(metavar="FILE", help="TOML file with more [handlers.NAME] tables. The nodes reload it on changes."),
 ]
-Access = Annotated[str, typer.Option(metavar="off|observe|enforce", help="Default: enforce with --grants, else off.")]
+Access = Annotated[
+    str, typer.Option(metavar="off|observe|enforce", help="Access control. Default: enforce with --grants, else off.")
+]
 Tls = Annotated[
     bool, typer.Option("--tls", help="Also listen with TLS on PORT+300+i, and for client certificates on PORT+350+i.")
 ]

@@ -87,7 +87,9 @@ Cluster = Annotated[
 )
 def create(
     invocation: Invocation,
-    node: Annotated[str, typer.Option(metavar="ID", help="The node. Default: the node that answers first.")] = "",
+    node: Annotated[
+        str, typer.Option(metavar="ID", help="The node that takes the snapshot. Default: the first to answer.")
+    ] = "",
     wait_timeout: Annotated[
         int, duration_option("--wait-timeout", help="How long to wait at most. The snapshot continues after that.")
     ] = "10m",  # type: ignore[assignment]  # typer parses defaults, too
@@ -101,7 +103,7 @@ def create(
             await asyncio.wait({taking}, timeout=PROGRESS_S)
             waited_s += PROGRESS_S
             if not taking.done():
-                note(f"{node or 'the node'} takes a snapshot and copies it ({waited_s:.0f} s so far)")
+                note(f"{node or 'the node'} is taking a snapshot and copying it ({waited_s:.0f} s so far)")
         return taking.result()
 
     taken = call(invocation, create_with_progress)
@@ -263,7 +265,9 @@ def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -
     """
     if isinstance(place, Path):
         if names:
-            raise typer.BadParameter("ID names a snapshot in the storage; on a node's disk, name the file alone")
+            raise typer.BadParameter(
+                "ids only work for a storage; to verify a snapshot on a node's disk, name only its file"
+            )
         return [place]
     if place is not None:
         if any("/" in each for each in names):
@@ -329,7 +333,7 @@ def _resolve_snapshot_source(
 ) -> "StorageLocation | Path | None":
     """Return the storage, data folder or file that the flags name, or None if the command should query the cluster."""
     if source and data_dir is not None:
-        raise typer.BadParameter("--from and --data-dir are two places; name one")
+        raise typer.BadParameter("--from and --data-dir cannot be combined; give only one")
     if (config is not None or cluster) and not source:
         raise typer.BadParameter(
             "--config and --cluster go with --from; without it, the cluster at --endpoints is asked"
@@ -518,7 +522,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
         note("If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones.")
     invocation.confirm(
         f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
-        " lacks are lost, and the old nodes are shut out for ever."
+        " lacks will be lost, and the old nodes can never rejoin."
     )
     with _exit_on_error():
         restored = restore_from(settings, wanted, data_dir)

@@ -27,7 +27,7 @@ from garbagetruck.client import ClusterStatus, Event, Truck
 NOTICES_SHOWN_MAX = 20
 """The maximum number of notices of one kind in the text output. The JSON output includes all of them."""
 CRITICAL = "[critical] "
-UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "not yet"))
+UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "postponed"))
 REMOVED = ("deleted_bytes", "trashed_bytes", "unknown_sizes")
 COLUMNS = (
     Column("NODE", "id"),
@@ -62,10 +62,10 @@ app = typer.Typer()
 def status(
     invocation: Invocation,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Exit with 1 also if held-back cleanups need an operator.")
+        bool, typer.Option("--strict", help="Also exit with 1 if held-back cleanups need an operator.")
     ] = False,
     safe_to_stop: Annotated[
-        bool, typer.Option("--safe-to-stop", help="Exit with 0 if any one node may be stopped now, healthy or not.")
+        bool, typer.Option("--safe-to-stop", help="Exit with 0 if it is safe to stop any one node, else with 1.")
     ] = False,
 ) -> None:
     """Show the cluster at a glance, and what is held back. Exit code 0: healthy, 1: degraded, 3: unreachable."""
@@ -154,7 +154,7 @@ def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
     is_critical = found.critical_warnings or any(
         each["severity"] == "critical" for each in shown["cleanup"]["held_back"]
     )
-    return f"{line}; something is critical" if is_critical else line
+    return f"{line}; there is a critical problem" if is_critical else line
 
 
 def _summary_lines(shown: shapes.Fields) -> Iterator[str]:
@@ -172,7 +172,7 @@ def _summary_lines(shown: shapes.Fields) -> Iterator[str]:
     details = f"; of these {unfinished}" if unfinished else ""
     yield f"cleanups: {cleanup['due']} due, {cleanup['claimed']} claimed, {dead}{details}"
     if cleanup["deleted"] or cleanup["already_gone"] or cleanup["kept"]:
-        kept = f", {counted(cleanup['kept'], 'kept target')} passed over" if cleanup["kept"] else ""
+        kept = f", {counted(cleanup['kept'], 'target')} skipped as kept" if cleanup["kept"] else ""
         trashed = f" ({cleanup['trashed']} into a trash)" if cleanup["trashed"] else ""
         yield f"so far: {cleanup['deleted']} deleted{trashed}, {cleanup['already_gone']} already gone{kept}"
     if removed := cleanup["removed"]:
@@ -194,7 +194,7 @@ def _space_and_quorum_lines(found: ClusterStatus) -> Iterator[str]:
         size = "not measured yet" if space.trash_bytes is None else format_bytes(space.trash_bytes)
         parts = (
             f"{format_bytes(space.free_bytes)} of {format_bytes(space.total_bytes)} free",
-            f"floor {format_bytes(space.floor_bytes)}" if space.floor_bytes else "",
+            f"minimum free {format_bytes(space.floor_bytes)}" if space.floor_bytes else "",
             f"{counted(space.trash_entries, 'thing')} in the trash ({size})" if space.trash_entries else "",
             _describe_early_purges(space) if space.purged_early else "",
             counted(space.purges_failed, "failed purge") if space.purges_failed else "",
@@ -215,12 +215,14 @@ def _describe_keeps(keeps: shapes.Fields) -> str:
     """Describe how many keeps the cluster remembers, how much memory they use, and how far back they reach."""
     if not keeps["remembered"]:
         return "not remembered, so a later lease with the same cleanup makes a kept thing temporary again"
-    used = f"{keeps['count']:,} remembered in {keeps['bytes'] / MIB:.1f} of {keeps['bytes_max'] // MIB} MiB"
+    used = (
+        f"{keeps['count']:,} remembered, using {keeps['bytes'] / MIB:.1f} of {keeps['bytes_max'] // MIB} MiB of memory"
+    )
     since = events.format_local_or_cluster_time(keeps["since_at"], keeps["since_ms"])
     if not keeps["since_ms"]:
         since = "the cluster was founded"
-    forgotten = f"; {keeps['forgotten']:,} older ones were forgotten" if keeps["forgotten"] else ""
-    return f"{used}, all since {since}{forgotten}"
+    forgotten = f"; {keeps['forgotten']:,} older keeps were forgotten" if keeps["forgotten"] else ""
+    return f"{used}; the record is complete since {since}{forgotten}"
 
 
 def _notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
@@ -241,7 +243,7 @@ def _notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
 def _overdue_cleanup_lines(rows: list[shapes.Fields]) -> Iterator[str]:
     for each in rows[:NOTICES_SHOWN_MAX]:
         age = format_remaining(each["age_ms"])
-        yield f"overdue: in namespace {each['namespace']}, the oldest thing has been due for {age} ({each['reason']})"
+        yield f"overdue: in namespace {each['namespace']}, the oldest cleanup has been due for {age} ({each['reason']})"
     if len(rows) > NOTICES_SHOWN_MAX:
         yield f"overdue: -o json shows {len(rows) - NOTICES_SHOWN_MAX} more"
 
@@ -258,7 +260,7 @@ def _held_back_lines_without_notices(cleanup: shapes.Fields) -> Iterator[str]:
     if cleanup["braked"]:
         yield f"the brake is on in: {', '.join(cleanup['braked'])}"
     if cleanup["fleet_brake"]["engaged"]:
-        yield f"the brake of the whole fleet is on: {cleanup['fleet_brake']['reason']}"
+        yield f"the cluster-wide brake is on: {cleanup['fleet_brake']['reason']}"
     for breaker in cleanup["breakers"]:
         yield f"the breaker of handler {breaker['handler']} is open: {breaker['reason']}"
 
@@ -322,7 +324,7 @@ def watch(
             min=0,
             max=INDEX_MAX,
             metavar="INDEX",
-            help="The first event wanted. 0: from now on.",
+            help="Start at the event with this index. 0: only new events.",
         ),
     ] = 0,
     resource: Annotated[str, filter_option(help="Only events of this resource.")] = "",

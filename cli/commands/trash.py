@@ -133,7 +133,7 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
         found = _find_entries(trash, selection)
         plan = plan_restore(trash, found, dry_run=dry_run)
         for entry, folder in plan.outdated:
-            note(f"{entry.path}: the folder {folder.path} has a newer version, so this one stays in the trash")
+            note(f"{entry.path}: the folder {folder.path} has a newer version, so this version stays in the trash")
         done, failed = _apply_to_entries(trash, plan.entries, plan.restore, "restorable" if dry_run else "restored")
         versions = Counter(each.path for each in found.entries if each.path)
         for entry in done:
@@ -204,7 +204,7 @@ def _open_trash(root: str) -> Iterator[RootTrash]:
         with open_root_trash(root) as trash:
             if not trash.exists:
                 if above := find_ancestor_with_trash(trash.root.real):
-                    fail(f"{root} is no root, but lies within one; give --root {above}", Exit.USAGE)
+                    fail(f"{root} is not a root, but is inside one; give --root {above}", Exit.USAGE)
                 note(f"{root} has no trash: nothing was moved there, or it is not a root.")
             yield trash
     except SelectionError as error:
@@ -250,9 +250,9 @@ def _print_result(
     if done or output.is_structured:
         _print_entries(output, trash, done, DONE_COLUMNS, failed=[*failed, *enclosed], missing=found.missing)
     for row in enclosed:
-        note(f"{row['error']}; choose the whole folder, or work on it there")
+        note(f"{row['error']}; select the whole folder, or copy or delete the file there by hand")
     for path in found.missing:
-        note(f"Not in the trash, or not chosen by the other flags: {path}")
+        note(f"Not in the trash, or excluded by the other flags: {path}")
     failures = f"; {len(failed) + len(enclosed):,} failed" if failed or enclosed else ""
     note(f"{verb} {_summarize_entries(done)}{failures}.")
     if failures:

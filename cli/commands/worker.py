@@ -68,16 +68,18 @@ def worker(  # typer reads flags from parameters
         typer.Argument(metavar="[COMMAND]", help="The program that deletes, and its arguments, after --."),
     ] = None,
     *,
-    root: Annotated[str | None, typer.Option(metavar="DIR", help="For a per_host handler: this host's folder.")] = None,
+    root: Annotated[
+        str | None, typer.Option(metavar="DIR", help="For a per_host handler: the local folder to clean.")
+    ] = None,
     trash: Annotated[
         int | None, duration_option(help="Without COMMAND: keep what is removed in the root's trash for this long.")
     ] = None,
     free_space_min: Annotated[
-        str, typer.Option(metavar="SIZE", help="With less free space, as in 20GiB or 5%, purge the oldest trash early.")
+        str, typer.Option(metavar="SIZE", help="Purge the oldest trash early below this free space: 20GiB, 5%.")
     ] = "",
     kill_after: Annotated[
         int | None,
-        duration_option(help="Time between SIGTERM and SIGKILL for COMMAND. It is a part of attempt_timeout."),
+        duration_option(help="Time between SIGTERM and SIGKILL for COMMAND. It counts toward attempt_timeout."),
     ] = None,
     concurrency: Concurrency = None,
 ) -> None:
@@ -98,7 +100,7 @@ def worker(  # typer reads flags from parameters
     if root is not None:
         _check_root(root)
     if kill_after is not None and not argv:
-        raise typer.BadParameter("needs a COMMAND to stop; leave it out", param_hint="--kill-after")
+        raise typer.BadParameter("only applies to a COMMAND; leave it out", param_hint="--kill-after")
     if trash:
         _check_trash_duration(trash, has_command=bool(argv))
     if free_space_min:
@@ -135,13 +137,13 @@ def _check_command_arguments(argv: list[str]) -> None:
 
     Such a command would delete nothing, but its success would be recorded as a deletion.
     """
-    remedy = "give the path by a shell, as in: -- sh -c 'rm -- \"$CLEANUP_PATH\"'"
+    remedy = "pass the path through a shell, as in: -- sh -c 'rm -- \"$CLEANUP_PATH\"'"
     if argv and argv[-1] == "":
         note(f"The command's last argument is empty. If your own shell has replaced $CLEANUP_PATH there, {remedy}")
     for before, each in pairwise(argv):
         if re.fullmatch(r"\S*\$\{?CLEANUP_PATH\}?\S*", each) and not re.fullmatch(r"-[a-z]*c|--command", before):
             raise typer.BadParameter(
-                f"runs without a shell, so {each} would stay as it is; {remedy}", param_hint="COMMAND"
+                f"runs without a shell, so {each} would not be expanded; {remedy}", param_hint="COMMAND"
             )
 
 

@@ -110,7 +110,7 @@ REMEDY_OF_REASON = {
     "LEASE_NOT_FOUND": "`lease list` shows the existing ones",
     "MEMBER_NOT_FOUND": "`member list` shows the existing ones",
     "NAMESPACE_NOT_EMPTY": "`resource list` and `session list` show what is left",
-    "NOT_PAUSED": "`status` shows what holds cleanups back, in the whole cluster too",
+    "NOT_PAUSED": "`status` shows what holds cleanups back, including cluster-wide pauses",
     "NO_LEADER": "is a majority of the nodes up? Check with `status`",
     "PERMISSION_DENIED": "`access who` shows your grant",
     "REQUEST_ID_REUSED": "or leave --request-id out",

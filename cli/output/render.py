@@ -147,7 +147,7 @@ class ListPrinter:
         elif self._output.is_structured:
             _print_json_or_yaml(self._output, last if self.printed else {self._key: [], **last})
         elif more:
-            note(f"There is more: raise --limit, use --all, or go on with --page-token {quoted(more)}")
+            note(f"There is more: raise --limit, use --all, or continue with --page-token {quoted(more)}")
         elif not self.printed and self._output is not Output.NAME:
             note(f"No {self._key}.")
 

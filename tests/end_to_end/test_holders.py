@@ -160,5 +160,5 @@ def test_i1_release_on_behalf_delays_cleanup(shared, line, waiting, due):
                 # With more endpoints a slow call is soon repeated, and the repetition finds nothing to release.
                 one = f"--endpoints={shared.endpoints.partition(',')[0]}"
                 _, told = Line(shared)(line.format(holder=holder, session=session.id, **ids), one)
-                assert ("what was left" in told) == bool(waiting)
+                assert ("the rest of its TTL" in told) == bool(waiting)
         assert list(filter(waits, waiting + due)) == waiting

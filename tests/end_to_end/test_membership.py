@@ -197,7 +197,7 @@ def test_new_or_wiped_node_waits_to_be_added(steady: LocalCluster) -> None:
     assert run.json("member list")["members"][3]["disk_id"] == added["disk_id"]
     while "QUORUM_AT_RISK" in (told := run("member remove n4", exits=None)[1]):
         run("member list")  # two nodes took more than half a second to answer
-    assert "n4 is gone" in told
+    assert "n4 has been removed" in told
 
     # Removed and added again, it is: the process that has waited all the while.
     again = run.json(line)
@@ -222,7 +222,7 @@ def test_removal_is_refused_if_it_breaks_quorum(
     _, told = run(f"member remove {other}", exits=Exit.PRECONDITION)
     assert f"bring back {third} first" in told
     _, told = run(f"member remove {third}")
-    assert f"{third} is gone" in told
+    assert f"{third} has been removed" in told
 
     # It was down when it was removed, and so has not heard of it: nobody lets it in.
     cluster.serve(third)
@@ -277,7 +277,7 @@ async def test_absent_founder_can_be_replaced(cluster: LocalCluster) -> None:
     await cluster.leader()
     run = Line(cluster)
     _, told = await asyncio.to_thread(run, "member remove n3")
-    assert "n3 is gone" in told
+    assert "n3 has been removed" in told
     async with garbagetruck.connect(f"{cluster.nodes['n1'].api},{cluster.nodes['n2'].api}") as truck:
         await let_in(cluster, truck, "n4", 4, knowing=("n1", "n2"))
         await until_healthy(cluster, "n4", {"n1", "n2", "n4"})

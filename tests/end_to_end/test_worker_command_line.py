@@ -152,7 +152,7 @@ def test_root_flag_sets_host_of_per_host_cleanups(run, root, tmp_path):
     acquire = f"lease acquire --ttl 1h --root {root}"
     assert "start that worker once" in run(f"{acquire} none --cleanup disks:path=a", exits=2)[1]
     host, other = ensure_host_id(root), "other-0123456789abcdef"
-    assert "file is no handler with per_host" in run(f"{acquire} none --cleanup file:path=a", exits=2)[1]
+    assert "file is not a per_host handler" in run(f"{acquire} none --cleanup file:path=a", exits=2)[1]
     assert "UNKNOWN_HANDLER" in run(f"{acquire} none --cleanup typo:path=a", exits=1)[1]
     run(f"{acquire} both --cleanup worker:path=a --cleanup disks:path=a")
     targets = [each["target"] for each in run.json("resource get both")["steps"]]

@@ -52,7 +52,9 @@ def test_owner_is_warned_until_a_hold_puts_the_end_off(desk, capsys):
     assert warnings() == "To ada@example.com: reports/3 goes in 7 days\n"
     desk.run("garbagetruck cleanup resume -n datasets")
 
-    assert re.search(r"held reports/3 until .*; it ends in 6[67]d", desk.run(*desk.section("Keep it for longer")))
+    assert re.search(
+        r"held reports/3 until .*; the resource ends in 6[67]d", desk.run(*desk.section("Keep it for longer"))
+    )
     assert not warnings()
     assert re.search(r"reports/3 .* in 6[67]d\S* \(hold\)", desk.run("garbagetruck resource list -n datasets"))
     assert re.search(

@@ -65,7 +65,7 @@ async def test_advice_overrides_namespace_variable(media, monkeypatch):
     monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", "media")
     await output_of(media, "lease acquire a --ttl 1m -n default")
     said = await output_of(media, "resource hold a --reason audit -n default")
-    assert "took" in await follow(said.partition("undo: ")[2].strip())
+    assert "removed hold" in await follow(said.partition("undo: ")[2].strip())
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ async def test_now_advises_the_retry_of_this_dead_letter(media):
 @pytest.mark.parametrize("line", ["cleanup list -A", "cleanup get a -n media", "resource explain a -n media"])
 async def test_handler_advice_uses_cleanup_namespace(media, line):
     await dead_letter(media, "a", "it moved; run `garbagetruck cleanup retry --retarget`")
-    assert "of namespace media" in await follow_all(await output_of(media, line))
+    assert "in namespace media" in await follow_all(await output_of(media, line))
 
 
 @pytest.mark.parametrize("line", ["cleanup get 'a b' -n media", "resource explain 'a b' -n media"])

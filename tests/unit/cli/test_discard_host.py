@@ -128,7 +128,7 @@ async def test_host_with_a_worker_is_refused(api):
 
     lease(api, "a")
     api.workers.call = call
-    assert "is connected" in await output_of(api, f"{DISCARD} --yes", exits=5)
+    assert "is still connected" in await output_of(api, f"{DISCARD} --yes", exits=5)
     assert is_tracked(api, "a")
 
 

@@ -198,9 +198,12 @@ def test_commands_have_flags_of_their_kind(name: str) -> None:
             ["snapshot", "restore", "--config", "n1.toml", "--from", "a", "--incarnation", "8192"],
             "less than or equal to 8191",
         ),
-        (["snapshot", "list", "--from", "a", "--data-dir", "b"], "--from and --data-dir are two places; name one"),
+        (
+            ["snapshot", "list", "--from", "a", "--data-dir", "b"],
+            "--from and --data-dir cannot be combined; give only one",
+        ),
         (["snapshot", "list", "--cluster", "a"], "--config and --cluster go with --from"),
-        (["snapshot", "verify", "s1", "--data-dir", "a"], "on a node's disk, name the file"),
+        (["snapshot", "verify", "s1", "--data-dir", "a"], "on a node's disk, name only its file"),
         (["snapshot", "create", "--wait-timeout", "5"], "'5' is not a duration"),
         (["lease", "lst"], "No such command 'lst'"),
         (["resource", "forget", "a"], "Missing option '--reason'"),
@@ -262,8 +265,8 @@ def test_overflow_error_blames_flag_not_endpoints() -> None:
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("cleanup finish a --done --abandoned --reason x --yes", "--done when it is gone, or --abandoned"),
-        ("cleanup finish a --reason x --yes", "--done when it is gone, or --abandoned"),
+        ("cleanup finish a --done --abandoned --reason x --yes", "--done if the target was removed by hand, or"),
+        ("cleanup finish a --reason x --yes", "--done if the target was removed by hand, or"),
         ("lease list --all --limit 2", "--limit: cannot be combined with --all"),
         ("cleanup preview --limit 2 --all", "--limit: cannot be combined with --all"),
         ("lease renew a --ttl 0s", "'--ttl': '0s' is zero"),
@@ -295,7 +298,7 @@ def test_i11_empty_filter_value_is_refused(command: str, flag: str) -> None:
     ran = CliRunner().invoke(app, [*command.split(), flag, ""])
     assert (ran.exit_code, ran.stdout) == (2, "")
     assert f"'{flag}'" in ran.stderr
-    assert "is empty, which would choose everything" in ran.stderr
+    assert "is empty, which would select everything" in ran.stderr
 
 
 def test_from_line_past_end_is_usage_error(tmp_path: Path) -> None:

@@ -153,7 +153,7 @@ async def test_i13_coverage_leaves_out_its_first_and_last_millisecond(api, recor
 
 @pytest.mark.usefixtures("recorded")
 async def test_empty_history_claims_nothing(api):
-    assert "does not tell what was deleted" in await output_of(api, "cleanup history a")
+    assert "cannot show what was deleted" in await output_of(api, "cleanup history a")
     found = await fields(api, "cleanup history a")
     assert (found["history_since_at"], found["history_until_at"]) == (None, None)
 
@@ -187,7 +187,7 @@ async def test_interrupted_list_reports_failure(api, recorded, monkeypatch):
 
     monkeypatch.setattr(recorded.history, "search", only_first_page)
     said = await output_of(api, "cleanup history -o json", exits=5)
-    assert "broke off after 1,000 rows" in said
+    assert "was interrupted after 1,000 rows" in said
     assert "history_since_at" not in said
 
 

@@ -90,12 +90,13 @@ async def test_i13_each_step_shows_its_outcome(api):
     watch = "watch --from 1 --limit 1 --resource copy --type resource_forgotten"
     assert "kept > deleted" in await output_of(api, watch)
     assert (await fields(api, watch))["step_outcomes"] == ["kept", "deleted"]
-    assert "1 kept target passed over" in await output_of(api, "status")
+    assert "1 target skipped as kept" in await output_of(api, "status")
 
 
 async def test_forgetting_keeps_needs_confirmation(api):
     await kept(api, "a")
-    assert "keeps: 1 remembered in 0.0 of 64 MiB, all since the cluster was founded" in await output_of(api, "status")
+    line = "keeps: 1 remembered, using 0.0 of 64 MiB of memory; the record is complete since the cluster was founded"
+    assert line in await output_of(api, "status")
     assert (await fields(api, "namespace get"))["usage"]["keeps"] == 1
     assert (await fields(api, "namespace limits --keeps-mib-max 1"))["keeps_mib_max"] == 1
     assert "will be forgotten" in await output_of(api, "namespace limits --keeps-mib-max 0", 2)

@@ -131,7 +131,7 @@ async def test_interrupted_list_fails_after_partial_output(api, monkeypatch):
     monkeypatch.setattr(Listing, "page", only_first)
     broken = await run(api, "lease", "list", "-o", "json")
     assert (broken.exit_code, broken.stdout.count('"id"')) == (3, 2)
-    assert "broke off after 2 rows" in broken.stderr
+    assert "was interrupted after 2 rows" in broken.stderr
     with pytest.raises(json.JSONDecodeError):
         json.loads(broken.stdout)
 

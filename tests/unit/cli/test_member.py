@@ -60,8 +60,8 @@ def test_each_reason_for_the_delay_is_printed_once(add):
 @pytest.mark.parametrize(
     ("last", "message"),
     [
-        ((LEARNER, ""), "n4 has no vote yet. The cluster goes on"),
-        (Unavailable("no leader"), "Nobody answers: it is not known whether n4 has no vote yet."),
+        ((LEARNER, ""), "n4 has no vote yet. The change continues"),
+        (Unavailable("no leader"), "No node answers, so it is unknown whether n4 has no vote yet."),
     ],
 )
 def test_timeout_exits_with_unknown_outcome(add, last, message):
@@ -71,4 +71,7 @@ def test_timeout_exits_with_unknown_outcome(add, last, message):
 
 
 def test_removed_learner_ends_wait(add):
-    assert add((LEARNER, ""), (None, "")) == (Exit.REFUSED, ["It was removed again meanwhile."])
+    assert add((LEARNER, ""), (None, "")) == (
+        Exit.REFUSED,
+        ["The node was removed from the cluster while it was joining."],
+    )

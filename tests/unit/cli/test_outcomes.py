@@ -192,7 +192,7 @@ def unix_ms(local_time):
 
 
 async def test_done_list_finds_deletion_of_reused_name(api):
-    assert "The record is empty" in await output_of(api, "cleanup list --state done")
+    assert "The record of deletions is empty" in await output_of(api, "cleanup list --state done")
     for hour, name in ((1, "early"), (2, "reels/caf\u00e9"), (3, "typo")):
         api.gateway.apply(at_ms=hour * HOUR_MS, unix_ms=unix_ms(f"2020-01-07 0{hour}:00"))
         await attempted(api, name, ReportResult.ALREADY_GONE if name == "typo" else ReportResult.DONE)
@@ -288,9 +288,9 @@ async def test_retarget_moves_cleanups_unless_in_use(api, monkeypatch):
     with api.untouched():
         assert "file:/new/b" in await output_of(api, "cleanup retry --retarget --dry-run")
         assert "--yes" in await output_of(api, "cleanup retry a --retarget", exits=2)
-        assert "no other target" in await output_of(api, "cleanup retry stays --retarget --yes", exits=5)
+        assert "has not moved" in await output_of(api, "cleanup retry stays --retarget --yes", exits=5)
     one = await output_of(api, "cleanup retry a --retarget --yes")
-    assert "at file:/new/a instead of file:/a. Whatever lies at the old target stays" in one
+    assert "at file:/new/a instead of file:/a. Any data at the old target stays" in one
     assert "at file:/new/b instead of file:/b" in await output_of(api, "cleanup retry --retarget --yes", exits=1)
     assert [each.cleanup.target for each in api.gateway.machine.ready(10)] == ["file:/new/a", "file:/new/b"]
     assert await names(api, "cleanup list --state dead_letter") == ["taken", "stays"]

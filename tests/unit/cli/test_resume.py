@@ -73,7 +73,7 @@ async def test_i9_end_of_every_wait_shows_what_goes_and_lifts_no_pause(two_resto
     for _ in range(2):
         said = await output_of(two_restored, f"{line} --yes --request-id once")
         assert "a running program" in said
-        assert "cleanups go on" not in said
+        assert "cleanups are resumed in" not in said
     assert (machine.count_in_doubt(), machine.cleanups_paused) == ({}, True)
     assert "no namespace has a wait" in await output_of(two_restored, f"{line} --yes", None)
 
@@ -123,7 +123,7 @@ async def test_each_hold_of_a_refusal_has_a_critical_notice(restored, keeps):
     told = [re.search(r"--hold (\S+)", each["look"])[1] for each in notices if each["severity"] == "critical"]
     assert told == ["keep-refused" if keep else "holder-refused" for keep in keeps]
     assert restored.gateway.machine.summary().held_refused == 1
-    assert "; something is critical\n" in await output_of(restored, "status")
+    assert "; there is a critical problem\n" in await output_of(restored, "status")
 
 
 async def test_i14_thing_in_doubt_is_erased_only_by_its_name(restored):

@@ -309,7 +309,7 @@ def test_restore_prints_table_and_next_steps(folder: Path, config: Path, tmp_pat
 
 
 def test_restore_needs_confirmation(folder: Path, config: Path, tmp_path: Path) -> None:
-    assert "shut out for ever" in run("restore", "--from", folder, "--config", config, exits=2).stderr
+    assert "can never rejoin" in run("restore", "--from", folder, "--config", config, exits=2).stderr
     assert not (tmp_path / "new").exists()
 
 

@@ -128,7 +128,7 @@ async def test_a_shared_store_is_shown_once(api):
     report(api, "n3", spaces=(replace(ROOT, free_bytes=70 * MIB),))
     assert [each for each in (await output_of(api, "status")).splitlines() if "uploads" in each] == [
         (
-            "store uploads of handler file (n1, n2): 50.0 MiB of 100.0 MiB free, floor 5.0 MiB,"
+            "store uploads of handler file (n1, n2): 50.0 MiB of 100.0 MiB free, minimum free 5.0 MiB,"
             " 3 things in the trash (2.0 MiB), 2 failed purges"
         ),
         "store uploads of handler file (n3): 70.0 MiB of 100.0 MiB free",
@@ -157,7 +157,7 @@ async def test_a_full_store_warns_once_and_stays_healthy(api, free, floor, trash
     assert [warning in each and "(n1, n2, n3)" in each for each in warnings] == ([True] if warning else [])
 
 
-@pytest.mark.parametrize(("free", "end"), [(0, "; something is critical"), (15, "")])
+@pytest.mark.parametrize(("free", "end"), [(0, "; there is a critical problem"), (15, "")])
 async def test_first_line_tells_of_a_critical_warning(api, free, end):
     report(api, "n1", spaces=(Space("file", "uploads", free, 100, 20, trash_bytes=0),))
     said = await output_of(api, "status --strict")
@@ -213,7 +213,7 @@ async def test_the_leader_explains_an_overdue_thing(api, leader, reason):
     due_for(api, DAY_MS)
     report(api, "n1", **leader)
     told = await output_of(api, "status", int("handler" in reason))
-    assert f"overdue: in namespace default, the oldest thing has been due for 1d ({reason})" in told
+    assert f"overdue: in namespace default, the oldest cleanup has been due for 1d ({reason})" in told
 
 
 @pytest.mark.parametrize(
