@@ -66,10 +66,10 @@ def check_grants(
         bool, typer.Option("--offline", help="Only check the file, without contacting a cluster.")
     ] = False,
 ) -> None:
-    """Check a grants file, and say what it would do to the leases that exist.
+    """Check a grants file, and show how it would affect existing leases.
 
-    It warns of `cleanups` that match no store, and changes nothing. Exit code 1: the file is not valid; 5: some leases
-    could not be renewed any more.
+    It changes nothing, and warns about `cleanups` entries that match no store. Exit code 1: the file is invalid; 5:
+    some leases could no longer be renewed.
     """
     try:
         content = grants.read_grants(file)

@@ -80,9 +80,9 @@ def bench(
     ] = None,
     output: Annotated[Shape, typer.Option("--output", "-o", help="Output format. A table is Markdown.")] = Shape.TABLE,
 ) -> None:
-    """Measure a cluster. By default it starts one of three nodes for each scenario, which is gone afterwards.
+    """Benchmark a cluster. By default, each scenario runs on a new, temporary cluster of three nodes.
 
-    Progress and the machine's load go to standard error. `garbagetruck docs bench` explains the figures.
+    Progress and the machine's load go to standard error. `garbagetruck docs bench` explains the results.
     """
     names = select_scenarios([*(scenario or []), *(["growth"] if growth else [])], target, endpoints)
     if growth and find_spec("matplotlib") is None:

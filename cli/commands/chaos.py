@@ -157,8 +157,8 @@ def check_mutants(
 ) -> None:
     """Check that the simulators notice disabled safeguards.
 
-    A control run without any mutant comes first. Exit code 0: all mutants were caught; 1: one survived; 3: some are
-    undecided.
+    A mutant is the code with one safeguard disabled. A control run without any mutant comes first. Exit code 0: all
+    mutants were caught; 1: at least one was not; 3: some runs were inconclusive.
     """
     from garbagetruck.chaos.mutants.table import FORMER_NAMES, MUTANTS
 

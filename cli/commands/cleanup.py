@@ -200,7 +200,7 @@ def list_(
 ) -> None:
     """List pending cleanups, or the finished ones.
 
-    --state done lists the record of deletions, the oldest first. --since and --until imply it.
+    --state done lists the finished cleanups, oldest first. --since and --until imply --state done.
     """
     outcomes = [CleanupOutcome(each) for each in validate_choices(outcome, OUTCOMES, "outcome")]
     states = _parse_states(state or [], implies_done=bool(since or until or FINAL_OUTCOMES.intersection(outcomes)))
@@ -359,7 +359,7 @@ def resume(
 ) -> None:
     """End a pause, or release a brake.
 
-    With -A it lifts every pause of the whole cluster, also one that a restore or a fault began, so read `status` first.
+    With -A it lifts every cluster-wide pause, including one that a restore or a fault caused, so read `status` first.
     With --end-wait it lifts no pause. It asks for confirmation with -A, --release-brake or --end-wait.
     """
     if end_wait and release_brake:
@@ -594,14 +594,17 @@ class SettleReport:
 def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
     """Clean an unleased resource without waiting for its grace.
 
-    It bypasses a handler's trash, so it cannot be undone. `trash purge` erases what is in a trash already. A cleanup
-    that waits, runs or has failed bypasses the trash from now on, too. A dead letter still needs `cleanup retry`.
+    It bypasses a handler's trash, so it cannot be undone. This also applies to a cleanup that is already waiting,
+    running or failed. A dead letter still needs `cleanup retry`. Use `trash purge` for files that are already in a
+    trash.
 
-    Holds, pauses, brakes, circuit breakers and the rest of a released TTL still apply, and a kept resource stays.
-    A new lease delays the cleanup. If it was taken with --cleanup and without --existing, the grace applies again.
+    Holds, pauses, brakes and circuit breakers still apply, as does the remaining TTL of a lease that was released on
+    its holder's behalf. A kept resource is not deleted. A new lease delays the cleanup. If that lease was taken with
+    --cleanup and without --existing, the grace applies again.
 
-    A file without a lease is deleted even if a program still has its block open, or writes to it. The command
-    and its dry run name the locks that the cluster knows of. It looks for a lock only once the grace is over.
+    A file without a lease is deleted even if a program is still writing to it, or still has it locked in a `with`
+    block. The command and its dry run warn about the locks that the cluster knows of, but the cluster checks for locks
+    only after the grace.
     """
     who = actor or user_at_host()
     is_bulk = _is_bulk(invocation, resource)
@@ -779,12 +782,12 @@ def discard(
 ) -> None:
     """Give up failed cleanups, or those of a host that is gone.
 
-    The resource is forgotten, and its target is never cleaned. One that has a hold is refused.
+    The resource is forgotten, and its target is never cleaned. A resource that has a hold is refused.
 
     --host forgets that host's resources in any state, and ends their timers and tickets. Without -n it does so in all
-    namespaces. It skips resources that are held, are still renewed, or also have a cleanup on another host or store.
-    It is refused while the host's worker is connected. In place of the id, you can give the name of the machine or
-    Kubernetes node, if exactly one host has that name.
+    namespaces. It skips resources that have a hold, are still being renewed, or also have a cleanup on another host or
+    store. It is refused while the host's worker is connected. Instead of the host id, you can give the name of the
+    machine or Kubernetes node, if exactly one host has that name.
     """
     who = actor or user_at_host()
     if host:
@@ -825,7 +828,8 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
 ) -> None:
     """Declare a stuck cleanup done or abandoned.
 
-    No handler runs, now or later. The name cannot be leased while a running attempt could still delete it.
+    The cluster makes no further attempt at the cleanup. The resource's name cannot be leased again while an attempt
+    that is already running could still delete the target.
     """
     if done == abandoned:
         raise typer.BadParameter("give either --done if the target was removed by hand, or --abandoned if it stays")

@@ -106,7 +106,7 @@ def show_config(
     config: ConfigFile,
     origin: Annotated[bool, typer.Option("--origin", help="Show where each value came from.")] = False,
 ) -> None:
-    """Show every setting as a node would take it. Takes the flags of `serve`."""
+    """Show every setting that a node would use. Takes the flags of `serve`."""
     for key, value, source in load(config, context.args).format_values():
         say(f"{key} = {value}" + (f"  # {source}" if origin else ""))
 
@@ -197,10 +197,12 @@ def init_certificates(
     client: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A client's name; may be repeated.")] = None,
     days: Days = 365,
 ) -> None:
-    """Make certificates: for nodes under the authority `ca`, for the API and its clients under `api-ca`.
+    """Make TLS certificates for nodes, the API and clients.
 
-    Called again for the same folder, it signs with the authorities that are there. Nothing is overwritten.
-    Keep ca.key and api-ca.key where no node can read them: whoever has them can be any node or client.
+    The CA `ca` signs the nodes' certificates, and the CA `api-ca` signs the others. If the folder already has these
+    CAs, they are reused. Nothing is overwritten.
+
+    Keep ca.key and api-ca.key where no node can read them: whoever has them can impersonate any node or client.
     """
     nodes = node or []
     if not (node or api or client):
@@ -274,7 +276,7 @@ def renew_certificates(
     ] = Path("tls"),
     days: Days = 365,
 ) -> None:
-    """Sign certificates again, with the same keys and names. Nodes take the new files without a restart."""
+    """Renew certificates, keeping their keys and names. Nodes load the new files without a restart."""
     names = names or sorted(each.stem for each in folder.glob("*.pem") if each.stem not in _AUTHORITIES)
     if not names:
         fail(f"{folder} holds no certificate; name the folder of `garbagetruck tls init` with --dir", Exit.NOT_FOUND)

@@ -83,10 +83,10 @@ def accept_moved_stores(
     invocation: Invocation,
     handlers: Annotated[list[str], typer.Argument(metavar="HANDLER...", help="Names of the handlers.")],
 ) -> None:
-    """Accept that a handler's things have moved.
+    """Confirm that a handler's folders, buckets or database have moved.
 
-    The cluster records the folders, buckets or database that the nodes see now. Existing resources are cleaned there,
-    and keeps go on protecting what has moved. All voters that are up must see the same.
+    The cluster records the locations that the nodes see now. Existing resources are cleaned at the new locations, and
+    kept things stay protected there. All voters that are up must see the same locations.
     """
     invocation.confirm(
         f"The cleanups of {', '.join(handlers)} will delete at the new location, even for existing resources."

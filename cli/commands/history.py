@@ -89,9 +89,10 @@ def search_history(
     outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
     cause: Annotated[list[str] | None, choice_option("cause", CAUSES)] = None,
 ) -> None:
-    """Search the lasting record of deletions and keeps.
+    """Search the long-term history of deletions and keeps.
 
-    It lists how and why cleanups ended, the latest first, and which period it covers. The nodes need a storage for it.
+    It lists how and why cleanups ended, newest first, and states which period the history covers. The history exists
+    only if the nodes are configured with a storage.
     """
     if resource == "":  # an omitted argument is None, and is allowed
         raise typer.BadParameter("is empty; name a resource, or leave it out to list all", param_hint="RESOURCE")

@@ -230,7 +230,7 @@ def renew(
 ) -> None:
     """Renew leases for another TTL.
 
-    Each lease is renewed or refused separately. The first refusal gives the exit code.
+    Each lease succeeds or fails independently. The exit code is that of the first failure.
     """
     if bool(lease_ids) == bool(holder):
         raise typer.BadParameter("name lease ids, or --holder, and not both")
@@ -465,11 +465,11 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     GARBAGETRUCK_RESOURCE, GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE. The lease is renewed after each third of
     its TTL. A lease is not a lock: a second COMMAND can run at the same time.
 
-    Given a ticket and no --cleanup, it protects the ticket's file as `use` does, and leaves the ticket open. COMMAND
-    finds the file's path or URL in GARBAGETRUCK_PATH. If the file is gone, the exit code is 4.
+    If RESOURCE is a ticket and there is no --cleanup, the ticket's file is protected while COMMAND runs, and the ticket
+    stays valid. COMMAND finds the file's path or URL in GARBAGETRUCK_PATH. If the file is gone, the exit code is 4.
 
     Signals are passed on. If the lease is lost, or COMMAND exits after SIGINT, SIGTERM, SIGHUP or SIGQUIT, all its
-    processes get SIGTERM and later SIGKILL. They are also killed if this process is.
+    processes get SIGTERM and later SIGKILL. They are also killed if garbagetruck itself is killed.
 
     The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
     lost, or the keep failed.
@@ -596,8 +596,8 @@ def close_session(
 ) -> None:
     """Close sessions, and release all their leases.
 
-    A holder that is still running loses them. To end the wait for a dead holder, add --if-silent. That says which
-    sessions it has spared and why, and sparing one is no failure.
+    A holder that is still running loses its leases. To stop waiting for a dead holder, add --if-silent. The command
+    then skips sessions whose holder may be alive, and prints why. Skipping a session does not count as a failure.
     """
     if invocation.request_id and session_id[1:]:
         raise typer.BadParameter("--request-id covers only one request; close one session at a time, or leave it out")

@@ -129,7 +129,8 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 ) -> None:
     """Create a namespace, or change its settings.
 
-    Settings that you leave out stay. If a limit is below the usage, new leases are refused, and existing ones stay.
+    Settings that you omit are left unchanged. If you set a limit below the current usage, existing leases stay, but new
+    ones are refused.
     """
     name = name or invocation.namespace
     if brake is False:

@@ -174,9 +174,10 @@ def hold(
         ),
     ] = None,
 ) -> None:
-    """Forbid a resource's cleanup, for a time or until `resource unhold`.
+    """Prevent a resource's cleanup, for a time or until `resource unhold`.
 
-    It prints the hold's id. A hold is refused while a cleanup attempt runs, unless that deletes rows in batches.
+    It prints the hold's id. A hold is refused while a cleanup attempt is running, unless that attempt deletes rows in
+    batches.
     """
 
     async def place_hold(truck: Truck) -> tuple[str, Story | None]:
@@ -303,8 +304,9 @@ def _filter_listing(listing: Listing[Resource], matches: Callable[[Resource], bo
 def explain(invocation: Invocation, context: typer.Context, resource: Name) -> None:
     """Explain why a resource was or was not cleaned.
 
-    It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup. Unless you
-    name a namespace, a path or an s3:// URL is also looked up in the others that you may see.
+    It shows the resource's leases, cleanup attempts and keeps, what blocks its cleanup, and what operators did. This
+    also works for some time after the cleanup. Unless you name a namespace, a path or an s3:// URL is also looked up in
+    the other namespaces that you may see.
     """
     has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") != "DEFAULT"
     is_text = invocation.output in {Output.TABLE, Output.WIDE}
@@ -363,7 +365,7 @@ def forget(
 ) -> None:
     """Stop tracking a resource, without cleaning it.
 
-    The thing itself stays. A resource that has a hold, or is being cleaned, is refused.
+    The file or other target is not deleted. The command is refused if the resource has a hold, or is being cleaned.
     """
     invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
     call(invocation, lambda truck: truck.resources.forget(resource, reason=reason, generation=generation, force=force))

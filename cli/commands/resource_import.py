@@ -83,7 +83,11 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Skip bad lines, and import the others.")] = False,
     root: Root = "",
 ) -> None:
-    """Track existing things, each under a trial lease. It is safe to run again."""
+    """Start tracking existing files or objects.
+
+    Each gets a trial lease that lasts for --ttl, and is deleted afterwards unless a program has leased or kept it. The
+    command is safe to run again.
+    """
     report = ImportReport(describe=partial(_describe_line_error, invocation))
     templates = Templates.from_flags(cleanup, name, format, column)
     hosting = Hosting.from_root(root)

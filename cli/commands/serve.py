@@ -117,7 +117,7 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
 ) -> None:
     """Start a trial cluster on this machine.
 
-    When every node serves, it prints a line that begins with `ready`, and writes DIR/cluster.json. Ctrl-C or closing
+    When all nodes are up, it prints a line that begins with `ready`, and writes DIR/cluster.json. Ctrl-C or closing
     the terminal stops the cluster, and the next `up` continues with its data.
 
     It has three handlers: `file` for files and folders below DIR/files, `worker` for your own function or command, and

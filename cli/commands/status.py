@@ -68,7 +68,7 @@ def status(
         bool, typer.Option("--safe-to-stop", help="Exit with 0 if it is safe to stop any one node, else with 1.")
     ] = False,
 ) -> None:
-    """Show the cluster at a glance, and what is held back. Exit code 0: healthy, 1: degraded, 3: unreachable."""
+    """Show the cluster's health, and any held-back cleanups. Exit code 0: healthy, 1: degraded, 3: unreachable."""
     found = call(invocation, _fetch_status_with_quorum if safe_to_stop else Truck.status)
     shown = shapes.to_json(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
@@ -336,13 +336,12 @@ def watch(
     ] = False,
     limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop after N events. Default: never.")] = None,
 ) -> None:
-    """Print events as they happen, one a line.
+    """Print events as they happen, one per line.
 
-    It runs until Ctrl-C (exit code 130).
+    It runs until Ctrl-C (exit code 130). If a node fails meanwhile, no event is missed or repeated.
 
-    Each line begins with the event's index. To continue an earlier watch, set --from to its last index plus one.
-    Events that are too old are gone; then the exit code is 1, and the message names the oldest one available.
-    Nodes may fail meanwhile: no event is missed and none comes twice.
+    Each line begins with the event's index. To continue an earlier watch, set --from to its last index plus one. If
+    that event is too old to be available, the exit code is 1, and the message names the oldest available index.
     """
 
     async def print_events(truck: Truck) -> None:

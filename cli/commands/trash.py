@@ -163,9 +163,10 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     ],
 )
 def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
-    """Delete things in the trash for good, before their time.
+    """Permanently delete things from the trash, before they expire.
 
-    Every chosen version of a path is deleted. If --until is a whole day or week, what was trashed during it stays.
+    Every selected version of a path is deleted. If --until names a whole day or week, anything that was trashed during
+    that day or week is kept.
     """
     selection = invocation.build_selection(paths)
     dry_run = invocation.dry_run
