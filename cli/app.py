@@ -25,7 +25,7 @@ from garbagetruck import __version__
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
-from garbagetruck.cli.arguments.conversion import spare_pydantic
+from garbagetruck.cli.arguments.conversion import bypass_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, format_examples
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, note, say
@@ -134,7 +134,7 @@ def _load_command(name: str) -> Any:
         return commands[name]
     group = TyperGroup(name=name, help=source.info.help, no_args_is_help=True, rich_markup_mode=None)
     group.commands = commands
-    group.short_help = summary_of(source.info.help)
+    group.short_help = first_sentence(source.info.help)
     return group
 
 
@@ -145,7 +145,7 @@ def _build_command(declared: CommandInfo) -> Any:
     command = typer.main.get_command(single_command_app)
     if command.callback:
         command.callback = _convert_to_typer_errors()(command.callback)
-    command.short_help = summary_of(command.help or "")  # typer would truncate the summary to one line
+    command.short_help = first_sentence(command.help or "")  # typer would truncate the summary to one line
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
             parameter.show_envvar = False  # the top-level help explains how the variables are named
@@ -183,7 +183,7 @@ def _convert_to_typer_errors() -> Iterator[None]:
         raise typer.Exit(Exit.INTERRUPTED) from interrupt
 
 
-def summary_of(help_text: str) -> str:
+def first_sentence(help_text: str) -> str:
     """Return the first sentence of a help text."""
     return re.split(r"(?<=\.) ", " ".join(help_text.split()), maxsplit=1)[0]
 
@@ -243,7 +243,7 @@ class Root(TyperGroup):
             flags = []  # no subcommand is named, so typer should report that instead of unknown flags
         for depth in range(len(path) + 1):
             for parameter in self._find_command(path[:depth]).get_params(ctx):
-                spare_pydantic(parameter)
+                bypass_pydantic(parameter)
         ctx.meta["typed"] = path, rest
         with _sanitize_usage_errors():
             return super().parse_args(ctx, [*path, *flags, *rest])

@@ -57,7 +57,7 @@ PAGE_ITEMS_MAX = 1_000
 """The maximum number of items that the API returns in one page."""
 
 
-def call(
+def run_with_client(
     invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh_ids: bool = False, locates: bool = True
 ) -> T:
     """Run `work` with a connected client, and return its result. If it fails, print the error and exit.
@@ -155,7 +155,7 @@ def _candidate_resource_names(typed: str) -> list[str]:
     return list(dict.fromkeys((os.path.realpath(path), str(path.absolute()))))
 
 
-async def together(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def run_concurrently(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Run jobs concurrently. If one fails, cancel the others, and raise its exception without an `ExceptionGroup`."""
     try:
         async with asyncio.TaskGroup() as group:
@@ -188,29 +188,29 @@ def build_client(invocation: Invocation, world: World | None = None) -> Truck:
         fail(error, Exit.USAGE)
 
 
-def as_sign_of_life(invocation: Invocation) -> Invocation:
+def allow_unusable_token(invocation: Invocation) -> Invocation:
     """Return a copy of the invocation that calls the cluster even if the token is unusable, such as an empty file.
 
     Commands that keep leases alive use this. The cluster denies such a call, but records that the holder is still
     running, and puts a hold on its resources instead of deleting them (I12).
     """
-    return dataclasses.replace(invocation, is_sign_of_life=True)
+    return dataclasses.replace(invocation, allows_unusable_token=True)
 
 
 def _token_source(invocation: Invocation) -> Path | str:
     """Return the path of the token file, or else the token from the environment.
 
-    Raise `ValueError` if the token is unusable, unless the call must be sent anyway (see `as_sign_of_life`).
+    Raise `ValueError` if the token is unusable, unless the call must be sent anyway (see `allow_unusable_token`).
     """
     token = Path(invocation.token_file) if invocation.token_file else os.environ.get(TOKEN_VARIABLE, "")
     try:
         problem = Credentials(token=token, tls=False).token_problem
     except ValueError as error:
-        if not invocation.is_sign_of_life:
+        if not invocation.allows_unusable_token:
             raise
         note(f"Warning: {TOKEN_VARIABLE}: {error}; calls are sent without a token")
         return ""
-    if problem and not invocation.is_sign_of_life:
+    if problem and not invocation.allows_unusable_token:
         raise ValueError(problem)
     return token  # if the token file is unusable, the client logs a warning and rereads it later
 
@@ -282,7 +282,7 @@ def _read_pages(
                 on_items(items)
                 items = []
 
-    return call(invocation, read_until_limit)
+    return run_with_client(invocation, read_until_limit)
 
 
 def list_across_namespaces(

@@ -30,11 +30,13 @@ class UsageError(Exception):
         self.flag = flag
 
 
-NUMBERS = tuple(each for each in signal.Signals if each.name in {"SIGTERM", "SIGHUP"})  # Windows has no SIGHUP
+TERMINATION_SIGNALS = tuple(
+    each for each in signal.Signals if each.name in {"SIGTERM", "SIGHUP"}
+)  # Windows has no SIGHUP
 
 
 @contextlib.contextmanager
-def interrupted_by_termination() -> Iterator[None]:
+def treat_termination_as_interrupt() -> Iterator[None]:
     """Treat SIGTERM and SIGHUP like Ctrl-C, for commands that must stop their child processes before they exit.
 
     Both signals are re-raised as SIGINT. asyncio then cancels the main task, or Python raises `KeyboardInterrupt` if no
@@ -44,12 +46,15 @@ def interrupted_by_termination() -> Iterator[None]:
     on_interrupt = signal.getsignal(signal.SIGINT)
     if on_interrupt is signal.SIG_IGN:  # shells ignore SIGINT for background jobs
         on_interrupt = signal.default_int_handler
-    with handling(NUMBERS, _raise_sigint), handling([signal.SIGINT], on_interrupt):
+    with (
+        override_signal_handler(TERMINATION_SIGNALS, _raise_sigint),
+        override_signal_handler([signal.SIGINT], on_interrupt),
+    ):
         yield
 
 
 @contextlib.contextmanager
-def handling(numbers: Sequence[int], handler: Any) -> Iterator[None]:
+def override_signal_handler(numbers: Sequence[int], handler: Any) -> Iterator[None]:
     """Install a handler for these signals, and restore the previous handlers when the `with` block ends."""
     with contextlib.ExitStack() as stack:
         for number in numbers:

@@ -10,7 +10,7 @@ from typing import Any, get_type_hints
 import typer
 from typer.core import TyperGroup, TyperOption
 
-from garbagetruck.cli.app import COMMAND_GROUPS, app, summary_of
+from garbagetruck.cli.app import COMMAND_GROUPS, app, first_sentence
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cluster.config.reference import render_reference
 
@@ -81,7 +81,7 @@ def _entry(name: str, command: Any) -> str:
     flags = [each for each in command.params if isinstance(each, TyperOption) and not _is_shared(each)]
     usage = " ".join([name, *arguments[:1], *(_flag(each) for each in flags if each.required), *arguments[1:]])
     others = (f"`{'/'.join([each.opts[0], *each.secondary_opts])}`" for each in flags if not each.required)
-    return _wrapped(f"- `{usage}`: {_markdown(summary_of(command.help))} {' '.join(others)}", "  ")
+    return _wrapped(f"- `{usage}`: {_markdown(first_sentence(command.help))} {' '.join(others)}", "  ")
 
 
 def _argument(parameter: Any) -> str:

@@ -11,7 +11,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.exits import UsageError
-from garbagetruck.cli.output.advice import quoted
+from garbagetruck.cli.output.advice import shell_quote
 from garbagetruck.client import Cleanup, PendingCleanup, Resource, Story
 from garbagetruck.client.records.cleanup_text import format_cleanup_text, parse_cleanup_text
 
@@ -79,15 +79,15 @@ def _cleanup_from_text(text: str) -> Cleanup:
         meant = dict([*others, (key, parts[0]), *embedded_parameters])
         raise UsageError(
             f"--cleanup {text!r}: {parts[1]}= would be a part of {key}; for more than one parameter write "
-            f"{quoted(cleanup_argument(Cleanup(cleanup.handler, **meant)))}; "
-            f"or, if the value of {key} is all of that: {quoted(cleanup_argument(cleanup))}"
+            f"{shell_quote(format_cleanup_flag(Cleanup(cleanup.handler, **meant)))}; "
+            f"or, if the value of {key} is all of that: {shell_quote(format_cleanup_flag(cleanup))}"
         )
     if lists.has_another_cleanup(value):
-        lists.warn_of_list(text, "--cleanup", "cleanup", "repeat --cleanup for each")
+        lists.warn_about_list(text, "--cleanup", "cleanup", "repeat --cleanup for each")
     return cleanup
 
 
-def cleanup_argument(cleanup: Cleanup) -> str:
+def format_cleanup_flag(cleanup: Cleanup) -> str:
     """Format a cleanup as a value of --cleanup, which `read_cleanups` parses back into the same cleanup."""
     text = format_cleanup_text(cleanup)
     if cleanup.parameters and text and not _ANOTHER_PARAMETER.search(text.partition(":")[2]):
@@ -99,7 +99,7 @@ def cleanup_argument(cleanup: Cleanup) -> str:
 
 def with_resource_context(invocation: Invocation, resource: str, cleanups: Iterable[Cleanup]) -> Invocation:
     """Return a copy of the invocation whose suggested commands will name this resource and these cleanups."""
-    return dataclasses.replace(invocation, resource=resource, cleanups=tuple(map(cleanup_argument, cleanups)))
+    return dataclasses.replace(invocation, resource=resource, cleanups=tuple(map(format_cleanup_flag, cleanups)))
 
 
 def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:

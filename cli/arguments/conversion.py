@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any
 
 
-def spare_pydantic(parameter: Any) -> None:
+def bypass_pydantic(parameter: Any) -> None:
     """Make a typer parameter convert simple values without importing pydantic.
 
     This relies on undocumented hooks of typer. If the installed version lacks them, the parameter is left unchanged.

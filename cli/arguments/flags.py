@@ -81,7 +81,7 @@ def positive_duration_option(*names: str, help: str, envvar: str | None = None) 
     return typer.Option(*names, envvar=envvar, parser=parse_positive_duration_flag, metavar="DURATION", help=help)
 
 
-def read_moment(text: str) -> Moment:
+def parse_time_flag(text: str) -> Moment:
     """Parse the value of a time flag. A time without a zone is in this machine's time zone."""
     try:
         return parse_moment(text, dt.datetime.now())  # noqa: DTZ005  # the UTC offset depends on the date
@@ -91,7 +91,7 @@ def read_moment(text: str) -> Moment:
 
 def time_option(*names: str, help: str) -> Any:  # noqa: A002  # typer calls it `help`
     """Declare a flag that takes a time, and converts it to a `Moment`."""
-    return typer.Option(*names, parser=read_moment, metavar="TIME", help=help)
+    return typer.Option(*names, parser=parse_time_flag, metavar="TIME", help=help)
 
 
 def parse_time_range(since: Moment | None, until: Moment | None) -> dict[str, Any]:
@@ -125,7 +125,7 @@ def read_labels(texts: Sequence[str] | None, *, flag: str = "--label") -> dict[s
         if key in labels:
             raise typer.BadParameter(f"{flag} {key!r} is given twice")
         if lists.has_another_label(value):
-            lists.warn_of_list(text, flag, "label", "repeat --label for each")
+            lists.warn_about_list(text, flag, "label", "repeat --label for each")
         labels[key] = value
     return labels
 
@@ -143,7 +143,7 @@ def validate_choices(texts: list[str] | None, known: list[str], noun: str) -> li
     """Return the values of the repeatable flag named after `noun`. Raise a usage error if one is not in `known`."""
     for text in texts or ():
         if lists.is_list_of_words(text):
-            raise typer.BadParameter(lists.list_problem(text, f"repeat --{noun} for each"), param_hint=f"--{noun}")
+            raise typer.BadParameter(lists.format_list_error(text, f"repeat --{noun} for each"), param_hint=f"--{noun}")
         if text not in known:
             problem = f"{text!r} is not a valid {noun}; choose from {', '.join(known)}"
             raise typer.BadParameter(problem, param_hint=f"--{noun}")
@@ -229,8 +229,8 @@ class Invocation:
     selector: Annotated[
         str, filter_option("--selector", "-l", metavar="KEY=VALUE,...", help="Only with all these labels.")
     ] = ""
-    is_sign_of_life: bool = False
-    """True if calls are sent even with an unusable token. It is set by `calling.as_sign_of_life`, not by a flag."""
+    allows_unusable_token: bool = False
+    """True if calls are sent even with an unusable token. It is not a flag: `calling.allow_unusable_token` sets it."""
     resource: str = ""
     """The resource that the command acts on, which error messages insert into suggested commands. It is not a flag."""
     cleanups: tuple[str, ...] = ()
@@ -273,7 +273,7 @@ class Invocation:
         """Ask the user to confirm an irreversible action, unless `--yes` was given. Exit if the user declines."""
         if self.yes:
             return
-        if not can_ask():
+        if not can_prompt():
             raise typer.BadParameter(
                 f"{danger} There is no terminal to ask on, so add --yes to confirm", param_hint="--yes"
             )
@@ -295,7 +295,7 @@ class Invocation:
         self.confirm(danger)
 
 
-def can_ask() -> bool:
+def can_prompt() -> bool:
     """Return True if stdin is a terminal, so that the user can answer a prompt."""
     return sys.stdin is not None and sys.stdin.isatty()
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Self
 
 from garbagetruck.base.hosts import HostError, host_id
-from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
+from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_folders
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.client import Cleanup, Truck
 from garbagetruck.client.errors import PermissionDenied, Unauthenticated
@@ -22,19 +22,19 @@ class Hosting:
     host: str = ""
     """The host id of the folder given by --root, or "" if the flag was omitted."""
     per_host: Mapping[str, bool] = field(default_factory=dict)
-    """Whether each handler has `per_host` set, by handler name. It is empty until `asked` has fetched the handlers."""
+    """Whether each handler has `per_host` set, by handler name. It is empty until `fetch_handlers` fills it in."""
 
     @classmethod
     def from_root(cls, root: str) -> Self:
         """Create an instance from the value of --root. Raise `UsageError` if the folder's host id is unavailable."""
         if is_list_of_folders(root):
-            raise UsageError(list_problem(root, "name one folder"), flag="--root")
+            raise UsageError(format_list_error(root, "name one folder"), flag="--root")
         try:
             return cls(root and host_id(root))
         except HostError as error:
             raise UsageError(str(error), flag="--root") from error
 
-    async def asked(self, truck: Truck) -> Self:
+    async def fetch_handlers(self, truck: Truck) -> Self:
         """Fetch the cluster's handlers, and return a copy with `per_host` filled in."""
         if not self.host:
             return self
@@ -44,7 +44,7 @@ class Hosting:
             # Continue to the acquire. It will be denied too, but it shows the cluster that the holder is alive (I12).
             return self
 
-    def completed(self, cleanups: Sequence[Cleanup]) -> list[Cleanup]:
+    def add_host_parameter(self, cleanups: Sequence[Cleanup]) -> list[Cleanup]:
         """Return the cleanups with the `host` parameter added wherever the handler needs it.
 
         An existing `host` parameter is left unchanged. Cleanups of unknown handlers get the parameter too, and the

@@ -37,7 +37,7 @@ def has_another_cleanup(value: str) -> bool:
     return bool(_ANOTHER_CLEANUP.search(value))
 
 
-def list_problem(text: str, remedy: str) -> str:
+def format_list_error(text: str, remedy: str) -> str:
     """Return the error message for a list that was given to an option that takes one value."""
     return f"{text!r} looks like a list, but the option takes one value; {remedy}"
 
@@ -51,12 +51,12 @@ def check_new_root(root: str, flag: str, remedy: str) -> None:
         return
     if _PATHS.search(root):
         exception = "If it really is the path of one folder, first create that folder on this machine"
-        raise UsageError(f"{list_problem(root, remedy)}. {exception}", flag)
-    warn_of_list(root, flag, "folder", remedy)
+        raise UsageError(f"{format_list_error(root, remedy)}. {exception}", flag)
+    warn_about_list(root, flag, "folder", remedy)
 
 
 @cache  # warn only once, although a command may parse its flags again for each page
-def warn_of_list(text: str, flag: str, noun: str, remedy: str) -> None:
+def warn_about_list(text: str, flag: str, noun: str, remedy: str) -> None:
     """Warn that a value looks like a list, but is treated as a single value."""
     typer.echo(f"Warning: {flag} {text!r} is taken as one {noun}; if you meant several, {remedy}", err=True)
 

@@ -21,7 +21,7 @@ from typing import Any
 import grpc.aio
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.cli.calling import together
+from garbagetruck.cli.calling import run_concurrently
 from garbagetruck.cli.output.render import note
 
 WARM_UP_S = 1.0
@@ -143,7 +143,7 @@ async def run_closed_loop(call: Call, in_flight: int, calls_max: float, duration
             except grpc.aio.AioRpcError as failure:
                 samples.errors[failure.code().name] += 1
 
-    await together(call_repeatedly() for _ in range(in_flight))
+    await run_concurrently(call_repeatedly() for _ in range(in_flight))
     return samples
 
 

@@ -24,7 +24,7 @@ import uvloop
 from garbagetruck.cli.bench import lifecycle
 from garbagetruck.cli.bench.load import Row, Run
 from garbagetruck.cli.bench.subject import cpu_time_s, run_program, with_descendants
-from garbagetruck.cli.exits import interrupted_by_termination
+from garbagetruck.cli.exits import treat_termination_as_interrupt
 from garbagetruck.storage.embedded.server import (
     START_TIMEOUT_S,
     EmbeddedPostgres,
@@ -101,7 +101,7 @@ def serve(folder: str, standbys: int = 0) -> None:
     Print `ready` and the primary's DSN once the table exists.
     """
     try:
-        with interrupted_by_termination(), _start_servers(Path(folder), standbys) as server:
+        with treat_termination_as_interrupt(), _start_servers(Path(folder), standbys) as server:
             os.chdir(Path(folder, "files"))
             uvloop.run(_delete_expired_files(server.dsn, server.password_file.read_text(encoding="ascii"), standbys))
     except EmbeddedPostgresError as error:

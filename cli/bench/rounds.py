@@ -19,7 +19,7 @@ from garbagetruck.cli.bench import etcd
 from garbagetruck.cli.bench.load import Row, Run, median_row
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import Throwaway, connect
-from garbagetruck.cli.exits import NUMBERS, UsageError, handling
+from garbagetruck.cli.exits import TERMINATION_SIGNALS, UsageError, override_signal_handler
 from garbagetruck.cli.output.render import note
 from garbagetruck.client.connection.endpoints import parse_endpoints
 
@@ -145,5 +145,7 @@ def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
         throwaway.start()
         return uvloop.run(connect_and_measure([node.api for node in throwaway.nodes.values()], throwaway))
     finally:
-        with handling([signal.SIGINT, *NUMBERS], signal.SIG_IGN):  # a second Ctrl-C must not leave the nodes running
+        with override_signal_handler(
+            [signal.SIGINT, *TERMINATION_SIGNALS], signal.SIG_IGN
+        ):  # a second Ctrl-C must not leave the nodes running
             throwaway.stop()

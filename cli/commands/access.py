@@ -12,10 +12,10 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.reading import FileError
 from garbagetruck.cli.arguments.flags import LOCAL, Invocation, Output, command
-from garbagetruck.cli.calling import call
+from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import fail, local_time, note, print_one, say
+from garbagetruck.cli.output.render import fail, format_local_time, note, print_record, say
 from garbagetruck.cluster.access import grants
 
 WARNINGS_MAX = 100
@@ -49,7 +49,7 @@ def create_token(
         except OSError as error:
             fail(f"--save: {save}: {error.strerror}; name a new file in a folder that you may write to")
     if invocation.output.is_structured:
-        print_one(invocation.output, fields, (), "")
+        print_record(invocation.output, fields, (), "")
     else:
         say("\n".join(fields.values()))
     if date or invocation.output in {Output.TABLE, Output.WIDE}:
@@ -87,7 +87,7 @@ def check_grants(
     valid = f"{file} is valid: {counted(len(parsed.by_name), 'grant')}, digest {parsed.digest}"
     if not offline:
         try:
-            fields |= shapes.to_json(call(invocation, lambda truck: truck.access.check(content)))
+            fields |= shapes.to_json(run_with_client(invocation, lambda truck: truck.access.check(content)))
         except typer.Exit:
             note(f"{valid}. Its effect on leases was not checked; --offline skips that.")
             raise
@@ -100,7 +100,7 @@ def check_grants(
             changes = fields["changes"] or ["It changes nothing."]
         say("\n".join(map(printable, [valid, *changes])))
     else:
-        print_one(invocation.output, fields, (), "digest")
+        print_record(invocation.output, fields, (), "digest")
     if refused := fields.get("leases_refused"):
         fail(f"no grant could renew {counted(refused, 'lease')}; add the holders to a grant", Exit.PRECONDITION)
 
@@ -108,11 +108,11 @@ def check_grants(
 @command(app, "who", examples=["garbagetruck access who --token-file resizer.token"])
 def show_own_grant(invocation: Invocation) -> None:
     """Show the grant of your token or certificate, and what it allows."""
-    identity = call(invocation, lambda truck: truck.access.who())
+    identity = run_with_client(invocation, lambda truck: truck.access.who())
     grant = identity.grant
     fields = shapes.to_json(identity)
     if invocation.output.is_structured:
-        print_one(invocation.output, fields, (), "")
+        print_record(invocation.output, fields, (), "")
         return
     if invocation.output is Output.NAME:
         say(grant.name if grant else "")
@@ -129,5 +129,5 @@ def show_own_grant(invocation: Invocation) -> None:
             lines["cleanups"] = ", ".join(grant.cleanups) or "none"
         if "lease" in grant.verbs:
             lines["holders"] = ", ".join(grant.holders)
-        lines["expires"] = local_time(fields["expires_at"]) or "never"
+        lines["expires"] = format_local_time(fields["expires_at"]) or "never"
     say("\n".join(printable(f"{name:<12}{value}") for name, value in lines.items()))

@@ -19,7 +19,7 @@ from garbagetruck.cli.arguments.flags import Shape, format_examples, positive_du
 from garbagetruck.cli.bench.load import BenchError, Row, Run
 from garbagetruck.cli.bench.rounds import measure_in_rounds, select_scenarios
 from garbagetruck.cli.bench.scenarios import SCENARIOS
-from garbagetruck.cli.exits import Exit, interrupted_by_termination
+from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.output.render import fail, note, say
 from garbagetruck.cluster.local.ports import NoFreePorts
 
@@ -92,14 +92,14 @@ def bench(
     duration_s = DURATION_S_DEFAULT if duration is None else duration / 1_000
     rows = _run_benchmarks([Run(name, target, operations, duration_s) for name in names], endpoints, rounds, output)
     if growth:
-        draw_growth(rows, Path(CHART))
+        draw_growth_chart(rows, Path(CHART))
 
 
 def _run_benchmarks(runs: Sequence[Run], endpoints: str | None, rounds: int | None, output: Shape) -> list[Row]:
     """Run the benchmarks, print their results even if a later benchmark fails, and return the result rows."""
     rows: list[Row] = []
     try:
-        with interrupted_by_termination():
+        with treat_termination_as_interrupt():
             note(*describe_environment("at the beginning"))
             for run in runs:
                 rows += measure_in_rounds(run, endpoints, rounds)
@@ -111,7 +111,7 @@ def _run_benchmarks(runs: Sequence[Run], endpoints: str | None, rounds: int | No
         fail(f"{failure.code().name}: {failure.details()}")
     finally:
         if rows:  # the results from before a failure took minutes to measure, and are still valid
-            say(json.dumps(rows, ensure_ascii=False) if output is Shape.JSON else table(rows))
+            say(json.dumps(rows, ensure_ascii=False) if output is Shape.JSON else format_table(rows))
     return rows
 
 
@@ -121,7 +121,7 @@ DECIMALS_BELOW = 1_000
 """The value from which numbers are shown without decimals, because the decimals would only be noise."""
 
 
-def table(rows: Sequence[Mapping[str, object]]) -> str:
+def format_table(rows: Sequence[Mapping[str, object]]) -> str:
     """Format the results as an aligned Markdown table.
 
     Each value that all rows have gets a column. A final column, "more", lists each row's other values.
@@ -157,7 +157,7 @@ def _format_cell(value: object) -> str:
     return f"{value:,}" if isinstance(value, int) and not isinstance(value, bool) else str(value)
 
 
-def draw_growth(rows: Sequence[Row], path: Path) -> None:
+def draw_growth_chart(rows: Sequence[Row], path: Path) -> None:
     """Plot the rate of acquires against the number of live leases for each benchmarked system, and save the chart."""
     figure = import_module("matplotlib.figure").Figure(figsize=(7, 3.5), layout="constrained")
     axes = figure.subplots()

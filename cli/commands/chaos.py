@@ -22,7 +22,7 @@ import typer
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.cli.arguments.flags import Shape, format_examples
-from garbagetruck.cli.exits import Exit, interrupted_by_termination
+from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.output.render import note, say
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ def check_mutants(
     if list_:
         _print_mutant_list(chosen, output)
         return
-    with interrupted_by_termination():
+    with treat_termination_as_interrupt():
         control_failure, judged = asyncio.run(_run_mutants(chosen, jobs))
     if output is Shape.JSON:
         control = "passed" if control_failure is None else control_failure
@@ -357,11 +357,16 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     }
     reports: list[Report] = []
     try:
-        with interrupted_by_termination():
+        with treat_termination_as_interrupt():
             for each in scenarios:
-                plan = _plan(each, chosen_seed, flags)
+                plan = _build_plan(each, chosen_seed, flags)
                 reports.append(
-                    _run(each, plan, _create_run_folder(folder, each.name), _repeat(each.name, chosen_seed, flags))
+                    _run_one_scenario(
+                        each,
+                        plan,
+                        _create_run_folder(folder, each.name),
+                        _command_to_repeat(each.name, chosen_seed, flags),
+                    )
                 )
                 if output is Shape.TABLE:
                     say("\n".join(reports[-1].lines()))
@@ -379,7 +384,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     raise typer.Exit(code)
 
 
-def _plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
+def _build_plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
     from garbagetruck.chaos.stage import Plan
 
     return Plan(
@@ -403,7 +408,7 @@ def _parse_duration_flag(flag: str, flags: Flags, default: float) -> float:
         raise typer.BadParameter(f"{flag}: {error}") from error
 
 
-def _repeat(name: str, seed: int, flags: Flags) -> str:
+def _command_to_repeat(name: str, seed: int, flags: Flags) -> str:
     given = "".join(f" {flag} {value}" for flag, value in flags.items() if value is not None)
     return f"garbagetruck chaos run {name} --seed {seed}{given}"
 
@@ -417,7 +422,7 @@ def _create_run_folder(folder: Path, name: str) -> Path:
     return made
 
 
-def _run(scenario: "Scenario", plan: "Plan", folder: Path, repeat: str) -> "Report":
+def _run_one_scenario(scenario: "Scenario", plan: "Plan", folder: Path, repeat: str) -> "Report":
     from garbagetruck.chaos.processes.cluster import ClusterFailed
     from garbagetruck.chaos.report import nothing_shown
     from garbagetruck.chaos.run import run_scenario

@@ -45,20 +45,20 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
     build_client,
-    call,
     fetch_rows,
     list_across_namespaces,
     print_listing,
-    together,
+    run_concurrently,
+    run_with_client,
     with_namespace_column,
 )
 from garbagetruck.cli.commands import history
 from garbagetruck.cli.commands.host_names import HOSTS_SHOWN_MAX, cleanup_host_ids, find_host, sort_prefix_matches_first
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, inline_command, quoted
+from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, inline_command, shell_quote
 from garbagetruck.cli.output.events import format_local_or_cluster_time
-from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_one
+from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_list, print_record, print_result
 from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
 from garbagetruck.client.records.overview import Notice
@@ -273,8 +273,8 @@ def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, i
 @command(app, "get", examples=["garbagetruck cleanup get uploads/42 -o json"])
 def get(invocation: Invocation, resource: Name) -> None:
     """Show the pending cleanup of one resource."""
-    record = call(invocation, lambda truck: truck.cleanups.get(resource))
-    print_one(invocation.output, shapes.to_json(record), _columns_with_full_commands(invocation), "resource")
+    record = run_with_client(invocation, lambda truck: truck.cleanups.get(resource))
+    print_record(invocation.output, shapes.to_json(record), _columns_with_full_commands(invocation), "resource")
 
 
 @command(
@@ -325,9 +325,9 @@ def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason
 
     It applies to the namespace, or with -A to the whole cluster. Running cleanups continue.
     """
-    call(invocation, lambda truck: truck.cleanups.pause(all_namespaces=all_namespaces, reason=reason))
+    run_with_client(invocation, lambda truck: truck.cleanups.pause(all_namespaces=all_namespaces, reason=reason))
     where, fields = _describe_pause_scope(invocation, all_namespaces, paused=True)
-    print_done(invocation.output, fields, "namespace", f"cleanups are paused {where}")
+    print_result(invocation.output, fields, "namespace", f"cleanups are paused {where}")
 
 
 @command(
@@ -384,14 +384,14 @@ def resume(
             return [each for each in notices if all_namespaces or each.namespace in ("", invocation.namespace)]
         return []
 
-    left = call(invocation, resume_and_list_notices)
+    left = run_with_client(invocation, resume_and_list_notices)
     where, fields = _describe_pause_scope(invocation, all_namespaces, paused=False)
     sentence = f"cleanups are resumed {where}"
     if left:
         sentence += ", except:"
     if end_wait and any(each.kind == Wait.PAUSED for each in left):
         sentence = f"the wait after the restore has ended {where}, but:"
-    print_done(invocation.output, fields, "namespace", sentence)
+    print_result(invocation.output, fields, "namespace", sentence)
     for each in left:
         note(f"- {printable(each.description)}")
 
@@ -416,7 +416,7 @@ def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
                 due = counted(len(names), "thing")
                 note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all to come")
 
-    call(invocation, print_affected_resources)
+    run_with_client(invocation, print_affected_resources)
     where = "any namespace" if everywhere else invocation.namespace
     invocation.confirm_or_warn(
         f"Ending the wait affects everything in {where} that is due or in doubt: {END_WAIT_RISK}."
@@ -440,8 +440,8 @@ def close_breaker(
     It closes the handler's circuit breaker in the whole cluster, without waiting for a successful trial.
     """
     invocation.confirm(f"All cleanups of {handler} will be tried again, and each failure uses up an attempt.")
-    call(invocation, lambda truck: truck.cleanups.close_breaker(handler, reason=reason))
-    print_done(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} are resumed")
+    run_with_client(invocation, lambda truck: truck.cleanups.close_breaker(handler, reason=reason))
+    print_result(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} are resumed")
 
 
 @command(
@@ -473,10 +473,10 @@ def configure_fleet_brake(
         raise typer.BadParameter("nothing is given; set at least one of --enabled, --disabled, --holders-min, --share")
     if enabled is False:
         invocation.confirm("Without the cluster-wide brake, a network outage may cause resources in use to be deleted.")
-    revision = call(
+    revision = run_with_client(
         invocation, lambda truck: truck.cleanups.set_fleet_brake(enabled=enabled, holders_min=holders_min, share=share)
     )
-    print_done(
+    print_result(
         invocation.output, {"revision": revision}, "revision", f"updated the cluster-wide brake (revision {revision})"
     )
 
@@ -611,11 +611,11 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     if not reason.strip() and not invocation.dry_run:
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
-        call(invocation, lambda truck: _warn_about_remaining_data(truck, invocation))
+        run_with_client(invocation, lambda truck: _warn_about_remaining_data(truck, invocation))
         note(f"Things that were kept are not included, and stay. {TO_ERASE}")
         _settle_matching_cleanups(invocation, Verdict.NOW, reason, who)
         return
-    seen = call(invocation, lambda truck: _fetch_resource_with_warnings(truck, invocation))
+    seen = run_with_client(invocation, lambda truck: _fetch_resource_with_warnings(truck, invocation))
     with_resource = with_resource_context(invocation, resource, cleanups_in(seen))
     targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
     # The cluster refuses to clean a leased resource, so no warning is needed in that case.
@@ -631,11 +631,11 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
                         f"Warning: it is not cleaned yet: {expand_commands(with_resource, each.description, *each.advice)}"
                     )
 
-    call(with_resource, end_grace)
+    run_with_client(with_resource, end_grace)
     if seen.state is ResourceState.DEAD_LETTER:
         note(f"{inline_command(invocation, 'cleanup retry', resource)} erases it.")
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
-    print_done(invocation.output, fields, "resource", f"ended the grace of {resource}")
+    print_result(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
 
 async def _fetch_resource_with_warnings(truck: Truck, invocation: Invocation) -> Resource:
@@ -679,7 +679,7 @@ async def _warn_about_obstacles(truck: Truck, invocation: Invocation, names: Col
 
 def _command_to_list_remaining(invocation: Filtered) -> str:
     return inline_command(
-        invocation, f"resource list --prefix={quoted(invocation.prefix)}" if invocation.prefix else "resource list"
+        invocation, f"resource list --prefix={shell_quote(invocation.prefix)}" if invocation.prefix else "resource list"
     )
 
 
@@ -729,12 +729,12 @@ def retry(
     elif retarget:
         _retry_one_at_new_target(invocation, resource, reason, who)
     else:
-        call(invocation, lambda truck: truck.cleanups.retry(resource, actor=who))
-        print_done(invocation.output, {"resource": resource, "state": "due"}, "resource", f"{resource} is due again")
+        run_with_client(invocation, lambda truck: truck.cleanups.retry(resource, actor=who))
+        print_result(invocation.output, {"resource": resource, "state": "due"}, "resource", f"{resource} is due again")
 
 
 def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str, actor: str) -> None:
-    seen = call(invocation, lambda truck: truck.cleanups.get(resource))
+    seen = run_with_client(invocation, lambda truck: truck.cleanups.get(resource))
     if not seen.new_target:
         remedy = "if it has failed, retry without --retarget, or discard it"
         fail(f"--retarget: the target of {resource} has not moved from {seen.target}; {remedy}", Exit.PRECONDITION)
@@ -746,8 +746,8 @@ def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str,
         if error is not None:
             raise error
 
-    call(invocation, retry_at_new_target)
-    print_done(invocation.output, {**_retarget_fields(seen), "state": "due"}, "resource", message)
+    run_with_client(invocation, retry_at_new_target)
+    print_result(invocation.output, {**_retarget_fields(seen), "state": "due"}, "resource", message)
 
 
 def _retarget_fields(seen: PendingCleanup) -> Fields:
@@ -803,8 +803,8 @@ def discard(
         _settle_matching_cleanups(invocation, Verdict.ABANDONED, reason, who)
         return
     invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
-    call(invocation, lambda truck: truck.cleanups.discard(resource, reason=reason, actor=who))
-    print_done(invocation.output, {"resource": resource}, "resource", f"discarded the cleanup of {resource}")
+    run_with_client(invocation, lambda truck: truck.cleanups.discard(resource, reason=reason, actor=who))
+    print_result(invocation.output, {"resource": resource}, "resource", f"discarded the cleanup of {resource}")
 
 
 @command(
@@ -836,7 +836,7 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     verdict = Verdict.DONE if done else Verdict.ABANDONED
     meant = "you confirm that it is already gone" if done else "it stays as it is"
     invocation.confirm(f"The cluster will never clean the target of {resource}: {meant}.")
-    waits = call(
+    waits = run_with_client(
         invocation,
         lambda truck: truck.cleanups.settle(
             resource, verdict, reason=reason, actor=actor or user_at_host(), generation=generation
@@ -846,7 +846,9 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     if waits:
         message += " as soon as the running attempt can no longer delete anything; until then its name cannot be leased"
         message += f" ({inline_command(invocation, 'resource explain', resource)} shows how long)"
-    print_done(invocation.output, {"resource": resource, "verdict": verdict.value, "waits": waits}, "resource", message)
+    print_result(
+        invocation.output, {"resource": resource, "verdict": verdict.value, "waits": waits}, "resource", message
+    )
 
 
 def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool:
@@ -878,7 +880,7 @@ def _settle_matching_cleanups(
     limit = invocation.limit or (CHOSEN_MAX if invocation.all else CHOSEN_DEFAULT)
     is_now = verdict is Verdict.NOW
     states = ERASABLE if is_now else (ResourceState.DEAD_LETTER,)
-    found, more = call(
+    found, more = run_with_client(
         invocation, lambda truck: _find_matching_cleanups(truck, invocation, states, limit, moved=retarget)
     )
     suffix = " (more remain)" if more else ""
@@ -914,7 +916,7 @@ def _settle_matching_cleanups(
 
     try:
         if found:
-            call(invocation, settle_in_batches)
+            run_with_client(invocation, settle_in_batches)
     except typer.Exit:
         _print_report(invocation, report)
         note("The command did not finish. Run it again, and it skips what is already done.")
@@ -940,7 +942,9 @@ def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup
         note(f"Warning: {report.changed:,} resources changed meanwhile, and may go to a trash. Repeat the command.")
     if not report.settled:
         return
-    call(invocation, lambda truck: _warn_about_obstacles(truck, invocation, {each.resource for each in found}))
+    run_with_client(
+        invocation, lambda truck: _warn_about_obstacles(truck, invocation, {each.resource for each in found})
+    )
     if dead := next((each.resource for each in found if each.state is ResourceState.DEAD_LETTER), None):
         note(
             f"A dead letter is erased once it is retried, as with {inline_command(invocation, 'cleanup retry', dead)}."
@@ -974,7 +978,7 @@ async def _find_matching_cleanups(
 
 def _print_report(invocation: Invocation, report: SettleReport) -> None:
     fields = {key: value for key, value in asdict(report).items() if value is not None}
-    print_one(invocation.output, fields, REPORT_COLUMNS, "settled")
+    print_record(invocation.output, fields, REPORT_COLUMNS, "settled")
     if invocation.output.is_structured:
         return
     if report.retargeted:
@@ -997,9 +1001,9 @@ def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoRet
     """Forget the resources of a host that is permanently gone, print a report, and exit."""
     if not HOST_FORM.fullmatch(host):
         name = host
-        host = call(invocation, lambda truck: find_host(truck, invocation, name))
+        host = run_with_client(invocation, lambda truck: find_host(truck, invocation, name))
         note(f"{name} is host {host}")
-    found = call(invocation, lambda truck: _find_resources_on_host(truck, invocation, host))
+    found = run_with_client(invocation, lambda truck: _find_resources_on_host(truck, invocation, host))
     report = SettleReport(Verdict.ABANDONED.value, len(found), more=False)
     to_discard = list[Resource]()
     for each in found:
@@ -1032,11 +1036,11 @@ def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoRet
 
     async def discard_in_batches(some: Iterable[Resource], truck: Truck) -> None:
         for batch in batched(some, HOST_CALLS_MAX):
-            await together(discard_resource(truck, each) for each in batch)
+            await run_concurrently(discard_resource(truck, each) for each in batch)
 
     try:
         for namespace, some in groupby(to_discard, lambda each: each.namespace):
-            call(replace(invocation, namespace=namespace), partial(discard_in_batches, some))
+            run_with_client(replace(invocation, namespace=namespace), partial(discard_in_batches, some))
     finally:
         _print_report(invocation, report)
     raise typer.Exit(Exit.REFUSED if report.refused else Exit.DONE)

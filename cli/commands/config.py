@@ -107,7 +107,7 @@ def show_config(
     origin: Annotated[bool, typer.Option("--origin", help="Show where each value came from.")] = False,
 ) -> None:
     """Show every setting that a node would use. Takes the flags of `serve`."""
-    for key, value, source in load(config, context.args).format_values():
+    for key, value, source in load_settings_or_exit(config, context.args).format_values():
         say(f"{key} = {value}" + (f"  # {source}" if origin else ""))
 
 
@@ -117,7 +117,7 @@ def print_example() -> None:
     say(EXAMPLE.removesuffix("\n"))
 
 
-def load(config: Path, arguments: list[str]) -> "LoadedSettings":
+def load_settings_or_exit(config: Path, arguments: list[str]) -> "LoadedSettings":
     """Load the settings from file, environment and flags. If they are invalid, print every problem and exit."""
     from garbagetruck.cluster.config.checks import SettingsError
     from garbagetruck.cluster.config.loading import load_settings

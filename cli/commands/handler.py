@@ -7,8 +7,8 @@ import typer
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
-from garbagetruck.cli.calling import call
-from garbagetruck.cli.output.advice import inline_command, quoted
+from garbagetruck.cli.calling import run_with_client
+from garbagetruck.cli.output.advice import inline_command, shell_quote
 from garbagetruck.cli.output.render import Column, Fields, note, print_list, print_rows, say
 from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
@@ -61,7 +61,7 @@ ACCEPTED_COLUMNS = (
 @command(app, "list", examples=["garbagetruck handler list", "garbagetruck handler list -o json"])
 def list_(invocation: Invocation) -> None:
     """List handlers, their workers and their waiting cleanups."""
-    handlers, sees_all = call(invocation, read_handlers)
+    handlers, sees_all = run_with_client(invocation, read_handlers)
     rows: list[Fields] = [
         {key: value if sees_all or key in PUBLIC else None for key, value in to_json(each).items()} for each in handlers
     ]
@@ -73,7 +73,7 @@ def list_(invocation: Invocation) -> None:
         _print_detail_table(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
         for row in rows:
             if row["waiting_for_worker"]:
-                list_command = inline_command(invocation, f"cleanup list -A --handler {quoted(row['name'])}")
+                list_command = inline_command(invocation, f"cleanup list -A --handler {shell_quote(row['name'])}")
                 waiting = counted(row["waiting_for_worker"], "cleanup")
                 note(f"{row['name']} has no worker for {waiting}; start one. {list_command} shows what waits")
 
@@ -91,7 +91,7 @@ def accept_moved_stores(
     invocation.confirm(
         f"The cleanups of {', '.join(handlers)} will delete at the new location, even for existing resources."
     )
-    accepted = call(invocation, lambda truck: truck.cleanups.accept_stores(*handlers))
+    accepted = run_with_client(invocation, lambda truck: truck.cleanups.accept_stores(*handlers))
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
     for place in (place for each in accepted for place in each.keeps_lost):
         note(f"Warning: the keeps of {place} are lost; to protect what has moved from there, lease and keep it again.")

@@ -26,10 +26,10 @@ from garbagetruck.cli.arguments.flags import (
     time_option,
     validate_choices,
 )
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace_column
+from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_with_client, with_namespace_column
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import inline_command
-from garbagetruck.cli.output.render import Column, ListPrinter, local_time, note
+from garbagetruck.cli.output.render import Column, ListPrinter, format_local_time, note
 from garbagetruck.client import History, HistoryCause, HistoryOutcome, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -41,7 +41,7 @@ OUTCOMES = [each.value for each in HistoryOutcome if each is not HistoryOutcome.
 CAUSES = [each.value for each in HistoryCause]
 COLUMNS = (
     Column("RESOURCE"),
-    Column("AT", lambda row: local_time(row["at"])),
+    Column("AT", lambda row: format_local_time(row["at"])),
     Column("OUTCOME", lambda row: shapes.describe_trash_status(row).replace("was ", "deleted; was ") or row["outcome"]),
     Column("HANDLER"),
     Column("LAST HOLDER"),
@@ -144,7 +144,7 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
                 return found
 
     try:
-        return call(invocation, print_pages)
+        return run_with_client(invocation, print_pages)
     except typer.Exit as ended:
         if printer.printed and isinstance(ended.__cause__, GarbageTruckError):
             note(f"The list is incomplete: it was interrupted after {counted(printer.printed, 'row')}.")

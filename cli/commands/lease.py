@@ -33,12 +33,12 @@ from garbagetruck.cli.arguments.flags import (
     read_labels,
 )
 from garbagetruck.cli.arguments.host_root import Hosting
-from garbagetruck.cli.calling import as_sign_of_life, call, list_across_namespaces, print_listing
+from garbagetruck.cli.calling import allow_unusable_token, list_across_namespaces, print_listing, run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import ERASING, expand_commands, inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
-from garbagetruck.cli.output.render import Column, fail, note, print_done, print_one, print_rows
+from garbagetruck.cli.output.render import Column, fail, note, print_record, print_result, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused, SessionEnded
@@ -169,8 +169,8 @@ def acquire(
         lease, _ = await _acquire(truck, invocation, resource, **lease_options)
         return shapes.lease_to_json(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
-    fields = call(as_sign_of_life(invocation), acquire_lease)
-    print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
+    fields = run_with_client(allow_unusable_token(invocation), acquire_lease)
+    print_record(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
 def _warn_if_name_is_ticket(names: Sequence[str]) -> None:
@@ -187,8 +187,8 @@ def _acquire_existing(invocation: Invocation, names: list[str], **lease_options:
         )
     del lease_options["hosting"]
     requests = [LeaseRequest(resource=name, **lease_options) for name in names]
-    invocation = replace(as_sign_of_life(invocation), resource="")
-    answers = call(invocation, lambda truck: truck.acquire_many(requests, request_id=invocation.request_id))
+    invocation = replace(allow_unusable_token(invocation), resource="")
+    answers = run_with_client(invocation, lambda truck: truck.acquire_many(requests, request_id=invocation.request_id))
     refused = {name: each for name, each in zip(names, answers, strict=True) if not isinstance(each, Lease)}
     _print_lease_results(
         invocation, [shapes.lease_to_json(each) for each in answers if isinstance(each, Lease)], refused, COLUMNS
@@ -200,7 +200,7 @@ async def _acquire(
 ) -> tuple[Lease, LeaseRequest]:
     """Acquire a lease, and print any warnings about it. Return the lease and the request that created it."""
     if hosting.host:
-        lease_options["cleanup"] = (await hosting.asked(truck)).completed(lease_options["cleanup"])
+        lease_options["cleanup"] = (await hosting.fetch_handlers(truck)).add_host_parameter(lease_options["cleanup"])
     lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
     erase = expand_commands(with_resource_context(invocation, resource, lease_options["cleanup"] or ()), ERASING)
     if lease.similar_resource:
@@ -244,7 +244,7 @@ def renew(
 
     done = []
     refused = {}
-    results = call(as_sign_of_life(invocation), renew_leases)
+    results = run_with_client(allow_unusable_token(invocation), renew_leases)
     if not results:
         fail(f"{holder} has no lease; {inline_command(invocation, 'lease list')} shows all holders", Exit.NOT_FOUND)
     for lease_id, result in results:
@@ -296,11 +296,11 @@ def release(
     if on_behalf is None and (holder or reason):
         on_behalf = True
     if holder:
-        released = call(
+        released = run_with_client(
             invocation, lambda truck: truck.release_holder(holder, on_behalf=bool(on_behalf), reason=reason)
         )
         fields = {"holder": holder, "released": released}
-        print_done(invocation.output, fields, "holder", f"released {counted(released, 'lease')} of {holder}")
+        print_result(invocation.output, fields, "holder", f"released {counted(released, 'lease')} of {holder}")
         if released and on_behalf:
             _warn_about_release_on_behalf(invocation)
         return
@@ -323,8 +323,8 @@ def release(
             _warn_about_release_on_behalf(invocation)
         return [errors[each] for each in ids]
 
-    caller = as_sign_of_life(invocation) if keep_resource else invocation
-    results = list(zip(ids, call(caller, release_leases), strict=True))
+    caller = allow_unusable_token(invocation) if keep_resource else invocation
+    results = list(zip(ids, run_with_client(caller, release_leases), strict=True))
     refused = {lease_id: error for lease_id, error in results if error is not None}
     done = [{"id": lease_id, "state": "released"} for lease_id, error in results if error is None]
     _print_lease_results(invocation, done, refused, (COLUMNS[0], COLUMNS[3]))
@@ -369,8 +369,8 @@ async def _find_session_leases(truck: Truck, ids: Sequence[str]) -> set[str]:
 @command(app, "get", examples=["garbagetruck lease get ID -o json"])
 def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar="ID", help="The lease.")]) -> None:
     """Show one lease, also for some time after its end."""
-    lease = call(invocation, lambda truck: truck.get_lease(lease_id))
-    print_one(invocation.output, shapes.lease_to_json(lease), (*COLUMNS, KIND), "id")
+    lease = run_with_client(invocation, lambda truck: truck.get_lease(lease_id))
+    print_record(invocation.output, shapes.lease_to_json(lease), (*COLUMNS, KIND), "id")
 
 
 @command(
@@ -394,7 +394,7 @@ def list_(
             resource=resource, holder=holder, session_id=session, labels=invocation.labels, page_size=size
         )
 
-    invocation = as_sign_of_life(invocation)  # a script may pipe this list into `lease renew`
+    invocation = allow_unusable_token(invocation)  # a script may pipe this list into `lease renew`
     print_listing(
         invocation,
         "leases",
@@ -416,7 +416,7 @@ def _print_lease_results(
         errors = [
             {"id": lease_id, "reason": error.reason, "message": error.message} for lease_id, error in refused.items()
         ]
-        print_one(invocation.output, {"leases": done, "errors": errors}, columns, "id")
+        print_record(invocation.output, {"leases": done, "errors": errors}, columns, "id")
     else:
         print_rows(invocation.output, done, columns, "id")
     for error in refused.values():
@@ -498,7 +498,7 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
 
         return await leased.run(acquire_first_lease())
 
-    raise typer.Exit(call(as_sign_of_life(invocation), run_under_lease, fresh_ids=True))
+    raise typer.Exit(run_with_client(allow_unusable_token(invocation), run_under_lease, fresh_ids=True))
 
 
 def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_ms: int | None, **options: Any) -> int:
@@ -523,7 +523,7 @@ def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_m
         using = TicketCommand(truck, invocation, argv, **options)
         return await using.run(using.enter(ticket, invocation.holder, **terms))
 
-    return call(as_sign_of_life(invocation), run_with_ticket, fresh_ids=True)
+    return run_with_client(allow_unusable_token(invocation), run_with_ticket, fresh_ids=True)
 
 
 if getattr(sys, "frozen", False):  # a standalone executable has no `python` to run the guardian, so it runs itself
@@ -570,8 +570,8 @@ def list_sessions(
 @command(session_app, "get", examples=["garbagetruck session get ID -o json"])
 def get_session(invocation: Invocation, session_id: SessionId) -> None:
     """Show one session, also for some time after its end."""
-    record = call(invocation, lambda truck: truck.sessions.get(session_id))
-    print_one(invocation.output, shapes.to_json(record), SESSION_COLUMNS, "id")
+    record = run_with_client(invocation, lambda truck: truck.sessions.get(session_id))
+    print_record(invocation.output, shapes.to_json(record), SESSION_COLUMNS, "id")
 
 
 @command(
@@ -605,7 +605,7 @@ def close_session(
         if not on_behalf:
             raise typer.BadParameter("cannot be combined with --own; leave one out", param_hint="--if-silent")
         invocation.confirm_or_warn(f"This ends the wait for silent holders; {CLOSE_IF_SILENT_RISK}.")
-        call(invocation, lambda truck: _close_silent_sessions(truck, invocation, session_id))
+        run_with_client(invocation, lambda truck: _close_silent_sessions(truck, invocation, session_id))
         return
     invocation.confirm(
         f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned, even if a"
@@ -623,7 +623,7 @@ def close_session(
                 refusals.append(refusal)
             else:
                 sentence = f"closed {each}; released {counted(released, 'lease')}"
-                print_done(invocation.output, {"id": each, "released": released}, "id", sentence)
+                print_result(invocation.output, {"id": each, "released": released}, "id", sentence)
         if total and on_behalf:
             note(f"unless the session was silent for its whole TTL, {CLEANUP_WAITS}")
         for other in refusals[1:]:
@@ -631,7 +631,7 @@ def close_session(
         if refusals:
             raise refusals[0]
 
-    call(invocation, close_sessions)
+    run_with_client(invocation, close_sessions)
 
 
 async def _close_silent_sessions(truck: Truck, invocation: Invocation, session_ids: Sequence[str]) -> None:
@@ -648,7 +648,7 @@ async def _close_silent_sessions(truck: Truck, invocation: Invocation, session_i
                 failures.append(result)
             else:
                 fields, sentence = result
-                print_done(invocation.output, fields, "id", sentence)
+                print_result(invocation.output, fields, "id", sentence)
     if failures:
         raise failures[0]
 

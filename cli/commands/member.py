@@ -8,11 +8,11 @@ from typing import Annotated
 import typer
 
 from garbagetruck.cli.arguments.flags import MUTATION, Invocation, command, duration_option
-from garbagetruck.cli.calling import call
+from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import expand_commands, inline_command
-from garbagetruck.cli.output.render import Column, fail, note, print_done, print_list, print_one
+from garbagetruck.cli.output.render import Column, fail, note, print_list, print_record, print_result
 from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
 
 app = typer.Typer(name="member", help="List, add and remove the cluster's members.", no_args_is_help=True)
@@ -40,7 +40,7 @@ WaitTimeout = Annotated[
 @command(app, "list", examples=["garbagetruck member list", "garbagetruck member list -o json"])
 def list_(invocation: Invocation) -> None:
     """List the members of the cluster. `status` shows their health."""
-    members = call(invocation, lambda truck: truck.members())
+    members = run_with_client(invocation, lambda truck: truck.members())
     print_list(invocation.output, "members", list(map(shapes.to_json, members)), COLUMNS, "id")
 
 
@@ -88,8 +88,8 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
             added = next((each for each in await truck.members() if each.id == member_id), added)
         return added
 
-    record = call(invocation, add_and_wait)
-    print_done(invocation.output, shapes.to_json(record), "id", f"{member_id} is a {record.role}")
+    record = run_with_client(invocation, add_and_wait)
+    print_result(invocation.output, shapes.to_json(record), "id", f"{member_id} is a {record.role}")
 
 
 @command(app, "remove", MUTATION, examples=["garbagetruck member remove n3", "garbagetruck member remove n3 --no-wait"])
@@ -112,10 +112,10 @@ def remove(
                 await _wait_for_membership_change(invocation, rest, member_id, wait_timeout, joins=False)
         return removed
 
-    record = call(invocation, remove_and_wait)
+    record = run_with_client(invocation, remove_and_wait)
     done = f"{member_id} has been removed" if wait else f"{member_id} is being removed"
     now = {**shapes.to_json(record), "role": "gone" if wait else "leaving"}
-    print_done(invocation.output, now, "id", done)
+    print_result(invocation.output, now, "id", done)
 
 
 def _connect_to_other_members(invocation: Invocation, others: Iterable[str]) -> Truck | None:
@@ -183,12 +183,12 @@ leader_app = typer.Typer(name="leader", help="Show the leader, or transfer leade
 @command(leader_app, "get", examples=["garbagetruck leader", "garbagetruck leader get -o name"])
 def get_leader(invocation: Invocation) -> None:
     """Show which node leads. `leader` alone does the same."""
-    status = call(invocation, lambda truck: truck.status())
+    status = run_with_client(invocation, lambda truck: truck.status())
     if not status.leader_id:
         fail(f"there is no leader; {inline_command(invocation, 'status')} shows which nodes are up", Exit.UNREACHABLE)
     api = next((each.api for each in status.nodes if each.id == status.leader_id), None)
     fields = {"leader": status.leader_id, "api": api, "term": status.term}
-    print_one(invocation.output, fields, (Column("LEADER"), Column("API"), Column("TERM")), "leader")
+    print_record(invocation.output, fields, (Column("LEADER"), Column("API"), Column("TERM")), "leader")
 
 
 @command(
@@ -204,5 +204,5 @@ def transfer_leadership(
 
     It prints the new leader. No acknowledged write is lost.
     """
-    leader_id = call(invocation, lambda truck: truck.transfer_leadership(to))
-    print_done(invocation.output, {"leader": leader_id}, "leader", f"{leader_id} is the leader")
+    leader_id = run_with_client(invocation, lambda truck: truck.transfer_leadership(to))
+    print_result(invocation.output, {"leader": leader_id}, "leader", f"{leader_id} is the leader")

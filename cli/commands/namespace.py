@@ -14,14 +14,14 @@ from garbagetruck.cli.arguments.flags import (
     MUTATION,
     PAGING,
     Invocation,
-    can_ask,
+    can_prompt,
     command,
     duration_option,
 )
-from garbagetruck.cli.calling import call, print_listing
+from garbagetruck.cli.calling import print_listing, run_with_client
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import inline_command
-from garbagetruck.cli.output.render import Column, Fields, note, print_done, print_one
+from garbagetruck.cli.output.render import Column, Fields, note, print_record, print_result
 from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
 
 app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
@@ -90,8 +90,8 @@ def list_(invocation: Invocation) -> None:
 @command(app, "get", examples=["garbagetruck namespace get default -o yaml"])
 def get(invocation: Invocation, name: Name = "") -> None:
     """Show a namespace's limits, settings and usage."""
-    record = call(invocation, lambda truck: truck.namespaces.get(name))
-    print_one(invocation.output, shapes.to_json(record), COLUMNS, "namespace")
+    record = run_with_client(invocation, lambda truck: truck.namespaces.get(name))
+    print_record(invocation.output, shapes.to_json(record), COLUMNS, "namespace")
 
 
 @command(
@@ -159,12 +159,12 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         window_ms=brake_window,
         wait_ms_max=brake_wait_max,
     )
-    new_revision = call(
+    new_revision = run_with_client(
         invocation,
         lambda truck: truck.namespaces.set(name, limits=limits, cleanup=cleanup, brake=braking, revision=revision),
     )
     fields = {"namespace": name, "revision": new_revision}
-    print_done(invocation.output, fields, "namespace", f"{name} is at revision {new_revision}")
+    print_result(invocation.output, fields, "namespace", f"{name} is at revision {new_revision}")
     for each in effects:
         note(each)
 
@@ -174,7 +174,7 @@ def _review_grace_change(invocation: Invocation, name: str, grace_ms: int | None
 
     If a grace gets shorter while orphans are waiting, first ask for confirmation, but only at a terminal.
     """
-    known = call(invocation, lambda truck: _get_namespace_or_none(truck, name))
+    known = run_with_client(invocation, lambda truck: _get_namespace_or_none(truck, name))
     if known is None:
         return []
     old_ms = known.cleanup.grace_ms_min or 0
@@ -193,7 +193,7 @@ def _review_grace_change(invocation: Invocation, name: str, grace_ms: int | None
     ]
     if known.usage.orphaned and any(new < old for _, old, new in changes):
         effects.append(f"Up to {counted(known.usage.orphaned, 'orphan')} may be cleaned at once.")
-        if can_ask():
+        if can_prompt():
             invocation.confirm(" ".join(effects))
     if (scratch_ms or 0) > new_ms:
         effects.append(f"A scratch grace only shortens the grace, which is {format_duration(new_ms)}.")
@@ -219,8 +219,8 @@ def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="
     if not name:
         raise typer.BadParameter("is empty; name the namespace", param_hint="NAME")
     invocation.confirm(f"The settings of {name} will be lost, and its clients can no longer acquire leases.")
-    call(replace(invocation, namespace=name), lambda truck: truck.namespaces.delete(name))
-    print_done(invocation.output, {"namespace": name}, "namespace", f"deleted namespace {name}")
+    run_with_client(replace(invocation, namespace=name), lambda truck: truck.namespaces.delete(name))
+    print_result(invocation.output, {"namespace": name}, "namespace", f"deleted namespace {name}")
 
 
 @command(
@@ -258,7 +258,7 @@ def show_or_set_cluster_limits(
         "keeps_mib_max": keeps_mib_max,
     }
     given = {name: value for name, value in wanted.items() if value is not None}
-    before = call(invocation, lambda truck: truck.status())
+    before = run_with_client(invocation, lambda truck: truck.status())
     if keeps_mib_max is not None and keeps_mib_max * MIB < before.keeps.bytes:
         invocation.confirm(
             f"The memory limit for keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB, and "
@@ -266,8 +266,8 @@ def show_or_set_cluster_limits(
             "A later lease with the same cleanup then deletes what was kept."
         )
     if given:
-        call(invocation, lambda truck: truck.namespaces.set_limits(**given))
+        run_with_client(invocation, lambda truck: truck.namespaces.set_limits(**given))
     bounds = shapes.to_json(before.bounds) | given
     shown = {name: bounds[name] for name in wanted}
     columns = [Column(name.upper().replace("_", " ")) for name in wanted]
-    print_one(invocation.output, shown, columns, "namespaces_max")
+    print_record(invocation.output, shown, columns, "namespaces_max")

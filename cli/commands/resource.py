@@ -31,19 +31,19 @@ from garbagetruck.cli.arguments.flags import (
 )
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
-    call,
     describe_location,
     is_cleaned_or_untracked,
     list_across_namespaces,
     locate_resource,
     print_listing,
-    together,
+    run_concurrently,
+    run_with_client,
 )
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import ERASING, command_text, expand_commands, inline_command
-from garbagetruck.cli.output.render import Column, fail, local_time, note, print_done, print_one, say
+from garbagetruck.cli.output.advice import ERASING, expand_commands, format_command, inline_command
+from garbagetruck.cli.output.render import Column, fail, format_local_time, note, print_record, print_result, say
 from garbagetruck.client import (
     LeaseSummary,
     Listing,
@@ -144,8 +144,8 @@ def get(invocation: Invocation, resource: Name) -> None:
 
     JSON and YAML also show its leases and holds.
     """
-    record = call(invocation, lambda truck: truck.resources.get(resource))
-    print_one(invocation.output, shapes.to_json(record), COLUMNS, "resource")
+    record = run_with_client(invocation, lambda truck: truck.resources.get(resource))
+    print_record(invocation.output, shapes.to_json(record), COLUMNS, "resource")
 
 
 @command(
@@ -187,7 +187,7 @@ def hold(
             return placed_id, await truck.resources.explain(resource)
         return placed_id, None
 
-    placed_id, story = call(invocation, place_hold)
+    placed_id, story = run_with_client(invocation, place_hold)
     for each in story.obstacles if story else ():
         if each.kind == Wait.STRAGGLER:
             note(
@@ -198,10 +198,10 @@ def hold(
     if duration_ms and story and story.resource:
         placed = next((each for each in story.resource.holds if each.id == placed_id), None)
         fields["until_at"] = placed and shapes.format_utc_or_none(placed.until_wall_ms)
-        until = f" until {local_time(fields['until_at'])}" if fields["until_at"] else ""
+        until = f" until {format_local_time(fields['until_at'])}" if fields["until_at"] else ""
         until += f"; the resource ends {_describe_expected_end(story.resource)}"
-    undo = command_text(invocation, "resource unhold", resource, placed_id)
-    print_done(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
+    undo = format_command(invocation, "resource unhold", resource, placed_id)
+    print_result(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
 
 
 @command(
@@ -233,8 +233,8 @@ def unhold(
     if hold or prefix or not (resource and hold_id):
         raise typer.BadParameter("name RESOURCE and HOLD_ID; or, for many resources, only --hold and --prefix")
     invocation.confirm(f"Without hold {hold_id} the cleanup of {resource} may begin at once.")
-    call(invocation, lambda truck: truck.resources.unhold(resource, hold_id))
-    print_done(
+    run_with_client(invocation, lambda truck: truck.resources.unhold(resource, hold_id))
+    print_result(
         invocation.output,
         {"resource": resource, "hold_id": hold_id},
         "hold_id",
@@ -249,7 +249,7 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
         listing = truck.resources.list(name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
         return [each async for each in _filter_by_hold(listing, hold_id)]
 
-    held = call(invocation, find_held_resources)
+    held = run_with_client(invocation, find_held_resources)
     names = [each.name for each in held]
     if not names:
         fail(f"no matching resource in namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
@@ -264,12 +264,15 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
                 await truck.resources.unhold(name, hold_id)
 
     try:
-        call(invocation, lambda truck: together(remove_remaining_holds(truck) for _ in range(CONCURRENT_UNHOLDS_MAX)))
+        run_with_client(
+            invocation,
+            lambda truck: run_concurrently(remove_remaining_holds(truck) for _ in range(CONCURRENT_UNHOLDS_MAX)),
+        )
     except typer.Exit:
         note("The command did not finish. Run it again, and it skips what is already done.")
         raise
     fields = {"hold_id": hold_id, "resources": len(names)}
-    print_done(invocation.output, fields, "hold_id", f"removed hold {hold_id} from {chosen}")
+    print_result(invocation.output, fields, "hold_id", f"removed hold {hold_id} from {chosen}")
 
 
 def _warn_about_unprotected_resources(held: list[Resource]) -> None:
@@ -329,7 +332,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
         return invocation, story
 
     try:
-        invocation, story = call(invocation, fetch_story, locates=has_explicit_namespace)
+        invocation, story = run_with_client(invocation, fetch_story, locates=has_explicit_namespace)
     except typer.Exit as ended:
         path = Path(resource)
         exists_locally = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
@@ -339,11 +342,11 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
     resource = invocation.resource
     if is_text:
         invocation = with_resource_context(invocation, resource, cleanups_blocked_by_keep(story))
-        for line in story_lines(resource, story):
+        for line in explanation_lines(resource, story):
             advice = next((each.advice for each in story.obstacles if each.description in line), ())
             say(printable(expand_commands(invocation, line, *advice)))
     else:
-        print_one(invocation.output, story_fields(resource, story), (), "name")
+        print_record(invocation.output, explanation_to_json(resource, story), (), "name")
 
 
 @command(
@@ -368,8 +371,10 @@ def forget(
     The file or other target is not deleted. The command is refused if the resource has a hold, or is being cleaned.
     """
     invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
-    call(invocation, lambda truck: truck.resources.forget(resource, reason=reason, generation=generation, force=force))
-    print_done(invocation.output, {"resource": resource}, "resource", f"forgot {resource}")
+    run_with_client(
+        invocation, lambda truck: truck.resources.forget(resource, reason=reason, generation=generation, force=force)
+    )
+    print_result(invocation.output, {"resource": resource}, "resource", f"forgot {resource}")
 
 
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
@@ -384,8 +389,10 @@ def set_explain_retention(
     """
     age = format_duration(keep)
     invocation.confirm(f"All namespaces will forget the leases, cleanups and failures that ended more than {age} ago.")
-    call(invocation, lambda truck: truck.resources.bound_stories(keep / 1_000))
-    print_done(invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"`resource explain` can look back {age}")
+    run_with_client(invocation, lambda truck: truck.resources.bound_stories(keep / 1_000))
+    print_result(
+        invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"`resource explain` can look back {age}"
+    )
 
 
 # -- The output of `explain` -------------------------------------------------------------------------------------------
@@ -395,7 +402,7 @@ TRASH_MAY_DIFFER = (
 )
 
 
-def story_fields(name: str, story: Story) -> shapes.Fields:
+def explanation_to_json(name: str, story: Story) -> shapes.Fields:
     """Return the JSON output of `resource explain`."""
     fields: shapes.Fields = {"name": name} | shapes.to_json(story)
     if story.resource is not None:
@@ -424,7 +431,7 @@ def _ended_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
     }
 
 
-def story_lines(name: str, story: Story) -> list[str]:
+def explanation_lines(name: str, story: Story) -> list[str]:
     """Return the text output of `resource explain`, line by line."""
     summary = story.summary
     trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}
@@ -459,7 +466,7 @@ def story_lines(name: str, story: Story) -> list[str]:
                 event.type,
                 shapes.format_outcomes(event),
                 event.holder,
-                events.detail_of(event),
+                events.format_event_detail(event),
             )
             lines.append("  " + "  ".join(filter(None, parts)))
     return lines

@@ -15,14 +15,14 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.arguments.flags import Invocation, Root, command, duration_option
 from garbagetruck.cli.arguments.host_root import Hosting
-from garbagetruck.cli.calling import as_sign_of_life, call
+from garbagetruck.cli.calling import allow_unusable_token, run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.importing.importer import Importer, ImportReport
 from garbagetruck.cli.importing.lines import Templates, read_lines
 from garbagetruck.cli.listings import Format
 from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, spool_input
 from garbagetruck.cli.output.errors import describe_invalid_field, expand_error_commands
-from garbagetruck.cli.output.render import Column, fail, note, print_one
+from garbagetruck.cli.output.render import Column, fail, note, print_record
 from garbagetruck.client import Truck
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -92,7 +92,7 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     templates = Templates.from_flags(cleanup, name, format, column)
     hosting = Hosting.from_root(root)
     if root:
-        hosting = call(as_sign_of_life(invocation), hosting.asked)
+        hosting = run_with_client(allow_unusable_token(invocation), hosting.fetch_handlers)
     with ExitStack() as stack:
         try:
             spool, is_truncated = stack.enter_context(spool_input(file, templates.to_json_lines if templates else None))
@@ -140,7 +140,7 @@ def _reject_whole_input(invocation: Invocation, file: str, error: TextError) -> 
 def _run_import_phase(invocation: Invocation, importer: Importer, work: Callable[[Truck], Awaitable[None]]) -> None:
     """Run one phase of the import. If it fails, print the report so far and the line from which to resume."""
     try:
-        call(as_sign_of_life(invocation), work)
+        run_with_client(allow_unusable_token(invocation), work)
     except typer.Exit:
         importer.report.next_line = importer.next_line
         _print_report(invocation, importer.report)
@@ -152,7 +152,7 @@ def _print_report(invocation: Invocation, report: ImportReport, *, was_sent: boo
     report.refusals.sort(key=lambda each: each["line"])
     fields = asdict(report)
     del fields["remarks"], fields["causes"], fields["describe"]
-    print_one(invocation.output, fields, IMPORT_COLUMNS, "imported")
+    print_record(invocation.output, fields, IMPORT_COLUMNS, "imported")
     for key, example in report.remarks.items():
         level = "Note" if key == "kept" else "Warning"
         note(f"{level}: {counted(fields[key], 'line')}, for example: {example}")

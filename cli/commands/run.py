@@ -48,7 +48,7 @@ def run(  # typer reads flags from parameters
     if parent is None:
         parent = os.environ.get("GARBAGETRUCK_DIR") or None
     if parent and not parent.startswith(BUCKET_SCHEME) and lists.is_list_of_folders(parent):
-        lists.warn_of_list(parent, "--dir", "folder", "choose one of them")
+        lists.warn_about_list(parent, "--dir", "folder", "choose one of them")
     grace_s = None if grace is None else grace / 1_000
     labels = read_labels(label) or program_labels(argv[0])
     code = run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=labels, fallback=fallback)

@@ -19,13 +19,13 @@ from garbagetruck.base.files import open_replacement_file
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration_option, filter_option
-from garbagetruck.cli.calling import call
-from garbagetruck.cli.exits import Exit, interrupted_by_termination
+from garbagetruck.cli.calling import run_with_client
+from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.listings import Format, Pattern, Template
 from garbagetruck.cli.listings.spool import LINES_MAX
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.output.advice import inline_command
-from garbagetruck.cli.output.render import fail, local_time, note
+from garbagetruck.cli.output.render import fail, format_local_time, note
 from garbagetruck.cli.output.shapes import format_utc_or_none
 from garbagetruck.cli.scan import guards, inputs, report
 from garbagetruck.cli.scan.bucket import open_bucket
@@ -107,7 +107,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         raise typer.BadParameter(f"{argv[0]!r} is not the value of any flag; if it is a command, write it after --")
     if import_file:
         _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
-    with interrupted_by_termination(), _exit_on_scan_error(), ExitStack() as stack:
+    with treat_termination_as_interrupt(), _exit_on_scan_error(), ExitStack() as stack:
         used = list(inputs.open_references(references, argv or (), format, column or [], stack))
         started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
         listed = Reading(inputs.display_name(listing), listing_format, listing_column, "--listing-")
@@ -120,7 +120,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
             store = ListedStore(listed.open(Input(listing, stack).file).rows, prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
         with listed.as_scan_errors(), _progress_bar("things") as advance:
-            call(invocation, partial(comparison.read_store, advance=advance))
+            run_with_client(invocation, partial(comparison.read_store, advance=advance))
         trials = _compare_with_references(invocation, comparison, used, stack)
         _report_and_write_import_file(invocation, comparison, used, trials, import_file, allow or ())
 
@@ -192,14 +192,14 @@ def _compare_with_references(
     for each in used:
         if each.file:
             each.file.check_unchanged()
-    return call(invocation, partial(comparison.find_referenced_trials, invocation=invocation))
+    return run_with_client(invocation, partial(comparison.find_referenced_trials, invocation=invocation))
 
 
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
     opened = used.opened or used.reading.open(stack.enter_context(run_and_capture(used.argv, note)))
     comparison.inventory.begin_list(opened.summary)
     with used.reading.as_scan_errors(), _progress_bar("references") as advance:
-        call(invocation, partial(comparison.read_references, opened.rows, advance=advance))
+        run_with_client(invocation, partial(comparison.read_references, opened.rows, advance=advance))
     return opened
 
 
@@ -284,7 +284,7 @@ def _notes_on_result(comparison: Comparison, used: list[References]) -> Iterator
     if not keeps.keeps_remembered:
         yield "Warning: the cluster remembers no keeps, so only references protect kept things"
     elif keeps.keeps_since_ms:
-        since = local_time(format_utc_or_none(keeps.keeps_since_wall_ms))
+        since = format_local_time(format_utc_or_none(keeps.keeps_since_wall_ms))
         when = f"before {since}" if since else "long ago"
         yield f"Warning: only references protect what was kept {when}"
 

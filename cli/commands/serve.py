@@ -8,8 +8,14 @@ from typing import Annotated
 import typer
 
 from garbagetruck.cli.arguments.flags import duration_option, format_examples
-from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
-from garbagetruck.cli.commands.config import TAKES_SETTINGS, ConfigFile, check_grants_file, ensure_certificates, load
+from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_folders
+from garbagetruck.cli.commands.config import (
+    TAKES_SETTINGS,
+    ConfigFile,
+    check_grants_file,
+    ensure_certificates,
+    load_settings_or_exit,
+)
 from garbagetruck.cli.output.render import fail, note
 
 app = typer.Typer()
@@ -45,7 +51,7 @@ def serve(
         raise typer.BadParameter("a node either creates a cluster or joins one; give one of --bootstrap and --join")
     if init_only and not (bootstrap or join):
         raise typer.BadParameter("--init-only goes with --bootstrap or --join")
-    loaded = load(config, context.args)
+    loaded = load_settings_or_exit(config, context.args)
     from garbagetruck.cluster.node.lifecycle import serve as run
 
     raise typer.Exit(run(loaded, bootstrap=bootstrap, join=join, init_only=init_only, environ=os.environ))
@@ -128,7 +134,7 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
 
     for root in map(str, file_root or ()):
         if is_list_of_folders(root):
-            raise typer.BadParameter(list_problem(root, "repeat it for each folder"), param_hint="--file-root")
+            raise typer.BadParameter(format_list_error(root, "repeat it for each folder"), param_hint="--file-root")
     options = UpOptions(
         data_dir=data_dir,
         nodes=nodes,

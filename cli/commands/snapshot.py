@@ -23,14 +23,14 @@ from garbagetruck.cli.arguments.flags import (
     Invocation,
     command,
     duration_option,
-    read_moment,
+    parse_time_flag,
 )
-from garbagetruck.cli.calling import call, fetch_rows
-from garbagetruck.cli.commands.config import load
+from garbagetruck.cli.calling import fetch_rows, run_with_client
+from garbagetruck.cli.commands.config import load_settings_or_exit
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import command_text, quoted
-from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_rows
-from garbagetruck.cli.output.shapes import Shape, time_of, to_json
+from garbagetruck.cli.output.advice import format_command, shell_quote
+from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_list, print_result, print_rows
+from garbagetruck.cli.output.shapes import Shape, format_utc, to_json
 from garbagetruck.client import Snapshot, Truck
 
 if TYPE_CHECKING:
@@ -106,9 +106,9 @@ def create(
                 note(f"{node or 'the node'} is taking a snapshot and copying it ({waited_s:.0f} s so far)")
         return taking.result()
 
-    taken = call(invocation, create_with_progress)
+    taken = run_with_client(invocation, create_with_progress)
     sentence = f"snapshot {taken.id} of {taken.node_id}, up to entry {taken.applied_index}: {taken.size_bytes:,} bytes"
-    print_done(invocation.output, to_json(taken), "snapshot_id", f"{sentence} in {taken.location}")
+    print_result(invocation.output, to_json(taken), "snapshot_id", f"{sentence} in {taken.location}")
 
 
 @command(app, "save", examples=["garbagetruck snapshot save backup.snap"])
@@ -130,10 +130,10 @@ def save(
                 unfinished.write(chunk)
 
     with _exit_on_error(), saving(file) as unfinished:
-        call(invocation, download_snapshot)
+        run_with_client(invocation, download_snapshot)
     (row,) = map(_local_snapshot_row, _read_local_snapshots(file, read_header))
     sentence = "saved cluster {cluster_id} up to entry {index}: {size_bytes:,} bytes in {file}".format_map(row)
-    print_done(invocation.output, row, "file", sentence)
+    print_result(invocation.output, row, "file", sentence)
 
 
 @command(
@@ -251,11 +251,11 @@ def migrate(
     """
     from garbagetruck.cluster.backup.recovery.snapshots import migrate as bring_up_to_date
 
-    section = None if config is None else load(config, []).settings.storage
+    section = None if config is None else load_settings_or_exit(config, []).settings.storage
     with _exit_on_error():
         location, schema = bring_up_to_date(source, section)
     fields = {"location": location, "schema": schema}
-    print_done(invocation.output, fields, "schema", f"schema {schema} in {location} is up to date")
+    print_result(invocation.output, fields, "schema", f"schema {schema} in {location} is up to date")
 
 
 def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -> list[Path]:
@@ -310,7 +310,7 @@ def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]
         wanted = ids or [each.id async for each in truck.snapshots.list()]
         return [await verify_one(truck, each) for each in wanted]
 
-    return call(invocation, verify_all)
+    return run_with_client(invocation, verify_all)
 
 
 def _verify_storage_directly(place: "StorageLocation", ids: list[str]) -> list[Fields]:
@@ -345,7 +345,7 @@ def _resolve_snapshot_source(
 
     if not is_storage(source):
         return Path(source)
-    settings = None if config is None else load(config, []).settings
+    settings = None if config is None else load_settings_or_exit(config, []).settings
     section = None if settings is None else settings.storage
     configured_cluster = "" if settings is None else settings.cluster.id
     with _exit_on_error():
@@ -429,14 +429,14 @@ VERIFIED = Shape(left_out="stored cluster_id")
 
 def _local_snapshot_row(snapshot: "LocalSnapshot") -> Fields:
     header = {key: snapshot.header and getattr(snapshot.header, key) for key in HEADER_KEYS}
-    return header | to_json(snapshot, ON_DISK) | {"written_at": time_of(int(snapshot.written_s * 1_000))}
+    return header | to_json(snapshot, ON_DISK) | {"written_at": format_utc(int(snapshot.written_s * 1_000))}
 
 
 def _stored_snapshot_row(snapshot: "OutsideSnapshot") -> Fields:
     """Convert a snapshot in the storage into an output row with the same keys as for the client's `Snapshot`."""
     stored = snapshot.stored
     more = {"size_bytes": stored.size_bytes, "chunks": stored.chunks, "location": snapshot.location}
-    return to_json(stored.header, IN_STORAGE) | {"taken_at": time_of(stored.header.taken_at_ms)} | more
+    return to_json(stored.header, IN_STORAGE) | {"taken_at": format_utc(stored.header.taken_at_ms)} | more
 
 
 # -- restore -----------------------------------------------------------------------------------------------------------
@@ -509,7 +509,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     The source is one node's disk, a file or the storage. A restore deletes nothing: cleanups are paused until you
     resume them, and every lease has its full TTL again.
     """
-    settings = load(config, []).settings
+    settings = load_settings_or_exit(config, []).settings
     from garbagetruck.cluster.backup.recovery.report import report
     from garbagetruck.cluster.backup.recovery.restore import RestoreRequest, is_storage, restore_from, without_password
 
@@ -539,7 +539,7 @@ def _parse_restore_point(at: str | None) -> "Point":
     if at.isdecimal():
         return Point(index=int(at))
     try:
-        return Point(wall_ms=read_moment(at).first_ms)
+        return Point(wall_ms=parse_time_flag(at).first_ms)
     except typer.BadParameter as error:
         raise typer.BadParameter(f"--at {at} is neither an index nor a time like 2026-03-01T12:30:00+00:00") from error
 
@@ -563,7 +563,7 @@ def _print_restore_report(invocation: Invocation, fields: Fields) -> None:
         print_rows(invocation.output, rows, REPORT, "what")
         note(*_advice_after_restore(fields))
     else:
-        print_done(invocation.output, fields, "data_dir", "")
+        print_result(invocation.output, fields, "data_dir", "")
 
 
 def _advice_after_restore(restored: Fields) -> list[str]:
@@ -595,7 +595,7 @@ def _commands_after_restore(restored: Fields, config: Path, settings: "NodeSetti
 
     They start the node, check its state, resume cleanups and add the other nodes.
     """
-    data_dir = quoted(restored["data_dir"])
+    data_dir = shell_quote(restored["data_dir"])
     wait_ms = restored["wait_ms"]
     credentials: Fields = {name: os.environ.get(f"{ENV_PREFIX}_{name.upper()}", "") for name in CREDENTIALS}
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
@@ -604,14 +604,14 @@ def _commands_after_restore(restored: Fields, config: Path, settings: "NodeSetti
         there = replace(there, endpoints=os.environ.get(f"{ENV_PREFIX}_ENDPOINTS") or Invocation.endpoints)
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
     first = f"{NEEDS_CREDENTIALS}, " if has_tls else ""
-    serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
+    serve = f"garbagetruck serve --config {shell_quote(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
     last = f"garbagetruck member add --help  # for each other node: {join}, then add it"
     with suppress(OSError):  # if there is no systemd unit, suggest running `serve` directly
         if f"--config {config.absolute()}" in UNIT.read_text():
             is_moved = Path(restored["data_dir"]).resolve() != settings.node.data_dir.resolve()
-            move = f"first move {data_dir} to {quoted(str(settings.node.data_dir))}; " if is_moved else ""
+            move = f"first move {data_dir} to {shell_quote(str(settings.node.data_dir))}; " if is_moved else ""
             serve = f"sudo systemctl enable --now {UNIT.stem}  # {move}it serves alone"
             join = f"set incarnation = {restored['incarnation']} in cluster.toml, and run `send --join`"
             last = f"garbagetruck docs disaster-recovery  # for the other nodes: {join}"
@@ -624,8 +624,8 @@ def _commands_after_restore(restored: Fields, config: Path, settings: "NodeSetti
             ". It first applies the log after the snapshot; "
             f"`garbagetruck snapshot verify --data-dir {data_dir}` previews the result"
         )
-    resume = command_text(there, "cleanup resume --all-namespaces")
-    check_commands = "; ".join(command_text(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
+    resume = format_command(there, "cleanup resume --all-namespaces")
+    check_commands = "; ".join(format_command(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
     return [
         serve,
         f"{check_commands}  # {first}check that it is what you expect",

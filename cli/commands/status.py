@@ -17,11 +17,19 @@ from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import MIB, MINUTE_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, filter_option
-from garbagetruck.cli.calling import call
+from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import command_text, expand_commands, expand_pipeline_commands
-from garbagetruck.cli.output.render import Column, local_time, note, print_line, print_one, print_rows, say
+from garbagetruck.cli.output.advice import expand_commands, expand_pipeline_commands, format_command
+from garbagetruck.cli.output.render import (
+    Column,
+    format_local_time,
+    note,
+    print_record,
+    print_rows,
+    print_stream_record,
+    say,
+)
 from garbagetruck.client import ClusterStatus, Event, Truck
 
 NOTICES_SHOWN_MAX = 20
@@ -69,12 +77,12 @@ def status(
     ] = False,
 ) -> None:
     """Show the cluster's health, and any held-back cleanups. Exit code 0: healthy, 1: degraded, 3: unreachable."""
-    found = call(invocation, _fetch_status_with_quorum if safe_to_stop else Truck.status)
+    found = run_with_client(invocation, _fetch_status_with_quorum if safe_to_stop else Truck.status)
     shown = shapes.to_json(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
         _expand_notice_commands(notice, invocation)
     if invocation.output.is_structured:
-        print_one(invocation.output, shown, COLUMNS, "cluster_id")
+        print_record(invocation.output, shown, COLUMNS, "cluster_id")
     else:
         has_access = any(node["access"] for node in shown["nodes"])
         if invocation.output is not Output.NAME:
@@ -116,7 +124,7 @@ def _expand_notice_commands(notice: shapes.Fields, invocation: Invocation) -> No
     notice["description"] = expand_commands(there, notice["description"] or "")
     for key in ("look", "go_on"):
         if notice[key]:
-            notice[key] = command_text(there, notice[key].removeprefix("garbagetruck "))
+            notice[key] = format_command(there, notice[key].removeprefix("garbagetruck "))
     if "keep_all" in notice:
         notice["keep_all"] = expand_pipeline_commands(there, notice["keep_all"])
 
@@ -283,7 +291,7 @@ def _access_summary_lines(nodes: list[shapes.Fields], *, wide: bool) -> Iterator
         for each in node["access"]["expiries"]:
             expiries.setdefault((each["expires_at"], each["name"]), []).append(node["id"])
     for what in sorted(latest, key=latest.__getitem__, reverse=True)[:NOTICES_SHOWN_MAX]:
-        yield f"{what}, {counted(counts[what], 'time')}, last {local_time(latest[what])}"
+        yield f"{what}, {counted(counts[what], 'time')}, last {format_local_time(latest[what])}"
     if len(counts) > NOTICES_SHOWN_MAX:
         yield f"refused: -o json shows {len(counts) - NOTICES_SHOWN_MAX} more"
     if not counts and all(node["access"] and node["access"]["mode"] == "observe" for node in nodes):
@@ -291,7 +299,7 @@ def _access_summary_lines(nodes: list[shapes.Fields], *, wide: bool) -> Iterator
     label = "expires" if wide else "expires first"
     shown_max = None if wide else 1
     for (at, name), node_ids in sorted(expiries.items())[:shown_max]:
-        yield f"{label}: {name} ({', '.join(node_ids)}), {local_time(at)}"
+        yield f"{label}: {name} ({', '.join(node_ids)}), {format_local_time(at)}"
 
 
 # -- watch -------------------------------------------------------------------------------------------------------------
@@ -358,7 +366,7 @@ def watch(
                 if printed == limit:
                     return
 
-    call(invocation, print_events)
+    run_with_client(invocation, print_events)
 
 
 def _print_event(output: Output, event: Event) -> None:
@@ -369,6 +377,6 @@ def _print_event(output: Output, event: Event) -> None:
     if output is Output.WIDE:
         details = {"lease": event.lease_id, "holder": event.holder, "token": event.fencing_token}
         parts += [f"{name}={value}" for name, value in details.items() if value]
-    if detail := events.detail_of(event):
+    if detail := events.format_event_detail(event):
         parts.append(f"({detail})")
-    print_line(output, fields, "  ".join(parts), "index")
+    print_stream_record(output, fields, "  ".join(parts), "index")

@@ -25,10 +25,10 @@ from garbagetruck.cli.arguments.flags import (
     parse_time_range,
     time_option,
 )
-from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
+from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_folders
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
+from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, format_local_time, note
 from garbagetruck.cluster.handlers.file.entries import (
     Entry,
     RootTrash,
@@ -51,8 +51,8 @@ COLUMNS = (
     Column("PATH"),
     Column("TYPE", lambda row: f"{row['type']}, partly purged" if row["partly_purged"] else row["type"]),
     Column("BYTES"),
-    Column("TRASHED", lambda row: local_time(row["trashed_at"])),
-    Column("IN THE TRASH UNTIL", lambda row: local_time(row["trash_until_at"])),
+    Column("TRASHED", lambda row: format_local_time(row["trashed_at"])),
+    Column("IN THE TRASH UNTIL", lambda row: format_local_time(row["trash_until_at"])),
     Column("NAMESPACE", wide=True),
     Column("RESOURCE", wide=True),
     Column("LOCATION", wide=True),
@@ -200,7 +200,7 @@ def _open_trash(root: str) -> Iterator[RootTrash]:
     if not root:
         raise typer.BadParameter("is empty; name a folder", param_hint="--root")
     if is_list_of_folders(root):
-        fail(f"--root: {list_problem(root, 'run the command once for each root')}")
+        fail(f"--root: {format_list_error(root, 'run the command once for each root')}")
     try:
         with open_root_trash(root) as trash:
             if not trash.exists:

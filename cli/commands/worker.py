@@ -14,10 +14,10 @@ import typer
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.hosts import HostError
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration_option
-from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
-from garbagetruck.cli.calling import Notes, call
+from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_folders
+from garbagetruck.cli.calling import Notes, run_with_client
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import fail, note, print_line
+from garbagetruck.cli.output.render import fail, note, print_stream_record
 from garbagetruck.cli.processes.worker_command import find_program
 from garbagetruck.cli.processes.worker_running import RunningWorker, open_root
 from garbagetruck.client import Task
@@ -118,7 +118,7 @@ def worker(  # typer reads flags from parameters
         opened = None if root is None else open_root(root, name)
         on_answer = partial(_print_task_result, invocation.output)
         running = RunningWorker(name, argv, opened, concurrency, on_answer, trash or 0, kill_after, free_space_min)
-        raise typer.Exit(call(invocation, running.run_until_signal))
+        raise typer.Exit(run_with_client(invocation, running.run_until_signal))
     except HostError as error:
         fail(f"--root: {error}")
     finally:
@@ -129,7 +129,7 @@ def _check_root(root: str) -> None:
     if not root:
         raise typer.BadParameter("is empty; name a folder", param_hint="--root")
     if is_list_of_folders(root):
-        fail(f"--root: {list_problem(root, 'start one worker for each folder')}")
+        fail(f"--root: {format_list_error(root, 'start one worker for each folder')}")
 
 
 def _check_command_arguments(argv: list[str]) -> None:
@@ -186,4 +186,4 @@ def _print_task_result(output: Output, task: Task) -> None:
         reason = shapes.describe_trash_status(fields)
     line = f"{outcome:<{OUTCOME_WIDTH}}  {task.path}  ({task.namespace}: {task.resource})  {reason}".rstrip()
     with suppress(typer.Exit):  # the worker keeps running even if stdout cannot be written
-        print_line(output, fields, line, "resource")
+        print_stream_record(output, fields, line, "resource")

@@ -25,7 +25,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.cleanups import cleanups_in
 from garbagetruck.cli.arguments.host_root import Hosting
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, together
+from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_concurrently
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.importing.lines import BadLine, ImportLine
 from garbagetruck.cli.output.advice import TO_ERASE
@@ -226,7 +226,7 @@ class Importer:
             for batch in batched(wanted, BATCH_LINES_MAX):
                 await process(batch)
 
-        await together(process_remaining_batches() for _ in range(CONCURRENT_BATCHES_MAX))
+        await run_concurrently(process_remaining_batches() for _ in range(CONCURRENT_BATCHES_MAX))
 
     def _read_lines(self) -> Iterator[ImportLine | BadLine]:
         """Yield the input's lines. With --root, the root's host id is added to their cleanups."""
@@ -235,7 +235,7 @@ class Importer:
                 yield each
                 continue
             try:
-                yield each._replace(cleanups=tuple(self.hosting.completed(each.cleanups)))
+                yield each._replace(cleanups=tuple(self.hosting.add_host_parameter(each.cleanups)))
             except UsageError as error:
                 yield BadLine(each.line, str(error))
 
@@ -290,7 +290,7 @@ async def _look_up_trial_leases(truck: Truck, holder: str, batch: list[ImportLin
                 known = await truck.resources.get(each.resource)
                 trials[_fingerprint(known)] = max((_trial_ttl_ms(lease, holder) for lease in known.leases), default=0)
 
-    await together(map(look_up_line, batch))
+    await run_concurrently(map(look_up_line, batch))
     return trials
 
 

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator
 
 from garbagetruck.base import wording
-from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_ask
+from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_prompt
 
 TO_ERASE = "`garbagetruck docs erasing` shows how to erase what was kept."
 """The advice on erasing kept resources, for messages about many resources."""
@@ -43,7 +43,7 @@ NEEDS_RESOURCE = (
 """The suggested commands that take a resource name. They are expanded only if the invocation has a resource."""
 
 
-def command_text(invocation: Invocation, words: str, *arguments: str) -> str:
+def format_command(invocation: Invocation, words: str, *arguments: str) -> str:
     """Return a full command line, with the current invocation's namespace, endpoints and credentials.
 
     `words` is the subcommand with its flags, already quoted. `arguments` are positional arguments, which are quoted
@@ -51,12 +51,12 @@ def command_text(invocation: Invocation, words: str, *arguments: str) -> str:
     """
     flags = " ".join(["garbagetruck", words, *_inherited_flags(invocation, words)])
     dashes = ["--"] if any(each.startswith("-") for each in arguments) else []
-    return " ".join([flags, *dashes, *map(quoted, arguments)])
+    return " ".join([flags, *dashes, *map(shell_quote, arguments)])
 
 
 def inline_command(invocation: Invocation, words: str, *arguments: str) -> str:
-    """Return a full command line like `command_text`, but in backticks, for use in a sentence."""
-    return f"`{command_text(invocation, words, *arguments)}`"
+    """Return a full command line like `format_command`, but in backticks, for use in a sentence."""
+    return f"`{format_command(invocation, words, *arguments)}`"
 
 
 def expand_commands(invocation: Invocation, text: str, *advice: str) -> str:
@@ -75,7 +75,7 @@ def expand_commands(invocation: Invocation, text: str, *advice: str) -> str:
 
 def expand_pipeline_commands(invocation: Invocation, pipe: str) -> str:
     """Add the current namespace, endpoints and credentials to each `garbagetruck` command in a shell pipeline."""
-    return re.sub(r"garbagetruck (.*?)(?= -- | \||;|$)", lambda found: command_text(invocation, found[1]), pipe)
+    return re.sub(r"garbagetruck (.*?)(?= -- | \||;|$)", lambda found: format_command(invocation, found[1]), pipe)
 
 
 def _expand_command(invocation: Invocation, words: str) -> str:
@@ -91,14 +91,14 @@ def _expand_command(invocation: Invocation, words: str) -> str:
     elif words == "cleanup now":
         words += " --reason 'not in use'"
     elif words == "lease acquire --unkeep":
-        words += " --ttl 1s" + "".join(f" --cleanup {quoted(each)}" for each in invocation.cleanups)
+        words += " --ttl 1s" + "".join(f" --cleanup {shell_quote(each)}" for each in invocation.cleanups)
         if not invocation.cleanups:
             with_blank = inline_command(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
             return f"{with_blank} (fill in the cleanup that it had)"
     return inline_command(invocation, words, invocation.resource)
 
 
-def quoted(word: str) -> str:
+def shell_quote(word: str) -> str:
     """Quote a word for a shell. A word with unprintable characters is escaped in the form `$'…'`."""
     if word.isprintable():
         return shlex.quote(word)
@@ -116,11 +116,11 @@ def _inherited_flags(invocation: Invocation, words: str) -> Iterator[str]:
     has_namespace_flag = {"-n", "-A", "--all-namespaces"}.intersection(words.split())
     is_default_namespace = invocation.namespace == Invocation.namespace == _value_if_omitted("namespace")
     if words.startswith(NAMESPACED) and not has_namespace_flag and not is_default_namespace:
-        yield f"-n {quoted(invocation.namespace)}"
+        yield f"-n {shell_quote(invocation.namespace)}"
     for name in ("endpoints", *CREDENTIALS):
         if (value := getattr(invocation, name)) != _value_if_omitted(name):
-            yield f"--{name.replace('_', '-')} {quoted(value)}"
-    if words.startswith(NEEDS_CONFIRMATION) and not can_ask():
+            yield f"--{name.replace('_', '-')} {shell_quote(value)}"
+    if words.startswith(NEEDS_CONFIRMATION) and not can_prompt():
         yield "--yes"
 
 

@@ -11,7 +11,7 @@ from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli.arguments.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import expand_commands, inline_command, quoted
+from garbagetruck.cli.output.advice import expand_commands, inline_command, shell_quote
 from garbagetruck.client import errors
 
 # -- Exit codes --------------------------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ def _suggest_remedy(error: errors.GarbageTruckError, invocation: Invocation, req
     match error:
         case errors.OutcomeUnknown():
             return (
-                f"repeat the command with --request-id {quoted(request_id)} to find out"
+                f"repeat the command with --request-id {shell_quote(request_id)} to find out"
                 if request_id
                 else "check whether it took effect before you repeat it"
             )

@@ -3,7 +3,7 @@
 from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import local_time
+from garbagetruck.cli.output.render import format_local_time
 from garbagetruck.client import Event
 
 
@@ -17,10 +17,10 @@ def format_local_or_cluster_time(at: str | None, clock_ms: int | None) -> str:
 
     `at` is None for records from version 0.1, which did not store wall-clock times.
     """
-    return local_time(at) or (f"cluster time {format_remaining(clock_ms)}" if clock_ms else "")
+    return format_local_time(at) or (f"cluster time {format_remaining(clock_ms)}" if clock_ms else "")
 
 
-def detail_of(event: Event) -> str:
+def format_event_detail(event: Event) -> str:
     """Return an event's detail in readable form.
 
     Only three event types store raw fields such as `due_ms=17624`. Other details may contain text from a user, and are

@@ -19,7 +19,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.flags import Output, prints_to_terminal
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import quoted
+from garbagetruck.cli.output.advice import shell_quote
 
 Fields = Mapping[str, Any]
 GAP = "  "
@@ -85,7 +85,7 @@ def say(text: str, end: str = "\n") -> None:
         _exit_on_stdout_error(error.strerror or str(error))
 
 
-def print_one(output: Output, fields: Fields, columns: Sequence[Column], name: str) -> None:
+def print_record(output: Output, fields: Fields, columns: Sequence[Column], name: str) -> None:
     """Print one record, as a JSON or YAML object, as a table with one row, or as its name."""
     if output.is_structured:
         _print_json_or_yaml(output, fields)
@@ -147,7 +147,7 @@ class ListPrinter:
         elif self._output.is_structured:
             _print_json_or_yaml(self._output, last if self.printed else {self._key: [], **last})
         elif more:
-            note(f"There is more: raise --limit, use --all, or continue with --page-token {quoted(more)}")
+            note(f"There is more: raise --limit, use --all, or continue with --page-token {shell_quote(more)}")
         elif not self.printed and self._output is not Output.NAME:
             note(f"No {self._key}.")
 
@@ -161,22 +161,22 @@ def print_list(
     printer.finish(more)
 
 
-def print_done(output: Output, fields: Fields, name: str, sentence: str) -> None:
+def print_result(output: Output, fields: Fields, name: str, sentence: str) -> None:
     """Print the result of a change: a sentence for people, or its fields for scripts."""
     if output in {Output.TABLE, Output.WIDE}:
         note(sentence)
     else:
-        print_one(output, fields, (), name)
+        print_record(output, fields, (), name)
 
 
-def print_line(output: Output, fields: Fields, line: str, name: str) -> None:
+def print_stream_record(output: Output, fields: Fields, line: str, name: str) -> None:
     """Print one record of a stream, as a line or as a YAML document."""
     if output is Output.YAML:
         say("---")
     if output in {Output.TABLE, Output.WIDE}:
         say(printable(line))
     else:
-        print_one(output, fields, (), name)
+        print_record(output, fields, (), name)
 
 
 def print_rows(output: Output, rows: Sequence[Fields], columns: Sequence[Column], name: str) -> None:
@@ -184,7 +184,7 @@ def print_rows(output: Output, rows: Sequence[Fields], columns: Sequence[Column]
     ListPrinter(output, "", columns, name).add(rows)
 
 
-def local_time(moment: str | None) -> str:
+def format_local_time(moment: str | None) -> str:
     """Format an ISO timestamp in the local time zone, as in `2026-12-23 02:00:11+01:00`. Return "" for None."""
     return dt.datetime.fromisoformat(moment).astimezone().isoformat(" ", "seconds") if moment else ""
 

@@ -21,25 +21,25 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import MIB
 from garbagetruck.base.waits import PERMANENT, Wait
-from garbagetruck.cli.output.render import local_time
+from garbagetruck.cli.output.render import format_local_time
 
 Fields = dict[str, Any]
 EVERY_KEY = "*"
 
 
-def time_of(wall_ms: int) -> str:
+def format_utc(wall_ms: int) -> str:
     """Format milliseconds since 1970 as `2026-12-23T01:00:11+00:00`."""
     return format_moment(wall_ms).replace("Z", "+00:00")
 
 
 def format_utc_or_none(wall_ms: int) -> str | None:
     """Format milliseconds since 1970 as an ISO timestamp in UTC. Return None for 0, which means unknown."""
-    return time_of(wall_ms) if wall_ms else None
+    return format_utc(wall_ms) if wall_ms else None
 
 
 def format_local(wall_ms: int) -> str:
     """Format milliseconds since 1970 in the local time zone. Return "" for 0, which means unknown."""
-    return local_time(format_utc_or_none(wall_ms))
+    return format_local_time(format_utc_or_none(wall_ms))
 
 
 def _format_with_milliseconds(wall_ms: int) -> str | None:
@@ -145,7 +145,7 @@ SHAPES: Mapping[type, Shape] = {
             "format_version": "format",
             "created_wall_ms": "taken_at",
         },
-        moment=time_of,
+        moment=format_utc,
     ),
     client.SnapshotCheck: Shape(inlined="snapshot", left_out="done"),
 }
@@ -229,7 +229,7 @@ def describe_trash_status(row: Mapping[str, Any]) -> str:
         return ""
     has_expired = dt.datetime.fromisoformat(until) <= dt.datetime.now(dt.UTC)
     prefix = "was " if has_expired else ""
-    return f"{prefix}in the trash until {local_time(until)}"
+    return f"{prefix}in the trash until {format_local_time(until)}"
 
 
 def describe_expected_end(row: Mapping[str, Any]) -> str:

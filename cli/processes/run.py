@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.cli.arguments.flags import Invocation
-from garbagetruck.cli.calling import as_sign_of_life, call
+from garbagetruck.cli.calling import allow_unusable_token, run_with_client
 from garbagetruck.cli.output.render import note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command
@@ -89,7 +89,7 @@ def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | Non
         asyncio.get_running_loop().add_reader(reading, command.read_signals, reading)
         return await command.run(command.make_folder(parent, **terms))
 
-    return call(as_sign_of_life(invocation), run_command, fresh_ids=True)
+    return run_with_client(allow_unusable_token(invocation), run_command, fresh_ids=True)
 
 
 @dataclass

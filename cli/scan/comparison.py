@@ -94,7 +94,7 @@ class Comparison:
     async def _add_host_to_template(self, truck: Truck) -> None:
         """Add the `host` parameter to the cleanup template, if its handler has a separate worker on each host."""
         template = self._template
-        hosting = await Hosting(self.store.host).asked(truck)
+        hosting = await Hosting(self.store.host).fetch_handlers(truck)
         if hosting.per_host.get(template.handler):
             self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
 

@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from garbagetruck.base.hosts import host_id
 from garbagetruck.cli.listings import Row
-from garbagetruck.cli.output.advice import quoted
+from garbagetruck.cli.output.advice import shell_quote
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, parent_folders
 from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
 from garbagetruck.cluster.handlers.file.markers import (
@@ -160,8 +160,8 @@ class Folder(Store):
             return f"let --cleanup name {other}, with nothing around the placeholder"
         part = f"{Path(self.real).relative_to(mark.parent)}/"
         return (
-            f"if the references are relative to the root, write --folder {quoted(str(mark.parent))} --prefix "
-            f"{quoted(part + self.prefix)}; if they are relative to this folder, write path={part}{{path}} in --cleanup"
+            f"if the references are relative to the root, write --folder {shell_quote(str(mark.parent))} --prefix "
+            f"{shell_quote(part + self.prefix)}; if they are relative to this folder, write path={part}{{path}} in --cleanup"
         )
 
     @override

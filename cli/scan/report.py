@@ -7,7 +7,7 @@ from dataclasses import asdict
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.flags import Output
-from garbagetruck.cli.output.render import Column, Fields, print_one, print_rows, say
+from garbagetruck.cli.output.render import Column, Fields, print_record, print_rows, say
 from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
 
 CLASSES = {each: each.name.lower() for each in ThingClass}
@@ -68,7 +68,7 @@ def _group_by_prefix(things: Collection[Thing]) -> list[Fields]:
 
 def print_report(output: Output, fields: Fields) -> None:
     if output.is_structured:
-        print_one(output, fields, (), "")
+        print_record(output, fields, (), "")
         return
     classes = [each for each in CLASSES.values() if each != "mentioned" or fields[each]["count"]]
     names = [*classes, "missing"]

@@ -13,9 +13,9 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import KEEP_LEASES, LEASE_TO_KEEP
 from garbagetruck.cli.arguments.cleanups import cleanups_in
-from garbagetruck.cli.arguments.flags import Invocation, can_ask
+from garbagetruck.cli.arguments.flags import Invocation, can_prompt
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX
-from garbagetruck.cli.output.advice import command_text
+from garbagetruck.cli.output.advice import format_command
 from garbagetruck.client import LeaseState, Resource, Truck
 from garbagetruck.client.errors import NamespaceNotFound, PermissionDenied
 
@@ -104,14 +104,14 @@ async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed
 def _cancel_deletion_command(invocation: Invocation, resource: str, lease_id: str) -> str:
     """Return the command that cancels a deletion: release the lease with a keep, or forget a resource that has none."""
     if lease_id:
-        return command_text(invocation, "lease release --keep-resource", lease_id)
-    # The command needs --yes, because it may be run in a pipe. Without a terminal, `command_text` adds the flag itself.
-    yes = " --yes" if can_ask() else ""
-    return command_text(invocation, f"resource forget --reason referenced{yes}", resource)
+        return format_command(invocation, "lease release --keep-resource", lease_id)
+    # The command needs --yes, because it may be run in a pipe. Without a terminal, `format_command` adds the flag.
+    yes = " --yes" if can_prompt() else ""
+    return format_command(invocation, f"resource forget --reason referenced{yes}", resource)
 
 
 def _describe_resource_in_doubt(invocation: Invocation, resource: Resource) -> Trial:
-    command = command_text(invocation, "lease exec --existing --ttl 30s --keep-resource", resource.name, "true")
+    command = format_command(invocation, "lease exec --existing --ttl 30s --keep-resource", resource.name, "true")
     attempted = bool(resource.attempts or resource.step_outcomes)
     if attempted:
         command += f" || {_cancel_deletion_command(invocation, resource.name, '')}"
@@ -127,5 +127,5 @@ def keep_commands(invocation: Invocation, trials: Sequence[Trial]) -> Iterator[s
     for namespace, of_namespace in names.items():
         there = replace(invocation, namespace=namespace)
         for some in batched(of_namespace, NAMES_PER_COMMAND_MAX):
-            yield f"{command_text(there, LEASE_TO_KEEP, *some)} | xargs -r {command_text(there, KEEP_LEASES)}"
+            yield f"{format_command(there, LEASE_TO_KEEP, *some)} | xargs -r {format_command(there, KEEP_LEASES)}"
     yield from (each.command for each in trials if each.attempted)

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import tomlkit
 
-from garbagetruck.cli.arguments.lists import is_list_of_words, list_problem
+from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_words
 from garbagetruck.cli.exits import UsageError
 
 HOST_CHARACTERS_MAX = 253
@@ -113,7 +113,7 @@ def _parse_host(name: str) -> str:
         if not (address.is_unspecified or "%" in name or getattr(address, "ipv4_mapped", None)):
             return str(address)
     if is_list_of_words(name):
-        raise UsageError(list_problem(name, "repeat --node for each machine"), "--node")
+        raise UsageError(format_list_error(name, "repeat --node for each machine"), "--node")
     remedy = "write a DNS name or an IP address, without a user, a port or a zone"
     raise UsageError(f"{name!r} is not a valid host name; {remedy}", "--node")
 

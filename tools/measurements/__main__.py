@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from garbagetruck.cli.exits import Exit, interrupted_by_termination
+from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.output.render import note
 from tools.measurements import ROOT, machine, page, summary
 from tools.measurements.campaign import Campaign, CodeChanged
@@ -84,7 +84,7 @@ def _has_means(campaign: Campaign, names: Sequence[str], *, anew: bool) -> bool:
 def _take(campaign: Campaign, names: Sequence[str], flags: Sequence[str]) -> int:
     began_s = time.monotonic()
     try:
-        with interrupted_by_termination():
+        with treat_termination_as_interrupt():
             campaign.take(names)
     except KeyboardInterrupt:
         note(f"Interrupted. To go on: {_make([*flags, *names])}")

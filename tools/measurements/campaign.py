@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from garbagetruck.cli.commands.bench import draw_growth
+from garbagetruck.cli.commands.bench import draw_growth_chart
 from garbagetruck.cli.output.render import note
 from tools.measurements import machine, page, results, running
 from tools.measurements.commands import Command, Disturbed, Row, Unusable
@@ -93,7 +93,7 @@ class Campaign:
                 self.remarks.append(f"{name} was taken on a busy machine; `--anew {name}` takes it again")
             parts[name] = page.table_part(table, remarks)
             if table.growth:
-                draw_growth(table.growth, self.path.with_name(page.CHART))
+                draw_growth_chart(table.growth, self.path.with_name(page.CHART))
         self.path.write_text(page.with_parts(self.path.read_text(encoding="utf-8"), parts), encoding="utf-8")
         return True
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from garbagetruck.cli.exits import NUMBERS, handling
+from garbagetruck.cli.exits import TERMINATION_SIGNALS, override_signal_handler
 from garbagetruck.cluster.local.ports import free_base_port
 from tools.measurements import ROOT, machine
 from tools.measurements.commands import FREE_BASE_PORT, Command, Ended, Row, Unusable
@@ -71,7 +71,7 @@ def _wait_for(command: Command, output: int, notes: int) -> int:
 def _interruption_deferred() -> Iterator[None]:
     """Ctrl-C acts after the block. Within `Popen`, it would lose a process that has just started."""
     arrived: list[int] = []
-    with handling([signal.SIGINT], lambda number, _: arrived.append(number)):
+    with override_signal_handler([signal.SIGINT], lambda number, _: arrived.append(number)):
         yield
     if arrived:
         raise KeyboardInterrupt
@@ -81,7 +81,9 @@ def _end(process: "subprocess.Popen[bytes]") -> None:
     """Interrupt the process, so that it stops its servers in order. Then kill all that is left of it."""
     if process.poll() is not None:
         return
-    with handling([signal.SIGINT, *NUMBERS], signal.SIG_IGN):  # a second Ctrl-C must not leave them running
+    with override_signal_handler(
+        [signal.SIGINT, *TERMINATION_SIGNALS], signal.SIG_IGN
+    ):  # a second Ctrl-C must not leave them running
         first = psutil.Process(process.pid)
         family = first.children(recursive=True)
         process.send_signal(signal.SIGINT)

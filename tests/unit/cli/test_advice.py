@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from garbagetruck.cli.output.advice import quoted
+from garbagetruck.cli.output.advice import shell_quote
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.cleanup.attempt import MAY_BE_IN_USE
 from garbagetruck.cluster.machine.model import ReportResult
@@ -48,8 +48,8 @@ async def media(api):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_quoted_word_round_trips_through_shell(name):
-    assert quoted(name).isprintable()
-    assert split_by_a_shell(quoted(name)) == [name]
+    assert shell_quote(name).isprintable()
+    assert split_by_a_shell(shell_quote(name)) == [name]
 
 
 @pytest.mark.parametrize("name", NAMES[:2])

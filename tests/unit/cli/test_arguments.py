@@ -8,7 +8,7 @@ import typer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from garbagetruck.cli.arguments.cleanups import cleanup_argument, read_cleanups
+from garbagetruck.cli.arguments.cleanups import format_cleanup_flag, read_cleanups
 from garbagetruck.cli.arguments.flags import read_labels
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.client import Cleanup
@@ -38,7 +38,7 @@ PIECES = st.lists(st.sampled_from([*"a,:= {'\n", ",root=", "%2C"]), max_size=4).
 @given(st.dictionaries(st.sampled_from(["path", "root", "id", "handler", "parameters", "a=b"]), PIECES, max_size=3))
 def test_an_advised_cleanup_reads_back_the_same(parameters) -> None:
     cleanup = Cleanup("file", **parameters)
-    assert read_cleanups(cleanup_argument(cleanup)) == [cleanup]
+    assert read_cleanups(format_cleanup_flag(cleanup)) == [cleanup]
 
 
 def test_a_cleanup_in_json_carries_more_parameters() -> None:

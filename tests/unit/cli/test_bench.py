@@ -17,7 +17,7 @@ from garbagetruck.cli.bench.load import Cost, Probe, Run, Samples, call_at_fixed
 from garbagetruck.cli.bench.rounds import select_scenarios
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import cpu_time_s, resident_mib, with_descendants
-from garbagetruck.cli.commands.bench import table
+from garbagetruck.cli.commands.bench import format_table
 from garbagetruck.cli.exits import UsageError
 
 BY_NAME_ONLY = (
@@ -222,7 +222,9 @@ def test_percentile_uses_nearest_rank(samples: list[int], share: float, expected
 
 
 def test_markdown_table_merges_extra_columns() -> None:
-    lines = table([{"a": "x", "b": "y", "n": 1_234}, {"a": "z", "b": "y", "n": None, "own": [1.5, 2]}]).splitlines()
+    lines = format_table(
+        [{"a": "x", "b": "y", "n": 1_234}, {"a": "z", "b": "y", "n": None, "own": [1.5, 2]}]
+    ).splitlines()
     assert lines == [
         "| a | b |     n | more      |",
         "| - | - | ----: | --------- |",

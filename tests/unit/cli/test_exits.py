@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from garbagetruck.cli.app import app
 from garbagetruck.cli.arguments.flags import Invocation
-from garbagetruck.cli.exits import NUMBERS, Exit, interrupted_by_termination
+from garbagetruck.cli.exits import TERMINATION_SIGNALS, Exit, treat_termination_as_interrupt
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.client import errors
 from garbagetruck.client.errors import BY_REASON
@@ -203,7 +203,7 @@ def test_not_paused_error_points_to_status() -> None:
 # -- SIGTERM and SIGHUP act as Ctrl-C ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("number", NUMBERS)
+@pytest.mark.parametrize("number", TERMINATION_SIGNALS)
 def test_signal_cancels_only_after_current_step(number: signal.Signals) -> None:
     """Else a process which that step has started is lost: nobody has heard of it yet."""
     seen: list[str] = []
@@ -218,29 +218,29 @@ def test_signal_cancels_only_after_current_step(number: signal.Signals) -> None:
             seen.append("and was cleaned up after")
             raise
 
-    with pytest.raises(KeyboardInterrupt), interrupted_by_termination():
+    with pytest.raises(KeyboardInterrupt), treat_termination_as_interrupt():
         asyncio.run(command())
     assert seen == ["the step went on", "and was cleaned up after"]
 
 
-@pytest.mark.parametrize("number", NUMBERS)
+@pytest.mark.parametrize("number", TERMINATION_SIGNALS)
 def test_signal_outside_loop_interrupts_at_once(number: signal.Signals) -> None:
-    with pytest.raises(KeyboardInterrupt), interrupted_by_termination():
+    with pytest.raises(KeyboardInterrupt), treat_termination_as_interrupt():
         signal.raise_signal(number)
 
 
 def test_signal_handlers_are_restored() -> None:
-    before = [signal.getsignal(number) for number in NUMBERS]
-    with interrupted_by_termination():
-        assert [signal.getsignal(number) for number in NUMBERS] != before
-    assert [signal.getsignal(number) for number in NUMBERS] == before
+    before = [signal.getsignal(number) for number in TERMINATION_SIGNALS]
+    with treat_termination_as_interrupt():
+        assert [signal.getsignal(number) for number in TERMINATION_SIGNALS] != before
+    assert [signal.getsignal(number) for number in TERMINATION_SIGNALS] == before
 
 
 def test_sigterm_works_when_sigint_is_ignored() -> None:
     """Shells have those ignore Ctrl-C, and it would be handed on to nobody."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        with pytest.raises(KeyboardInterrupt), interrupted_by_termination():
+        with pytest.raises(KeyboardInterrupt), treat_termination_as_interrupt():
             signal.raise_signal(signal.SIGTERM)
         assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     finally:

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from garbagetruck.cli.commands.resource import story_fields, story_lines
-from garbagetruck.cli.output.events import detail_of
-from garbagetruck.cli.output.render import local_time
-from garbagetruck.cli.output.shapes import time_of
+from garbagetruck.cli.commands.resource import explanation_lines, explanation_to_json
+from garbagetruck.cli.output.events import format_event_detail
+from garbagetruck.cli.output.render import format_local_time
+from garbagetruck.cli.output.shapes import format_utc
 from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ReportCleanup
@@ -51,7 +51,7 @@ def test_text_shows_lease_renewal_and_end() -> None:
     kept = lease("l2", session="s1", created_ms=5_000, renewed_ms=CLOCK_MS - 10_000)
     ended = lease("l3", created_ms=400_000, ended_ms=CLOCK_MS - 45_000)
     older = lease("l4", ended_ms=CLOCK_MS - 45_000)
-    lines = story_lines("r", story((alone, kept), (ended, older)))
+    lines = explanation_lines("r", story((alone, kept), (ended, older)))
     assert "  ann  l1  token 7  renewed 3s ago, ends in 26s unless it is renewed" in lines
     assert "  ann  l2  token 7  session s1 renewed 10s ago, ends in 20s unless it is renewed" in lines
     assert "  ann  l3  token 7  expired 45s ago, 9m15s after it was acquired" in lines
@@ -60,20 +60,20 @@ def test_text_shows_lease_renewal_and_end() -> None:
 
 def test_ticket_is_not_said_to_be_renewed() -> None:
     ticket = replace(lease("l1", renewed_ms=CLOCK_MS - 3_400), kind="ticket")
-    assert story_lines("r", story((ticket,)))[-1].endswith("  ends in 26s, or when a take_over block completes")
+    assert explanation_lines("r", story((ticket,)))[-1].endswith("  ends in 26s, or when a take_over block completes")
 
 
 def test_cleaned_resource_shows_no_grace() -> None:
     reported = story(())
     assert reported.resource is not None
-    assert "  grace     0s" in story_lines("r", reported)
+    assert "  grace     0s" in explanation_lines("r", reported)
     cleaned = replace(reported, resource=replace(reported.resource, state=ResourceState.CLEANED))
-    assert not any("grace" in line for line in story_lines("r", cleaned))
+    assert not any("grace" in line for line in explanation_lines("r", cleaned))
 
 
 def test_fields_give_lease_times_in_cluster_time() -> None:
     held, ended = lease("l1", renewed_ms=990_000), lease("l3", created_ms=400_000, ended_ms=955_000)
-    fields = story_fields("r", story((held,), (ended, lease("l4", ended_ms=1))))
+    fields = explanation_to_json("r", story((held,), (ended, lease("l4", ended_ms=1))))
     (reported,) = fields["resource"]["leases"]
     assert (reported["renewed_ms"], reported["renewed_ago_ms"], reported["ends_ms"]) == (990_000, 10_000, 1_020_000)
     first, second = fields["ended_leases"]
@@ -84,7 +84,7 @@ def test_fields_give_lease_times_in_cluster_time() -> None:
 def test_lease_times_are_written_as_the_other_spans() -> None:
     spans = (-5, 999, 119_999, 120_000, 7_199_999, 7_200_000, 172_799_999, 172_800_000)
     ended = tuple(lease("l", ended_ms=CLOCK_MS - span) for span in spans)
-    lines = story_lines("r", story((), ended))[-len(spans) :]
+    lines = explanation_lines("r", story((), ended))[-len(spans) :]
     assert [line.split()[-2] for line in lines] == ["0s", "0s", "1m59s", "2m", "1h59m", "2h", "1d23h", "2d"]
 
 
@@ -109,7 +109,7 @@ async def test_milliseconds_appear_only_in_json(api):
     ],
 )
 def test_event_detail_is_worded_but_user_text_kept(kind, stored, shown):
-    assert detail_of(Event(1, 15_624, kind, detail=stored)) == shown
+    assert format_event_detail(Event(1, 15_624, kind, detail=stored)) == shown
 
 
 @pytest.mark.parametrize(
@@ -136,6 +136,6 @@ async def test_first_line_says_why_it_went(api, lines, cause):
 async def test_first_line_has_the_trashs_time_as_the_other_lines(api, until_ms, words):
     await trashed(api, "a", until_ms)
     first, *others = (await output_of(api, "resource explain a")).splitlines()
-    said = f"{words} the trash until {local_time(time_of(until_ms))}"
+    said = f"{words} the trash until {format_local_time(format_utc(until_ms))}"
     assert first.startswith(f"a: {said}: ")
     assert f"  {said}" in others[-1]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import garbagetruck
-from garbagetruck.cli.arguments.flags import read_moment
+from garbagetruck.cli.arguments.flags import parse_time_flag
 from garbagetruck.cli.commands import history
 from garbagetruck.client import HistoryCause, HistoryOutcome
 from garbagetruck.cluster.api import server
@@ -246,7 +246,7 @@ async def test_long_search_prints_progress(api, recorded, monkeypatch):
 async def test_docs_examples_match_output(api, recorded, capsys):
     page = (Path(__file__).parents[3] / "docs/operations/history.md").read_text()
     line, shown = re.search(r"```console\n\$ garbagetruck (.*?)\n(.*?)```", page, re.DOTALL).groups()
-    at, since, until, *gap = (read_moment(each).first_ms for each in re.findall(r"20\d\d-\S+ [\d:+]+\d", shown))
+    at, since, until, *gap = (parse_time_flag(each).first_ms for each in re.findall(r"20\d\d-\S+ [\d:+]+\d", shown))
     why = {"cause": "erased", "actor": "ann", "reason": "ticket 4711", "removed_bytes": 3 << 29}
     deleted = row("reels/7", at - NOON_MS, target="file:/srv/files/reels/7", last_holder="cutter-2", **why)
     restored = Gap(*gap, "the cluster was restored")

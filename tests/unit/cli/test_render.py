@@ -8,7 +8,7 @@ import yaml
 
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.flags import Output
-from garbagetruck.cli.output.render import Column, note, print_done, print_line, print_list, print_one
+from garbagetruck.cli.output.render import Column, note, print_list, print_record, print_result, print_stream_record
 
 COLUMNS = (
     Column("NAME", lambda row: row["name"]),
@@ -65,8 +65,8 @@ def test_an_empty_table_prints_no_data(capsys: pytest.CaptureFixture[str]) -> No
 
 def test_control_characters_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     evil = {"name": "x\x1b[2J\ny", "count": 0, "labels": {}}
-    print_one(Output.TABLE, evil, COLUMNS, "name")
-    print_line(Output.TABLE, evil, f"1  {evil['name']}", "name")
+    print_record(Output.TABLE, evil, COLUMNS, "name")
+    print_stream_record(Output.TABLE, evil, f"1  {evil['name']}", "name")
     note(str(evil["name"]))
     reported = capsys.readouterr()
     assert "\x1b" not in reported.out + reported.err
@@ -89,7 +89,7 @@ def test_only_a_terminal_without_no_color_sees_bold(
 def test_change_prints_sentence_or_data_by_format(capsys: pytest.CaptureFixture[str]) -> None:
     fields = {"resource": "a", "hold_id": "h1"}
     for output in (Output.TABLE, Output.NAME, Output.JSON):
-        print_done(output, fields, "hold_id", "held a")
+        print_result(output, fields, "hold_id", "held a")
     reported = capsys.readouterr()
     assert reported.err == "held a\n"
     assert reported.out.splitlines() == ["h1", json.dumps(fields)]

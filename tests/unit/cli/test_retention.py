@@ -42,7 +42,7 @@ async def test_lowering_grace_min_asks_at_terminal(api, monkeypatch):
     await unused(api, "a")
     await output_of(api, "namespace set --grace-min 20d")
     for module in (flags, namespace):
-        monkeypatch.setattr(module, "can_ask", lambda: True)
+        monkeypatch.setattr(module, "can_prompt", lambda: True)
     assert "from 20d to 30m" in await output_of(api, "namespace set --grace-min 30m", 1)
     await output_of(api, "namespace set --grace-min 21d")
 

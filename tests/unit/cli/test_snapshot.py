@@ -355,7 +355,7 @@ def test_each_refusal_has_its_exit_code(
     ],
 )
 def test_restore_advises_an_endpoint_that_listens(folder, config, monkeypatch, member, plain, tls, advised):
-    settings = snapshot_commands.load(config, []).settings
+    settings = snapshot_commands.load_settings_or_exit(config, []).settings
     own = replace(settings.member, api=parse_address(member), raft=parse_address("raft.example.com:7301"))
     settings = replace(
         settings,
@@ -363,7 +363,7 @@ def test_restore_advises_an_endpoint_that_listens(folder, config, monkeypatch, m
         node=replace(settings.node, api=parse_address(plain)),
         api_tls=replace(settings.api_tls, **{key: parse_address(each) for key, each in tls.items()}),
     )
-    monkeypatch.setattr(snapshot_commands, "load", lambda *_: SimpleNamespace(settings=settings))
+    monkeypatch.setattr(snapshot_commands, "load_settings_or_exit", lambda *_: SimpleNamespace(settings=settings))
     monkeypatch.setenv("GARBAGETRUCK_TOKEN_FILE", "admin.token")
     _, looks, resume, _ = json.loads(run("restore", "--from", folder, *ALONE, config).stdout)["next"]
     assert shlex.split(resume, comments=True)[4:] == ["--endpoints", advised, "--yes"]

@@ -10,7 +10,7 @@ import typer
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.arguments.conversion import spare_pydantic
+from garbagetruck.cli.arguments.conversion import bypass_pydantic
 from garbagetruck.cli.main import FIXED_ANSWERS
 from tests.architecture.checkout import ROOT
 from tests.unit.cli.commands import COMMANDS
@@ -77,7 +77,7 @@ def outcome(conversion, value, parameter, context):
 def test_values_are_converted_as_typer_does(name):
     context = typer.Context(COMMANDS[name])
     for parameter in COMMANDS[name].params:
-        spare_pydantic(parameter)
+        bypass_pydantic(parameter)
         both = parameter.get_runtime_param(), type(parameter).get_runtime_param(parameter)
         for value in (None, "", " a ", "json", "JSON", "30s", "7", "\udcff", (), ("a", "\udcff"), parameter.default):
             if isinstance(value, tuple) == (parameter.multiple or parameter.nargs == -1) or value is None:

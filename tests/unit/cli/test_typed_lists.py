@@ -18,7 +18,7 @@ LISTS = ["/srv/a,/srv/b", "/srv/a, /srv/b", "/srv/a:/srv/b", "/srv/a;/srv/b", "/
 
 @pytest.fixture(autouse=True)
 def _in_own_folder(tmp_path):
-    lists.warn_of_list.cache_clear()
+    lists.warn_about_list.cache_clear()
     with contextlib.chdir(tmp_path):
         yield
 

@@ -88,7 +88,7 @@ def test_ctrl_c_at_a_question_is_an_interrupt(monkeypatch, key, code):
         def readline(self):
             raise key
 
-    monkeypatch.setattr(flags, "can_ask", lambda: True)
+    monkeypatch.setattr(flags, "can_prompt", lambda: True)
     monkeypatch.setattr("sys.stdin", Keyboard())
     with pytest.raises(SystemExit) as ended:
         app(["cleanup", "discard", "a"])
