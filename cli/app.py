@@ -28,7 +28,7 @@ from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.conversion import bypass_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, format_examples
 from garbagetruck.cli.exits import Exit, UsageError
-from garbagetruck.cli.output.render import fail, note, say
+from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cli.root_help import ROOT_HELP
 
 COMMAND_GROUPS = {
@@ -260,7 +260,7 @@ class Root(TyperGroup):
         except Exception as error:  # the class of usage errors differs between versions of typer
             if hasattr(error, "show") and (hint := self._usage_error_hint(error, path, rest)):
                 error.show()
-                note(*hint.splitlines())
+                print_note(*hint.splitlines())
                 raise typer.Exit(Exit.USAGE) from error
             raise
 
@@ -343,7 +343,7 @@ app = typer.Typer(
 @app.command("version", epilog=format_examples("garbagetruck version"))
 def version() -> None:
     """Print the version."""
-    say(__version__)
+    print_data(__version__)
 
 
 def _handle_version_flag(given: bool) -> None:

@@ -23,7 +23,7 @@ from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
-from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, note
+from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, print_note
 from garbagetruck.client import Listing, Page, Story, Tls, Truck, World, connect, errors, real_world
 from garbagetruck.client.calls import leases
 from garbagetruck.client.connection import outage
@@ -44,7 +44,7 @@ class Notes(logging.Handler):
 
     @override
     def emit(self, record: logging.LogRecord) -> None:
-        note(self._prefix + record.getMessage())
+        print_note(self._prefix + record.getMessage())
 
 
 leases.logger.addHandler(logging.NullHandler())  # the commands print these warnings themselves, naming flags
@@ -86,14 +86,14 @@ def run_with_client(
                 return await work(truck)
             except (errors.ResourceNotFound, errors.CleanupNotFound):
                 if locates and (found := await locate_resource(invocation, truck)):
-                    note(describe_location(found[0], "knows"))
+                    print_note(describe_location(found[0], "knows"))
                 raise
 
     try:
         return asyncio.run(connect_and_run())
     except errors.GarbageTruckError as error:
         only_used_id = used_ids[0] if len(used_ids) == 1 else ""
-        note(*describe_error(error, invocation, invocation.request_id or only_used_id))
+        print_note(*describe_error(error, invocation, invocation.request_id or only_used_id))
         raise typer.Exit(exit_code(error)) from error
     except KeyboardInterrupt as interrupt:
         raise typer.Exit(Exit.INTERRUPTED) from interrupt
@@ -208,7 +208,7 @@ def _token_source(invocation: Invocation) -> Path | str:
     except ValueError as error:
         if not invocation.allows_unusable_token:
             raise
-        note(f"Warning: {TOKEN_VARIABLE}: {error}; calls are sent without a token")
+        print_note(f"Warning: {TOKEN_VARIABLE}: {error}; calls are sent without a token")
         return ""
     if problem and not invocation.allows_unusable_token:
         raise ValueError(problem)
@@ -239,7 +239,7 @@ def print_listing(
         last = _read_pages(invocation, listing, lambda items: printer.add(list(map(shape, items))))
     except typer.Exit as ended:
         if printer.printed and isinstance(ended.__cause__, errors.GarbageTruckError):
-            note(f"The list is incomplete: it was interrupted after {counted(printer.printed, 'row')}.")
+            print_note(f"The list is incomplete: it was interrupted after {counted(printer.printed, 'row')}.")
         raise
     fields = closing(last)
     printer.finish(last.next_page_token, **fields)

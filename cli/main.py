@@ -16,7 +16,7 @@ from garbagetruck.cli.root_help import ROOT_HELP
 FAILED = 1
 INTERRUPTED = 130
 STDOUT_ERRNOS = frozenset({errno.ENOSPC, errno.EIO, errno.EBADF, errno.EDQUOT})
-"""The errors that can occur when typer prints help to stdout. `render.say` handles them for all other output."""
+"""The errors that can occur when typer prints help to stdout. `render.print_data` handles them for all other output."""
 FIXED_ANSWERS: dict[tuple[str, ...], str] = {
     **dict.fromkeys([("version",), ("--version",), ("-V",)], f"{__version__}\n"),
     **dict.fromkeys([("help",), ("--help",), ("-h",)], ROOT_HELP),

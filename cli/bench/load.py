@@ -22,7 +22,7 @@ import grpc.aio
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.calling import run_concurrently
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 
 WARM_UP_S = 1.0
 WARM_UP_CALLS_MAX = 500
@@ -75,7 +75,7 @@ class Run:
     """A function that returns the servers' total CPU time so far, or None if they do not run on this machine."""
 
     def print_progress(self, progress: object) -> None:
-        note(f"{self.scenario}: {progress}")
+        print_note(f"{self.scenario}: {progress}")
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[Cost]:

@@ -20,7 +20,7 @@ from garbagetruck.cli.bench.load import Row, Run, median_row
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import Throwaway, connect
 from garbagetruck.cli.exits import TERMINATION_SIGNALS, UsageError, override_signal_handler
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.client.connection.endpoints import parse_endpoints
 
 ROUNDS_IN_TURNS = 3
@@ -125,10 +125,12 @@ def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
 
     async def connect_and_measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
         async with connect(addresses, throwaway) as subject:
-            note(f"{name}: measuring ({scenario.summary})")
+            print_note(f"{name}: measuring ({scenario.summary})")
             rows = await scenario.measure(subject, replace(run, server_cpu_s=subject.cpu_time_s))
             if not scenario.throwaway_only and (leader_id := await subject.fetch_leader_id()) != subject.leader_id:
-                note(f"Warning: {leader_id or 'nobody'} leads now, not {subject.leader_id}: discard these figures")
+                print_note(
+                    f"Warning: {leader_id or 'nobody'} leads now, not {subject.leader_id}: discard these figures"
+                )
             return rows
 
     if endpoints is not None:
@@ -141,7 +143,7 @@ def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
         python=_python_for_target(run.target),
     )
     try:
-        note(f"{name}: starting a throw-away cluster")
+        print_note(f"{name}: starting a throw-away cluster")
         throwaway.start()
         return uvloop.run(connect_and_measure([node.api for node in throwaway.nodes.values()], throwaway))
     finally:

@@ -15,7 +15,7 @@ from garbagetruck.cli.arguments.flags import LOCAL, Invocation, Output, command
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import fail, format_local_time, note, print_record, say
+from garbagetruck.cli.output.render import fail, format_local_time, print_data, print_note, print_record
 from garbagetruck.cluster.access import grants
 
 WARNINGS_MAX = 100
@@ -51,9 +51,11 @@ def create_token(
     if invocation.output.is_structured:
         print_record(invocation.output, fields, (), "")
     else:
-        say("\n".join(fields.values()))
+        print_data("\n".join(fields.values()))
     if date or invocation.output in {Output.TABLE, Output.WIDE}:
-        note("Keep the token secret. Its grant in the grants file needs this line:", grants.proof_line(secret, date))
+        print_note(
+            "Keep the token secret. Its grant in the grants file needs this line:", grants.proof_line(secret, date)
+        )
 
 
 @command(
@@ -82,23 +84,23 @@ def check_grants(
         fail(f"{file}: {error}")
     warnings = list(islice(grants.overlaps(parsed), WARNINGS_MAX))
     for warning in warnings:
-        note(f"Warning: {warning}")
+        print_note(f"Warning: {warning}")
     fields: shapes.Fields = {"grants": list(parsed.by_name), "digest": parsed.digest, "warnings": warnings}
     valid = f"{file} is valid: {counted(len(parsed.by_name), 'grant')}, digest {parsed.digest}"
     if not offline:
         try:
             fields |= shapes.to_json(run_with_client(invocation, lambda truck: truck.access.check(content)))
         except typer.Exit:
-            note(f"{valid}. Its effect on leases was not checked; --offline skips that.")
+            print_note(f"{valid}. Its effect on leases was not checked; --offline skips that.")
             raise
         for warning in fields["warnings"]:
-            note(f"Warning: {warning}")
+            print_note(f"Warning: {warning}")
         fields["warnings"] = [*warnings, *fields["warnings"]]
     if invocation.output in {Output.TABLE, Output.WIDE}:
         changes: list[str] = []
         if not offline:
             changes = fields["changes"] or ["It changes nothing."]
-        say("\n".join(map(printable, [valid, *changes])))
+        print_data("\n".join(map(printable, [valid, *changes])))
     else:
         print_record(invocation.output, fields, (), "digest")
     if refused := fields.get("leases_refused"):
@@ -115,7 +117,7 @@ def show_own_grant(invocation: Invocation) -> None:
         print_record(invocation.output, fields, (), "")
         return
     if invocation.output is Output.NAME:
-        say(grant.name if grant else "")
+        print_data(grant.name if grant else "")
         return
     lines = {
         "access": identity.mode + ("" if identity.mode == "enforce" else ": everybody may do everything"),
@@ -130,4 +132,4 @@ def show_own_grant(invocation: Invocation) -> None:
         if "lease" in grant.verbs:
             lines["holders"] = ", ".join(grant.holders)
         lines["expires"] = format_local_time(fields["expires_at"]) or "never"
-    say("\n".join(printable(f"{name:<12}{value}") for name, value in lines.items()))
+    print_data("\n".join(printable(f"{name:<12}{value}") for name, value in lines.items()))

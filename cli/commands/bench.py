@@ -20,7 +20,7 @@ from garbagetruck.cli.bench.load import BenchError, Row, Run
 from garbagetruck.cli.bench.rounds import measure_in_rounds, select_scenarios
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
-from garbagetruck.cli.output.render import fail, note, say
+from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cluster.local.ports import NoFreePorts
 
 DURATION_S_DEFAULT = 5.0
@@ -100,18 +100,18 @@ def _run_benchmarks(runs: Sequence[Run], endpoints: str | None, rounds: int | No
     rows: list[Row] = []
     try:
         with treat_termination_as_interrupt():
-            note(*describe_environment("at the beginning"))
+            print_note(*describe_environment("at the beginning"))
             for run in runs:
                 rows += measure_in_rounds(run, endpoints, rounds)
-            note(format_load_average("at the end"))
+            print_note(format_load_average("at the end"))
     except (BenchError, NoFreePorts) as error:
-        note(*f"Error: {error}".splitlines())  # the error may include several lines of a node's log
+        print_note(*f"Error: {error}".splitlines())  # the error may include several lines of a node's log
         raise typer.Exit(Exit.UNREACHABLE) from error
     except grpc.aio.AioRpcError as failure:  # setup calls raise, whereas measured calls only count errors
         fail(f"{failure.code().name}: {failure.details()}")
     finally:
         if rows:  # the results from before a failure took minutes to measure, and are still valid
-            say(json.dumps(rows, ensure_ascii=False) if output is Shape.JSON else format_table(rows))
+            print_data(json.dumps(rows, ensure_ascii=False) if output is Shape.JSON else format_table(rows))
     return rows
 
 
@@ -171,7 +171,7 @@ def draw_growth_chart(rows: Sequence[Row], path: Path) -> None:
         figure.savefig(path)
     except OSError as error:
         fail(f"cannot write {path}: {error.strerror}; run the command in a writable folder")
-    note(f"growth: drawn into {path}")
+    print_note(f"growth: drawn into {path}")
 
 
 # -- The machine -------------------------------------------------------------------------------------------------------

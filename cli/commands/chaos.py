@@ -23,7 +23,7 @@ import typer
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.cli.arguments.flags import Shape, format_examples
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
-from garbagetruck.cli.output.render import note, say
+from garbagetruck.cli.output.render import print_data, print_note
 
 if TYPE_CHECKING:
     from garbagetruck.chaos.mutants.mutant import Mutant
@@ -93,17 +93,19 @@ def simulate(
         counts[shown["verdict"]] += 1
         if shown["violations"]:
             violated.append(shown)
-            note(f"seed {shown['seed']} violated: {shown['violations'][0]}")
+            print_note(f"seed {shown['seed']} violated: {shown['violations'][0]}")
         if counts.total() % NOTE_EVERY == 0:
-            note(f"{world} simulator: {counts.total()} of {seeds} seeds")
+            print_note(f"{world} simulator: {counts.total()} of {seeds} seeds")
     if output is Shape.JSON:
-        say(json.dumps({"world": world.value, "start": start, "seeds": seeds, **counts, "violated_seeds": violated}))
+        print_data(
+            json.dumps({"world": world.value, "start": start, "seeds": seeds, **counts, "violated_seeds": violated})
+        )
     else:
         totals = ", ".join(f"{count} {verdict}" for verdict, count in sorted(counts.items()))
-        say(f"{world} simulator, seeds {start} to {start + seeds - 1}: {totals}")
+        print_data(f"{world} simulator, seeds {start} to {start + seeds - 1}: {totals}")
         for each in violated:
-            say("\n".join([f"seed {each['seed']}:", *(f"  {violation}" for violation in each["violations"])]))
-            say(f"  repeat it: {each['repeat']}")
+            print_data("\n".join([f"seed {each['seed']}:", *(f"  {violation}" for violation in each["violations"])]))
+            print_data(f"  repeat it: {each['repeat']}")
     if violated:
         raise typer.Exit(VIOLATED)
     if counts["undecided"]:
@@ -171,13 +173,13 @@ def check_mutants(
         control_failure, judged = asyncio.run(_run_mutants(chosen, jobs))
     if output is Shape.JSON:
         control = "passed" if control_failure is None else control_failure
-        say(
+        print_data(
             json.dumps(
                 {"control": control, "mutants": [_mutant_result_to_json(each) for each in judged]}, ensure_ascii=False
             )
         )
     else:
-        say("\n".join(_mutant_summary_lines(control_failure, judged)))
+        print_data("\n".join(_mutant_summary_lines(control_failure, judged)))
     raise typer.Exit(_mutants_exit_code(control_failure, judged))
 
 
@@ -204,14 +206,14 @@ def _print_mutant_list(chosen: Iterable["Mutant"], output: Shape) -> None:
         for each in chosen
     ]
     if output is Shape.JSON:
-        say(json.dumps(rows, ensure_ascii=False))
+        print_data(json.dumps(rows, ensure_ascii=False))
         return
     for row in rows:
-        say(f"{row['mutant']}: {row['summary']}")
-        say(f"  guard:     {row['guard']}")
-        say(f"  breaks:    {row['breaks']}")
-        say(f"  applied:   {', '.join(row['seams'])}")
-        say(f"  caught by: {row['caught_by']}")
+        print_data(f"{row['mutant']}: {row['summary']}")
+        print_data(f"  guard:     {row['guard']}")
+        print_data(f"  breaks:    {row['breaks']}")
+        print_data(f"  applied:   {', '.join(row['seams'])}")
+        print_data(f"  caught by: {row['caught_by']}")
 
 
 async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | None, list["Judged"]]:
@@ -223,11 +225,11 @@ async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | Non
     from garbagetruck.chaos.mutants.run import ProcessPool
 
     bench = ProcessPool(jobs)
-    note(f"control: first running the checks for {len(chosen)} mutants on the unmodified code")
+    print_note(f"control: first running the checks for {len(chosen)} mutants on the unmodified code")
     control_failure = await bench.control(chosen)
     if control_failure is not None:
         return control_failure, []
-    return None, await bench.judge(chosen, lambda each: note(_format_mutant_result(each)))
+    return None, await bench.judge(chosen, lambda each: print_note(_format_mutant_result(each)))
 
 
 def _format_mutant_result(judged: "Judged") -> str:
@@ -303,13 +305,13 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
         listed = [
             {"scenario": each.name, "summary": each.summary, "covers": [*each.covers]} for each in SCENARIOS.values()
         ]
-        say(json.dumps(listed))
+        print_data(json.dumps(listed))
         return
     width = max(map(len, SCENARIOS))
     for each in SCENARIOS.values():
         numbers = f" [{', '.join(map(str, each.covers))}]" if each.covers else ""
-        say(f"{each.name:<{width}}  {each.summary}{numbers}")
-    say("In brackets: the dangers tested; see `garbagetruck docs chaos`. Every run also checks 1, 8, 12 and 21.")
+        print_data(f"{each.name:<{width}}  {each.summary}{numbers}")
+    print_data("In brackets: the dangers tested; see `garbagetruck docs chaos`. Every run also checks 1, 8, 12 and 21.")
 
 
 @app.command(
@@ -369,18 +371,18 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
                     )
                 )
                 if output is Shape.TABLE:
-                    say("\n".join(reports[-1].lines()))
+                    print_data("\n".join(reports[-1].lines()))
     except KeyboardInterrupt:
         if keep is None:
             shutil.rmtree(folder, ignore_errors=True)
         raise
     code = _scenarios_exit_code(reports)
     if output is Shape.JSON:
-        say(json.dumps([each.fields() for each in reports], ensure_ascii=False))
+        print_data(json.dumps([each.fields() for each in reports], ensure_ascii=False))
     if keep is None and code is Exit.DONE:
         shutil.rmtree(folder, ignore_errors=True)
     else:
-        note(f"Histories, reports and any remaining node data are in {folder}")
+        print_note(f"Histories, reports and any remaining node data are in {folder}")
     raise typer.Exit(code)
 
 
@@ -427,9 +429,9 @@ def _run_one_scenario(scenario: "Scenario", plan: "Plan", folder: Path, repeat: 
     from garbagetruck.chaos.report import nothing_shown
     from garbagetruck.chaos.run import run_scenario
 
-    note(f"{scenario.name}: {scenario.summary} Seed {plan.seed}.")
+    print_note(f"{scenario.name}: {scenario.summary} Seed {plan.seed}.")
     try:
-        return asyncio.run(run_scenario(scenario, plan, folder=folder, repeat=repeat, say=note))
+        return asyncio.run(run_scenario(scenario, plan, folder=folder, repeat=repeat, say=print_note))
     except ClusterFailed as error:
         return nothing_shown(scenario.name, plan.seed, str(error), repeat)
 

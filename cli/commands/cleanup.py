@@ -58,7 +58,16 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, inline_command, shell_quote
 from garbagetruck.cli.output.events import format_local_or_cluster_time
-from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_list, print_record, print_result
+from garbagetruck.cli.output.render import (
+    Column,
+    Fields,
+    Progress,
+    fail,
+    print_list,
+    print_note,
+    print_record,
+    print_result,
+)
 from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
 from garbagetruck.client.records.overview import Notice
@@ -262,12 +271,12 @@ def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, i
     since = format_local_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
     extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
     further = inline_command(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
-    note(
+    print_note(
         f"The record of deletions {extent}.",
         f"For earlier deletions, use {further}, or the nodes' logs if there is no storage.",
     )
     if not invocation.all_namespaces:
-        note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
+        print_note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
 
 
 @command(app, "get", examples=["garbagetruck cleanup get uploads/42 -o json"])
@@ -308,7 +317,7 @@ def preview(
     coming = f"{len(rows) - held.total()} cleaned within {format_duration(within)}, {held.total()} held back"
     prefix = "Of the rows shown: " if more else ""
     suffix = f" ({causes})" if causes else ""
-    note(f"{prefix}{coming}{suffix}")
+    print_note(f"{prefix}{coming}{suffix}")
 
 
 @command(
@@ -393,7 +402,7 @@ def resume(
         sentence = f"the wait after the restore has ended {where}, but:"
     print_result(invocation.output, fields, "namespace", sentence)
     for each in left:
-        note(f"- {printable(each.description)}")
+        print_note(f"- {printable(each.description)}")
 
 
 def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
@@ -406,15 +415,15 @@ def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
         for notice in (await truck.status()).cleanup.held_back:
             is_cluster_wait = not notice.namespace and not notice.keep_all
             if notice.kind == Wait.RESTORED and (notice.namespace in namespaces or is_cluster_wait):
-                note(f"Warning: {printable(notice.description)}")
+                print_note(f"Warning: {printable(notice.description)}")
         for namespace in namespaces:
             coming = truck.in_namespace(namespace).cleanups.preview(within=0)
             names = [each.resource async for each in coming if each.blocked_by in WAITS_OF_RESTORE]
             for name in names[:NAMES_SHOWN_MAX]:
-                note(printable(name))
+                print_note(printable(name))
             if names or not everywhere:
                 due = counted(len(names), "thing")
-                note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all to come")
+                print_note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all to come")
 
     run_with_client(invocation, print_affected_resources)
     where = "any namespace" if everywhere else invocation.namespace
@@ -612,7 +621,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
         run_with_client(invocation, lambda truck: _warn_about_remaining_data(truck, invocation))
-        note(f"Things that were kept are not included, and stay. {TO_ERASE}")
+        print_note(f"Things that were kept are not included, and stay. {TO_ERASE}")
         _settle_matching_cleanups(invocation, Verdict.NOW, reason, who)
         return
     seen = run_with_client(invocation, lambda truck: _fetch_resource_with_warnings(truck, invocation))
@@ -627,13 +636,13 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
         with suppress(GarbageTruckError):  # the grace has ended even if this read fails
             for each in (await truck.resources.explain(resource)).obstacles:
                 if each.kind not in ROUTINE:
-                    note(
+                    print_note(
                         f"Warning: it is not cleaned yet: {expand_commands(with_resource, each.description, *each.advice)}"
                     )
 
     run_with_client(with_resource, end_grace)
     if seen.state is ResourceState.DEAD_LETTER:
-        note(f"{inline_command(invocation, 'cleanup retry', resource)} erases it.")
+        print_note(f"{inline_command(invocation, 'cleanup retry', resource)} erases it.")
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
@@ -647,14 +656,16 @@ async def _fetch_resource_with_warnings(truck: Truck, invocation: Invocation) ->
     with suppress(Refused):  # the `get` call below reports a missing resource or permission
         story = await truck.resources.explain(resource)
         if story.resource and story.resource.trash_until_wall_ms:
-            note(f"Warning: {resource}: {shapes.describe_trash_status(shapes.to_json(story.resource))}. {TO_PURGE}")
+            print_note(
+                f"Warning: {resource}: {shapes.describe_trash_status(shapes.to_json(story.resource))}. {TO_PURGE}"
+            )
         if story.kept:
             erase = expand_commands(
                 with_resource_context(invocation, resource, cleanups_blocked_by_keep(story)), ERASING
             )
-            note(f"Warning: something named {resource} was kept, so it stays. {erase}")
+            print_note(f"Warning: something named {resource} was kept, so it stays. {erase}")
         if story.resource and story.resource.in_doubt:
-            note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
+            print_note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
         _warn_about_locks([await truck.cleanups.get(resource)])
     return await truck.resources.get(resource)
 
@@ -663,7 +674,9 @@ def _warn_about_locks(chosen: Iterable[PendingCleanup]) -> None:
     """Warn about each resource that a running program has locked, because `cleanup now` overrides such locks."""
     for each in chosen:
         if each.locked:
-            note(f"Warning: a running program has locked {printable(each.resource)}; this command overrules that lock")
+            print_note(
+                f"Warning: a running program has locked {printable(each.resource)}; this command overrules that lock"
+            )
 
 
 async def _warn_about_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
@@ -672,9 +685,9 @@ async def _warn_about_obstacles(truck: Truck, invocation: Invocation, names: Col
         coming = truck.cleanups.preview(within=SOON_S, with_timers=False, page_size=PAGE_ITEMS_MAX)
         held = Counter([each.blocked_because async for each in coming if each.blocked_by and each.resource in names])
         for because, number in held.most_common(REFUSALS_SHOWN_MAX):
-            note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")
+            print_note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")
         if held:
-            note(f"{inline_command(invocation, 'cleanup preview')} shows which.")
+            print_note(f"{inline_command(invocation, 'cleanup preview')} shows which.")
 
 
 def _command_to_list_remaining(invocation: Filtered) -> str:
@@ -689,17 +702,17 @@ async def _warn_about_remaining_data(truck: Truck, invocation: Filtered) -> None
     """
     with suppress(GarbageTruckError):
         if (await truck.status()).cleanup.trashed:
-            note(f"Warning: what was cleaned earlier may still be in a trash. {TO_PURGE}")
+            print_note(f"Warning: what was cleaned earlier may still be in a trash. {TO_PURGE}")
     if not invocation.prefix:
         return
     async for each in truck.resources.list(states=[ResourceState.LIVE], name_prefix=invocation.prefix, page_size=1):
-        note(
+        print_note(
             f"Warning: {each.name} is still leased, and stays; {_command_to_list_remaining(invocation)} shows all that is left"
         )
         with suppress(GarbageTruckError):
             for obstacle in (await truck.resources.explain(each.name)).obstacles:
                 if obstacle.kind == Wait.SILENT:
-                    note(expand_commands(invocation, obstacle.description, *obstacle.advice))
+                    print_note(expand_commands(invocation, obstacle.description, *obstacle.advice))
         break
 
 
@@ -891,14 +904,16 @@ def _settle_matching_cleanups(
             f"retargeted; for example, {_describe_retarget(_retarget_fields(found[0]))}. {OLD_STAYS.removesuffix('.')}"
         )
     elif retarget:
-        note(f"No matching dead letter in namespace {invocation.namespace} has a new target; use -n for another one.")
+        print_note(
+            f"No matching dead letter in namespace {invocation.namespace} has a new target; use -n for another one."
+        )
     elif not found:
         _explain_no_matches(invocation, verdict)
     _warn_about_locks(found if is_now else ())
     if invocation.dry_run:
         rows = [shapes.to_json(each) for each in found]
         print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")
-        note(f"{chosen} would be {effect}. Nothing was changed.")
+        print_note(f"{chosen} would be {effect}. Nothing was changed.")
         return
     if found:
         invocation.confirm(f"{chosen} will be {effect}.")
@@ -912,14 +927,14 @@ def _settle_matching_cleanups(
             for each, error in zip(batch, errors, strict=True):
                 report.record_result(each, error)
             sent += len(batch)
-            progress.note(f"{sent:,} of {len(found):,}")
+            progress.print_note(f"{sent:,} of {len(found):,}")
 
     try:
         if found:
             run_with_client(invocation, settle_in_batches)
     except typer.Exit:
         _print_report(invocation, report)
-        note("The command did not finish. Run it again, and it skips what is already done.")
+        print_note("The command did not finish. Run it again, and it skips what is already done.")
         raise
     _print_report(invocation, report)
     if is_now:
@@ -930,27 +945,29 @@ def _settle_matching_cleanups(
 
 def _explain_no_matches(invocation: Bulk, verdict: Verdict) -> None:
     which = "resources without a lease" if verdict is Verdict.NOW else "dead letters"
-    note(f"Nothing matches. This command looks only at {which} in namespace {invocation.namespace}.")
-    note(f"{inline_command(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
+    print_note(f"Nothing matches. This command looks only at {which} in namespace {invocation.namespace}.")
+    print_note(f"{inline_command(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
     if verdict is Verdict.ABANDONED and HOST_FORM.fullmatch(invocation.error_contains):
-        note(f"To give up everything on that host, write --host {invocation.error_contains} instead.")
+        print_note(f"To give up everything on that host, write --host {invocation.error_contains} instead.")
 
 
 def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup], report: SettleReport) -> None:
     """After a bulk `cleanup now`, print what may still prevent the deletions, and how to check the result."""
     if report.changed:
-        note(f"Warning: {report.changed:,} resources changed meanwhile, and may go to a trash. Repeat the command.")
+        print_note(
+            f"Warning: {report.changed:,} resources changed meanwhile, and may go to a trash. Repeat the command."
+        )
     if not report.settled:
         return
     run_with_client(
         invocation, lambda truck: _warn_about_obstacles(truck, invocation, {each.resource for each in found})
     )
     if dead := next((each.resource for each in found if each.state is ResourceState.DEAD_LETTER), None):
-        note(
+        print_note(
             f"A dead letter is erased once it is retried, as with {inline_command(invocation, 'cleanup retry', dead)}."
         )
     done = inline_command(invocation, "cleanup list --state done")
-    note(f"{done} shows what is deleted, and {_command_to_list_remaining(invocation)} what is left.")
+    print_note(f"{done} shows what is deleted, and {_command_to_list_remaining(invocation)} what is left.")
 
 
 async def _find_matching_cleanups(
@@ -972,7 +989,9 @@ async def _find_matching_cleanups(
                     return [*found.values()], True
                 found[each.resource] = each
     if in_doubt:
-        note(f"Warning: this leaves out {counted(in_doubt, 'thing')} in doubt after a restore; name each to erase it")
+        print_note(
+            f"Warning: this leaves out {counted(in_doubt, 'thing')} in doubt after a restore; name each to erase it"
+        )
     return [*found.values()], False
 
 
@@ -982,13 +1001,13 @@ def _print_report(invocation: Invocation, report: SettleReport) -> None:
     if invocation.output.is_structured:
         return
     if report.retargeted:
-        note(*map(_describe_retarget, report.retargeted), OLD_STAYS)
+        print_note(*map(_describe_retarget, report.retargeted), OLD_STAYS)
     for each in report.refusals:
-        note(f"{each['resource']}: {each['message']}")
+        print_note(f"{each['resource']}: {each['message']}")
     if report.refused > len(report.refusals):
-        note(f"and {report.refused - len(report.refusals):,} more")
+        print_note(f"and {report.refused - len(report.refusals):,} more")
     if report.more:
-        note("There are more: repeat the command, or raise --limit.")
+        print_note("There are more: repeat the command, or raise --limit.")
 
 
 # -- discard --host ----------------------------------------------------------------------------------------------------
@@ -1002,7 +1021,7 @@ def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoRet
     if not HOST_FORM.fullmatch(host):
         name = host
         host = run_with_client(invocation, lambda truck: find_host(truck, invocation, name))
-        note(f"{name} is host {host}")
+        print_note(f"{name} is host {host}")
     found = run_with_client(invocation, lambda truck: _find_resources_on_host(truck, invocation, host))
     report = SettleReport(Verdict.ABANDONED.value, len(found), more=False)
     to_discard = list[Resource]()
@@ -1016,8 +1035,8 @@ def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoRet
     chosen = f"{counted(len(to_discard), 'resource')} of host {host} ({', '.join(parts)})"
     if invocation.dry_run:
         print_list(invocation.output, "resources", [*map(shapes.to_json, to_discard)], HOST_COLUMNS, "resource")
-        note(*(f"{each['resource']}: {each['message']}" for each in report.refusals))
-        note(f"{chosen} would be {EFFECTS[Verdict.ABANDONED]}. Nothing was changed.")
+        print_note(*(f"{each['resource']}: {each['message']}" for each in report.refusals))
+        print_note(f"{chosen} would be {EFFECTS[Verdict.ABANDONED]}. Nothing was changed.")
         raise typer.Exit(Exit.DONE)
     if to_discard:
         invocation.confirm(f"{chosen} will be {EFFECTS[Verdict.ABANDONED]}.")
@@ -1068,7 +1087,7 @@ async def _find_resources_on_host(truck: Truck, invocation: Bulk, host: str) -> 
         others = sort_prefix_matches_first(known - {""}, host)[:HOSTS_SHOWN_MAX]
         hint = f"these hosts have resources: {', '.join(others)}" if others else "no host has any resources"
         where = "any namespace that you may see" if names else f"namespace {invocation.namespace}"
-        note(f"Nothing matches: host {host} has no resource in {where}; {hint}.")
+        print_note(f"Nothing matches: host {host} has no resource in {where}; {hint}.")
     return found
 
 

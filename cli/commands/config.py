@@ -14,7 +14,7 @@ import typer
 from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.arguments.lists import is_list_of_words
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.render import fail, note, say
+from garbagetruck.cli.output.render import fail, print_data, print_note
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.config.loading import LoadedSettings
@@ -78,13 +78,13 @@ def check_config(context: typer.Context, config: ConfigFile) -> None:
     watchdog = threading.Timer(CHECK_S_MAX, _exit_on_check_timeout)
     watchdog.start()
     try:
-        problems = check_configuration(config, os.environ, _parse_setting_flags(context.args), warn=note)
+        problems = check_configuration(config, os.environ, _parse_setting_flags(context.args), warn=print_note)
     finally:
         watchdog.cancel()
     if problems:
-        note(*(f"Error: {problem}" for problem in problems))
+        print_note(*(f"Error: {problem}" for problem in problems))
         raise typer.Exit(Exit.REFUSED)
-    note(f"{config}: nothing is wrong")
+    print_note(f"{config}: nothing is wrong")
 
 
 def _exit_on_check_timeout() -> None:
@@ -92,7 +92,7 @@ def _exit_on_check_timeout() -> None:
 
     A system call that is blocked on an unresponsive NFS server cannot be cancelled in any other way.
     """
-    note(f"Error: a root or another store has not answered for {CHECK_S_MAX:.0f} s; check any network mounts")
+    print_note(f"Error: a root or another store has not answered for {CHECK_S_MAX:.0f} s; check any network mounts")
     os._exit(Exit.REFUSED)
 
 
@@ -108,13 +108,13 @@ def show_config(
 ) -> None:
     """Show every setting that a node would use. Takes the flags of `serve`."""
     for key, value, source in load_settings_or_exit(config, context.args).format_values():
-        say(f"{key} = {value}" + (f"  # {source}" if origin else ""))
+        print_data(f"{key} = {value}" + (f"  # {source}" if origin else ""))
 
 
 @app.command("example", epilog=format_examples("garbagetruck config example > n1.toml"))
 def print_example() -> None:
     """Print an example configuration."""
-    say(EXAMPLE.removesuffix("\n"))
+    print_data(EXAMPLE.removesuffix("\n"))
 
 
 def load_settings_or_exit(config: Path, arguments: list[str]) -> "LoadedSettings":
@@ -125,7 +125,7 @@ def load_settings_or_exit(config: Path, arguments: list[str]) -> "LoadedSettings
     try:
         return load_settings(config, os.environ, _parse_setting_flags(arguments))
     except SettingsError as error:
-        note(*(f"Error: {problem}" for problem in error.problems))
+        print_note(*(f"Error: {problem}" for problem in error.problems))
         raise typer.Exit(Exit.REFUSED) from error
 
 
@@ -220,7 +220,7 @@ def init_certificates(
             folder.absolute(), cluster_id, nodes=nodes, apis=apis, clients=clients, days=days
         ):
             for line in (*advice, ""):
-                say(line)
+                print_data(line)
 
 
 def _issue_certificates(
@@ -285,7 +285,7 @@ def renew_certificates(
 
         for name in (each.removesuffix(".pem") for each in names):
             until = issuing.renew(folder, name, now=dt.datetime.now(dt.UTC), days=days)
-            say(f"{folder / name}.pem is valid until {until:%Y-%m-%d}")
+            print_data(f"{folder / name}.pem is valid until {until:%Y-%m-%d}")
 
 
 def ensure_certificates(folder: Path, clients: list[str]) -> None:

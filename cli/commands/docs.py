@@ -8,7 +8,7 @@ import typer
 
 from garbagetruck.cli.arguments.flags import Output, format_examples
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.render import Column, fail, note, print_rows, say
+from garbagetruck.cli.output.render import Column, fail, print_data, print_note, print_rows
 
 app = typer.Typer()
 
@@ -51,13 +51,15 @@ def docs(
         remedy = f"did you mean {similar[0]}?" if similar else "garbagetruck docs lists them"
         fail(f"there is no page {page!r}; {remedy}", Exit.NOT_FOUND)
     if path:
-        say(str(found))
+        print_data(str(found))
     elif not name:
         rows = [{"page": each, "title": _read_page_title(file), "part": part} for each, (file, part) in pages.items()]
         print_rows(Output.TABLE, rows, (Column("PAGE"), Column("TITLE"), Column("PART")), "page")
-        note("Begin with `garbagetruck docs tutorial`. `docs deploy` and `docs examples` list files to start from.")
+        print_note(
+            "Begin with `garbagetruck docs tutorial`. `docs deploy` and `docs examples` list files to start from."
+        )
     elif found.is_dir():
-        say("\n".join(sorted(f"{name.rstrip('/')}/{each.name}" for each in found.glob("[!_.]*"))))
+        print_data("\n".join(sorted(f"{name.rstrip('/')}/{each.name}" for each in found.glob("[!_.]*"))))
     else:
         typer.echo(found.read_bytes(), nl=False)
 

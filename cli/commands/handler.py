@@ -9,7 +9,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.output.advice import inline_command, shell_quote
-from garbagetruck.cli.output.render import Column, Fields, note, print_list, print_rows, say
+from garbagetruck.cli.output.render import Column, Fields, print_data, print_list, print_note, print_rows
 from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
@@ -67,7 +67,7 @@ def list_(invocation: Invocation) -> None:
     ]
     print_list(invocation.output, "handlers", rows, COLUMNS if sees_all else COLUMNS[:2], "name")
     if not sees_all:
-        note("Workers and waiting cleanups are shown only to a grant that may read the whole cluster.")
+        print_note("Workers and waiting cleanups are shown only to a grant that may read the whole cluster.")
     elif invocation.output in {Output.TABLE, Output.WIDE}:
         _print_detail_table(invocation.output, rows, "workers", "worker_count", WORKER_COLUMNS)
         _print_detail_table(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
@@ -75,7 +75,7 @@ def list_(invocation: Invocation) -> None:
             if row["waiting_for_worker"]:
                 list_command = inline_command(invocation, f"cleanup list -A --handler {shell_quote(row['name'])}")
                 waiting = counted(row["waiting_for_worker"], "cleanup")
-                note(f"{row['name']} has no worker for {waiting}; start one. {list_command} shows what waits")
+                print_note(f"{row['name']} has no worker for {waiting}; start one. {list_command} shows what waits")
 
 
 @command(app, "accept", MUTATION, CONFIRMATION, examples=["garbagetruck handler accept file --yes"])
@@ -94,7 +94,9 @@ def accept_moved_stores(
     accepted = run_with_client(invocation, lambda truck: truck.cleanups.accept_stores(*handlers))
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
     for place in (place for each in accepted for place in each.keeps_lost):
-        note(f"Warning: the keeps of {place} are lost; to protect what has moved from there, lease and keep it again.")
+        print_note(
+            f"Warning: the keeps of {place} are lost; to protect what has moved from there, lease and keep it again."
+        )
 
 
 async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
@@ -117,7 +119,7 @@ def _print_detail_table(
     `count` is the key of each list's full length, which is used to report how many entries the cluster left out.
     """
     if rows := [{"handler": handler["name"], **each} for handler in handlers for each in handler[key]]:
-        say("")
+        print_data("")
         print_rows(output, rows, columns, "")
     if more := sum(handler[count] for handler in handlers) - len(rows):
-        note(f"and {more:,} more")
+        print_note(f"and {more:,} more")

@@ -29,7 +29,7 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_with_client, with_namespace_column
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import inline_command
-from garbagetruck.cli.output.render import Column, ListPrinter, format_local_time, note
+from garbagetruck.cli.output.render import Column, ListPrinter, format_local_time, print_note
 from garbagetruck.client import History, HistoryCause, HistoryOutcome, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -117,7 +117,7 @@ def search_history(
     printer.finish(found.next_page_token, **shapes.to_json(found), **asdict(sums))
     if not invocation.output.is_structured:
         hints = _search_hints(invocation, target, cause, has_rows=bool(printer.printed))
-        note(*sums.format_summary(), *_coverage_lines(invocation, found), *hints)
+        print_note(*sums.format_summary(), *_coverage_lines(invocation, found), *hints)
 
 
 def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filters: Any) -> History:
@@ -126,7 +126,7 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
 
     def report_slow_search() -> None:
         if not printer.printed:
-            note("Still searching; --since shortens a search.")
+            print_note("Still searching; --since shortens a search.")
 
     async def print_pages(truck: Truck) -> History:
         token = invocation.page_token
@@ -147,7 +147,7 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
         return run_with_client(invocation, print_pages)
     except typer.Exit as ended:
         if printer.printed and isinstance(ended.__cause__, GarbageTruckError):
-            note(f"The list is incomplete: it was interrupted after {counted(printer.printed, 'row')}.")
+            print_note(f"The list is incomplete: it was interrupted after {counted(printer.printed, 'row')}.")
         raise
 
 

@@ -13,7 +13,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.commands.docs import SHARE
 from garbagetruck.cli.exits import Exit, UsageError
-from garbagetruck.cli.output.render import fail, note, say
+from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cli.setup.choices import SCRATCH, parse_hosts, parse_root
 from garbagetruck.cli.setup.folder import CLUSTER, Folder
 from garbagetruck.cli.setup.kubernetes import options
@@ -141,7 +141,7 @@ def _exit_on_setup_error(settings: Path) -> Iterator[None]:
     try:
         yield
     except SettingsError as error:
-        note(*(f"Error: {problem}" for problem in error.problems))
+        print_note(*(f"Error: {problem}" for problem in error.problems))
         raise typer.Exit(Exit.REFUSED) from error
     except InvalidValueError as error:
         fail(f"{settings}: handlers{error.at}: {error.problem}; {error.remedy}")
@@ -151,8 +151,8 @@ def _exit_on_setup_error(settings: Path) -> Iterator[None]:
 
 def _print_result(folder: OperatorFolder, commands: Iterator[str]) -> None:
     for warning in folder.warnings:
-        note(f"Warning: {warning}")
-    say("\n".join(commands))
+        print_note(f"Warning: {warning}")
+    print_data("\n".join(commands))
 
 
 # -- A Helm release ----------------------------------------------------------------------------------------------------
@@ -174,7 +174,7 @@ def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], 
             folder.add_storage(options.validate_dsn(postgres))
         folder.write()
     for change in folder.changes:
-        note(change)
+        print_note(change)
     _print_result(folder, next_commands(folder))
 
 

@@ -38,7 +38,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import ERASING, expand_commands, inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
-from garbagetruck.cli.output.render import Column, fail, note, print_record, print_result, print_rows
+from garbagetruck.cli.output.render import Column, fail, print_note, print_record, print_result, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused, SessionEnded
@@ -176,7 +176,7 @@ def acquire(
 def _warn_if_name_is_ticket(names: Sequence[str]) -> None:
     if any(map(resembles_ticket, names)):
         remedy = 'run `garbagetruck lease exec "$TICKET" -- COMMAND`, without --cleanup'
-        note(f"Warning: {ticket_as_name_warning(remedy)}")
+        print_note(f"Warning: {ticket_as_name_warning(remedy)}")
 
 
 def _acquire_existing(invocation: Invocation, names: list[str], **lease_options: Any) -> None:
@@ -204,11 +204,11 @@ async def _acquire(
     lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
     erase = expand_commands(with_resource_context(invocation, resource, lease_options["cleanup"] or ()), ERASING)
     if lease.similar_resource:
-        note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
+        print_note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
     if lease.kept:
-        note(f"Note: {leases.kept_note(lease)}. The cluster does not know whether it still exists. {erase}")
+        print_note(f"Note: {leases.kept_note(lease)}. The cluster does not know whether it still exists. {erase}")
     if lease.contains_kept:
-        note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
+        print_note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
     return lease, LeaseRequest(resource=resource, **lease_options)
 
 
@@ -331,9 +331,11 @@ def release(
 
 
 def _warn_about_release_on_behalf(invocation: Invocation) -> None:
-    note(CLEANUP_WAITS)
+    print_note(CLEANUP_WAITS)
     sessions = inline_command(invocation, "session list")
-    note(f"a holder with an open session may not notice the release in time; to be safe, close it (see {sessions})")
+    print_note(
+        f"a holder with an open session may not notice the release in time; to be safe, close it (see {sessions})"
+    )
 
 
 async def _includes_non_ticket_lease(truck: Truck, ids: Sequence[str]) -> bool:
@@ -420,7 +422,7 @@ def _print_lease_results(
     else:
         print_rows(invocation.output, done, columns, "id")
     for error in refused.values():
-        note(*describe_error(error, invocation, ""))
+        print_note(*describe_error(error, invocation, ""))
     if refused:
         raise typer.Exit(exit_code(next(iter(refused.values()))))
 
@@ -625,9 +627,9 @@ def close_session(
                 sentence = f"closed {each}; released {counted(released, 'lease')}"
                 print_result(invocation.output, {"id": each, "released": released}, "id", sentence)
         if total and on_behalf:
-            note(f"unless the session was silent for its whole TTL, {CLEANUP_WAITS}")
+            print_note(f"unless the session was silent for its whole TTL, {CLEANUP_WAITS}")
         for other in refusals[1:]:
-            note(*describe_error(other, invocation, ""))
+            print_note(*describe_error(other, invocation, ""))
         if refusals:
             raise refusals[0]
 
@@ -644,7 +646,7 @@ async def _close_silent_sessions(truck: Truck, invocation: Invocation, session_i
         results = await asyncio.gather(*(_close_if_silent(truck, each) for each in some), return_exceptions=True)
         for session_id, result in zip(some, results, strict=True):
             if isinstance(result, BaseException):
-                note(f"closing {session_id} failed")
+                print_note(f"closing {session_id} failed")
                 failures.append(result)
             else:
                 fields, sentence = result

@@ -12,7 +12,7 @@ from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import expand_commands, inline_command
-from garbagetruck.cli.output.render import Column, fail, note, print_list, print_record, print_result
+from garbagetruck.cli.output.render import Column, fail, print_list, print_note, print_record, print_result
 from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
 
 app = typer.Typer(name="member", help="List, add and remove the cluster's members.", no_args_is_help=True)
@@ -79,9 +79,9 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
         added = await truck.add_member(member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id)
         is_former_member = bool(added.version)  # a new node has not reported its version yet
         if is_former_member:
-            note(f"{member_id} is readmitted")
+            print_note(f"{member_id} is readmitted")
         else:
-            note(f"{member_id} is admitted; if it is not running yet, start it with `garbagetruck serve --join`")
+            print_note(f"{member_id} is admitted; if it is not running yet, start it with `garbagetruck serve --join`")
         if wait:
             await _wait_for_membership_change(invocation, truck, member_id, wait_timeout, joins=True)
             # Refresh the member's record. If the member has been removed in the meantime, use the earlier record.
@@ -153,7 +153,7 @@ async def _wait_for_membership_change(
                     is_reachable = True
                     member = next((each for each in members if each.id == member_id), None)
                     if joins and member is None:
-                        note("The node was removed from the cluster while it was joining.")
+                        print_note("The node was removed from the cluster while it was joining.")
                         raise typer.Exit(Exit.REFUSED)
                     if member is None or (joins and member.role is MemberRole.VOTER):
                         return
@@ -161,7 +161,7 @@ async def _wait_for_membership_change(
                     delay = next((each for each in status.warnings if each.startswith(warning_prefix)), printed)
                 if delay != printed:
                     printed = delay
-                    note(delay)
+                    print_note(delay)
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
         ends = (
@@ -169,7 +169,7 @@ async def _wait_for_membership_change(
             if is_reachable
             else f"No node answers, so it is unknown whether {member_id} {undone}"
         )
-        note(
+        print_note(
             expand_commands(invocation, f"{ends}. The change continues; `member list` and `status` show the progress.")
         )
         raise typer.Exit(Exit.UNKNOWN) from error

@@ -21,7 +21,7 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.calling import print_listing, run_with_client
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import inline_command
-from garbagetruck.cli.output.render import Column, Fields, note, print_record, print_result
+from garbagetruck.cli.output.render import Column, Fields, print_note, print_record, print_result
 from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
 
 app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
@@ -166,7 +166,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     fields = {"namespace": name, "revision": new_revision}
     print_result(invocation.output, fields, "namespace", f"{name} is at revision {new_revision}")
     for each in effects:
-        note(each)
+        print_note(each)
 
 
 def _review_grace_change(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms: int | None) -> list[str]:

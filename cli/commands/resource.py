@@ -43,7 +43,15 @@ from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
 from garbagetruck.cli.output.advice import ERASING, expand_commands, format_command, inline_command
-from garbagetruck.cli.output.render import Column, fail, format_local_time, note, print_record, print_result, say
+from garbagetruck.cli.output.render import (
+    Column,
+    fail,
+    format_local_time,
+    print_data,
+    print_note,
+    print_record,
+    print_result,
+)
 from garbagetruck.client import (
     LeaseSummary,
     Listing,
@@ -190,7 +198,7 @@ def hold(
     placed_id, story = run_with_client(invocation, place_hold)
     for each in story.obstacles if story else ():
         if each.kind == Wait.STRAGGLER:
-            note(
+            print_note(
                 f"Warning: {each.description} ({inline_command(invocation, 'resource explain', resource)} shows until when)"
             )
     fields: shapes.Fields = {"resource": resource, "hold_id": placed_id, "reason": reason}
@@ -269,7 +277,7 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
             lambda truck: run_concurrently(remove_remaining_holds(truck) for _ in range(CONCURRENT_UNHOLDS_MAX)),
         )
     except typer.Exit:
-        note("The command did not finish. Run it again, and it skips what is already done.")
+        print_note("The command did not finish. Run it again, and it skips what is already done.")
         raise
     fields = {"hold_id": hold_id, "resources": len(names)}
     print_result(invocation.output, fields, "hold_id", f"removed hold {hold_id} from {chosen}")
@@ -282,9 +290,11 @@ def _warn_about_unprotected_resources(held: list[Resource]) -> None:
     """
     unprotected = [each for each in held if each.cleanup and not (each.lease_count or each.kept_by or each.holds[1:])]
     for each in unprotected[:NAMES_SHOWN_MAX]:
-        note(f"Warning: {printable(each.name)} has no lease, so it will be deleted, {IN_USE_RISK}")
+        print_note(f"Warning: {printable(each.name)} has no lease, so it will be deleted, {IN_USE_RISK}")
     if len(unprotected) > NAMES_SHOWN_MAX:
-        note(f"Warning: {len(unprotected) - NAMES_SHOWN_MAX:,} more resources have no lease, and will be deleted too")
+        print_note(
+            f"Warning: {len(unprotected) - NAMES_SHOWN_MAX:,} more resources have no lease, and will be deleted too"
+        )
 
 
 def _filter_by_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
@@ -320,14 +330,14 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
         except (NotFound, PermissionDenied):
             if has_explicit_namespace or (found := await locate_resource(invocation, truck)) is None:
                 raise
-            note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
+            print_note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
             return found
         if (
             is_cleaned_or_untracked(story)
             and (found := await locate_resource(invocation, truck))
             and not is_cleaned_or_untracked(found[1])
         ):
-            print_message = say if is_text else note
+            print_message = print_data if is_text else print_note
             print_message(describe_location(found[0], "still has"))
         return invocation, story
 
@@ -337,14 +347,14 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
         path = Path(resource)
         exists_locally = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
         if ended.exit_code == Exit.NOT_FOUND and exists_locally:
-            note(f"A temporary file's resource is named after its absolute path: {os.path.realpath(path)}")
+            print_note(f"A temporary file's resource is named after its absolute path: {os.path.realpath(path)}")
         raise
     resource = invocation.resource
     if is_text:
         invocation = with_resource_context(invocation, resource, cleanups_blocked_by_keep(story))
         for line in explanation_lines(resource, story):
             advice = next((each.advice for each in story.obstacles if each.description in line), ())
-            say(printable(expand_commands(invocation, line, *advice)))
+            print_data(printable(expand_commands(invocation, line, *advice)))
     else:
         print_record(invocation.output, explanation_to_json(resource, story), (), "name")
 

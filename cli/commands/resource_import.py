@@ -22,7 +22,7 @@ from garbagetruck.cli.importing.lines import Templates, read_lines
 from garbagetruck.cli.listings import Format
 from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, spool_input
 from garbagetruck.cli.output.errors import describe_invalid_field, expand_error_commands
-from garbagetruck.cli.output.render import Column, fail, note, print_record
+from garbagetruck.cli.output.render import Column, fail, print_note, print_record
 from garbagetruck.client import Truck
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -109,7 +109,7 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         if not skip_bad and (report.bad or report.refused):
             report.next_line = from_line
             _print_report(invocation, report, was_sent=False)
-            note("Nothing was sent: correct these lines, or add --skip-bad.")
+            print_note("Nothing was sent: correct these lines, or add --skip-bad.")
             raise typer.Exit(Exit.REFUSED)
         _run_import_phase(invocation, importer, importer.send)
     _print_report(invocation, report)
@@ -144,7 +144,7 @@ def _run_import_phase(invocation: Invocation, importer: Importer, work: Callable
     except typer.Exit:
         importer.report.next_line = importer.next_line
         _print_report(invocation, importer.report)
-        note(f"The import did not finish. Run it again, or continue with --from-line {importer.next_line}.")
+        print_note(f"The import did not finish. Run it again, or continue with --from-line {importer.next_line}.")
         raise
 
 
@@ -155,7 +155,7 @@ def _print_report(invocation: Invocation, report: ImportReport, *, was_sent: boo
     print_record(invocation.output, fields, IMPORT_COLUMNS, "imported")
     for key, example in report.remarks.items():
         level = "Note" if key == "kept" else "Warning"
-        note(f"{level}: {counted(fields[key], 'line')}, for example: {example}")
+        print_note(f"{level}: {counted(fields[key], 'line')}, for example: {example}")
     if invocation.output.is_structured:
         return
     left = report.bad + report.refused
@@ -165,7 +165,7 @@ def _print_report(invocation: Invocation, report: ImportReport, *, was_sent: boo
         if lines and len(report.causes) - len(causes) <= CAUSES_SHOWN_MAX:
             named = f" ({each['resource']})" if each["resource"] else ""
             alike = f" and {lines - 1:,} more" if lines > 1 else ""
-            note(f"line {each['line']}{named}{alike}: {each['message']}")
+            print_note(f"line {each['line']}{named}{alike}: {each['message']}")
             left -= lines
     if left:
-        note(f"and {left:,} more")
+        print_note(f"and {left:,} more")

@@ -25,7 +25,7 @@ from garbagetruck.cli.listings import Format, Pattern, Template
 from garbagetruck.cli.listings.spool import LINES_MAX
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.output.advice import inline_command
-from garbagetruck.cli.output.render import fail, format_local_time, note
+from garbagetruck.cli.output.render import fail, format_local_time, print_note
 from garbagetruck.cli.output.shapes import format_utc_or_none
 from garbagetruck.cli.scan import guards, inputs, report
 from garbagetruck.cli.scan.bucket import open_bucket
@@ -196,7 +196,7 @@ def _compare_with_references(
 
 
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
-    opened = used.opened or used.reading.open(stack.enter_context(run_and_capture(used.argv, note)))
+    opened = used.opened or used.reading.open(stack.enter_context(run_and_capture(used.argv, print_note)))
     comparison.inventory.begin_list(opened.summary)
     with used.reading.as_scan_errors(), _progress_bar("references") as advance:
         run_with_client(invocation, partial(comparison.read_references, opened.rows, advance=advance))
@@ -252,9 +252,9 @@ def _report_and_write_import_file(
     for line in chain(
         _notes_on_result(comparison, used), _in_doubt_warnings(invocation, trials, keeps), _trial_lease_warnings(trials)
     ):
-        note(line)
+        print_note(line)
     for each in doubts.values():
-        note(f"Warning: {each}")
+        print_note(f"Warning: {each}")
     if not file:
         return
     if missing_flags := " ".join(f"--allow {each}" for each in doubts if each not in allowed):
@@ -319,6 +319,10 @@ def _write_import_file(invocation: Invocation, comparison: Comparison, file: str
         fail(f"{file} was not written: {error.strerror}; name another place")
     count = sum(1 for _ in comparison.inventory.unexplained_things())
     importing = inline_command(invocation, "resource import", file)
-    note(f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}. After {importing} they are deleted in a day.")
+    print_note(
+        f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}. After {importing} they are deleted in a day."
+    )
     if count > LINES_MAX:
-        note(f"That is the limit for one import. Import these, and scan again for the other {count - LINES_MAX:,}.")
+        print_note(
+            f"That is the limit for one import. Import these, and scan again for the other {count - LINES_MAX:,}."
+        )

@@ -16,7 +16,7 @@ from garbagetruck.cli.commands.config import (
     ensure_certificates,
     load_settings_or_exit,
 )
-from garbagetruck.cli.output.render import fail, note
+from garbagetruck.cli.output.render import fail, print_note
 
 app = typer.Typer()
 
@@ -151,7 +151,7 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
         tls=tls or bool(tls_client),
     )
     if storage == "directory":
-        note("--storage directory is the same as none, and makes no backups; for those, say --storage folder")
+        print_note("--storage directory is the same as none, and makes no backups; for those, say --storage folder")
     if grants is not None:
         check_grants_file(grants)
     if options.tls:

@@ -29,7 +29,16 @@ from garbagetruck.cli.calling import fetch_rows, run_with_client
 from garbagetruck.cli.commands.config import load_settings_or_exit
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import format_command, shell_quote
-from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_list, print_result, print_rows
+from garbagetruck.cli.output.render import (
+    Column,
+    Fields,
+    Progress,
+    fail,
+    print_list,
+    print_note,
+    print_result,
+    print_rows,
+)
 from garbagetruck.cli.output.shapes import Shape, format_utc, to_json
 from garbagetruck.client import Snapshot, Truck
 
@@ -103,7 +112,7 @@ def create(
             await asyncio.wait({taking}, timeout=PROGRESS_S)
             waited_s += PROGRESS_S
             if not taking.done():
-                note(f"{node or 'the node'} is taking a snapshot and copying it ({waited_s:.0f} s so far)")
+                print_note(f"{node or 'the node'} is taking a snapshot and copying it ({waited_s:.0f} s so far)")
         return taking.result()
 
     taken = run_with_client(invocation, create_with_progress)
@@ -217,7 +226,7 @@ def verify(
         found = _verify_through_node(invocation, names) if place is None else _verify_storage_directly(place, names)
         print_list(invocation.output, "snapshots", found, STORAGE_VERIFIED_COLUMNS, "snapshot_id")
     if not found:
-        note("There is no snapshot yet, so nothing was verified.")
+        print_note("There is no snapshot yet, so nothing was verified.")
     if any(each["damage"] for each in found):
         raise typer.Exit(Exit.REFUSED)
 
@@ -302,7 +311,7 @@ def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]
         row: Fields = {}
         async for step in truck.snapshots.verify(snapshot_id):
             row = to_json(step) | {"leases": None, "resources": None}  # a node does not decode the snapshot
-            progress.note(VERIFIED_SO_FAR.format_map(row))
+            progress.print_note(VERIFIED_SO_FAR.format_map(row))
         assert row, "a node always sends the final step"
         return row
 
@@ -321,7 +330,7 @@ def _verify_storage_directly(place: "StorageLocation", ids: list[str]) -> list[F
         return {**_stored_snapshot_row(step), **to_json(step, VERIFIED)}
 
     def print_progress(step: "OutsideSnapshot") -> None:
-        progress.note(VERIFIED_SO_FAR.format_map(to_row(step)))
+        progress.print_note(VERIFIED_SO_FAR.format_map(to_row(step)))
 
     progress = Progress(PROGRESS_S)
     with _exit_on_error():
@@ -519,7 +528,9 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
         )
     wanted = RestoreRequest(source, _parse_restore_point(at), old_cluster_is_dead, incarnation)
     if incarnation is None and not is_storage(source):
-        note("If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones.")
+        print_note(
+            "If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones."
+        )
     invocation.confirm(
         f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
         " lacks will be lost, and the old nodes can never rejoin."
@@ -561,7 +572,7 @@ def _print_restore_report(invocation: Invocation, fields: Fields) -> None:
         flat["wait"] = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in flat.items() if value is not None]
         print_rows(invocation.output, rows, REPORT, "what")
-        note(*_advice_after_restore(fields))
+        print_note(*_advice_after_restore(fields))
     else:
         print_result(invocation.output, fields, "data_dir", "")
 

@@ -24,11 +24,11 @@ from garbagetruck.cli.output.advice import expand_commands, expand_pipeline_comm
 from garbagetruck.cli.output.render import (
     Column,
     format_local_time,
-    note,
+    print_data,
+    print_note,
     print_record,
     print_rows,
     print_stream_record,
-    say,
 )
 from garbagetruck.client import ClusterStatus, Event, Truck
 
@@ -88,12 +88,12 @@ def status(
         if invocation.output is not Output.NAME:
             access = _access_summary_lines(shown["nodes"], wide=invocation.output is Output.WIDE) if has_access else ()
             lines = (_format_headline(shown, found), *_summary_lines(shown), *_space_and_quorum_lines(found), *access)
-            say("\n".join(map(printable, lines)))
+            print_data("\n".join(map(printable, lines)))
         columns = (*COLUMNS, *ACCESS_COLUMNS) if has_access else COLUMNS
         print_rows(invocation.output, shown["nodes"], columns, "id")
     for warning in shown["warnings"]:
         mark = CRITICAL if warning in found.critical_warnings else ""
-        note(f"Warning: {mark}{expand_commands(invocation, warning, found.warning_advice.get(warning, ''))}")
+        print_note(f"Warning: {mark}{expand_commands(invocation, warning, found.warning_advice.get(warning, ''))}")
     fails = not shown["healthy"] or (strict and _held_back_reasons(shown["cleanup"]))
     if safe_to_stop:
         fails = not shown["quorum"]["safe_to_stop"]

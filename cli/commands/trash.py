@@ -28,7 +28,7 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_folders
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, format_local_time, note
+from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, format_local_time, print_note
 from garbagetruck.cluster.handlers.file.entries import (
     Entry,
     RootTrash,
@@ -108,7 +108,7 @@ def list_(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
             invocation.output, trash, [*found.entries, *dict.fromkeys(each for _, each in found.enclosed)], COLUMNS
         )
         for path, folder in found.enclosed:
-            note(_describe_path_in_trashed_folder(trash, path, folder))
+            print_note(_describe_path_in_trashed_folder(trash, path, folder))
 
 
 @command(
@@ -133,7 +133,9 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
         found = _find_entries(trash, selection)
         plan = plan_restore(trash, found, dry_run=dry_run)
         for entry, folder in plan.outdated:
-            note(f"{entry.path}: the folder {folder.path} has a newer version, so this version stays in the trash")
+            print_note(
+                f"{entry.path}: the folder {folder.path} has a newer version, so this version stays in the trash"
+            )
         done, failed = _apply_to_entries(trash, plan.entries, plan.restore, "restorable" if dry_run else "restored")
         versions = Counter(each.path for each in found.entries if each.path)
         for entry in done:
@@ -141,13 +143,15 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
                 which = (
                     f"the newest of {versions[entry.path]} versions, trashed at {shapes.format_local(entry.trashed_ms)}"
                 )
-                note(f"{entry.path}: this is {which}; --until chooses an older one")
+                print_note(f"{entry.path}: this is {which}; --until chooses an older one")
         code = _print_result(
             invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored"
         )
         if found.missing:
-            note("Purged files cannot be restored. The log names those that were purged early to free space.")
-            note("Files that were deleted while the trash was full are lost, too; see `garbagetruck cleanup history`.")
+            print_note("Purged files cannot be restored. The log names those that were purged early to free space.")
+            print_note(
+                "Files that were deleted while the trash was full are lost, too; see `garbagetruck cleanup history`."
+            )
         raise typer.Exit(code or (Exit.DONE if done else Exit.NOT_FOUND))
 
 
@@ -174,7 +178,7 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     # If --until is a whole day or week, stop at its beginning, which is the reading that deletes less.
     if until and until.last_ms > until.first_ms + 999:
         selection = replace(selection, until_ms=until.first_ms)
-        note(
+        print_note(
             "What was trashed on the day of --until stays, or in its week if you gave one. To purge that, too, give the last"
             " day with the time 23:59:59."
         )
@@ -206,7 +210,7 @@ def _open_trash(root: str) -> Iterator[RootTrash]:
             if not trash.exists:
                 if above := find_ancestor_with_trash(trash.root.real):
                     fail(f"{root} is not a root, but is inside one; give --root {above}", Exit.USAGE)
-                note(f"{root} has no trash: nothing was moved there, or it is not a root.")
+                print_note(f"{root} has no trash: nothing was moved there, or it is not a root.")
             yield trash
     except SelectionError as error:
         raise typer.BadParameter(str(error)) from error
@@ -218,7 +222,7 @@ def _find_entries(trash: RootTrash, selection: Selection) -> Selected:
     """Find the selected entries, and print a note about each entry whose original path is unknown."""
     found = select_entries(trash, selection)
     for entry in found.pathless:
-        note(f"The path of an entry is unknown, so choose it by a time or with --all: {trash.location(entry)}")
+        print_note(f"The path of an entry is unknown, so choose it by a time or with --all: {trash.location(entry)}")
     return found
 
 
@@ -235,8 +239,8 @@ def _apply_to_entries(
             done.append(entry)
         except TrashError as error:
             failed.append({**_entry_to_json(trash, entry), "error": str(error)})
-            note(f"Not {verb}: {entry.path or entry.key}: {error} (in the trash as {trash.location(entry)})")
-        progress.note(f"{len(done):,} of {len(entries):,} {verb}")
+            print_note(f"Not {verb}: {entry.path or entry.key}: {error} (in the trash as {trash.location(entry)})")
+        progress.print_note(f"{len(done):,} of {len(entries):,} {verb}")
     return done, failed
 
 
@@ -251,11 +255,11 @@ def _print_result(
     if done or output.is_structured:
         _print_entries(output, trash, done, DONE_COLUMNS, failed=[*failed, *enclosed], missing=found.missing)
     for row in enclosed:
-        note(f"{row['error']}; select the whole folder, or copy or delete the file there by hand")
+        print_note(f"{row['error']}; select the whole folder, or copy or delete the file there by hand")
     for path in found.missing:
-        note(f"Not in the trash, or excluded by the other flags: {path}")
+        print_note(f"Not in the trash, or excluded by the other flags: {path}")
     failures = f"; {len(failed) + len(enclosed):,} failed" if failed or enclosed else ""
-    note(f"{verb} {_summarize_entries(done)}{failures}.")
+    print_note(f"{verb} {_summarize_entries(done)}{failures}.")
     if failures:
         return Exit.REFUSED
     return Exit.NOT_FOUND if found.missing else Exit.DONE

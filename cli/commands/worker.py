@@ -17,7 +17,7 @@ from garbagetruck.cli.arguments.flags import Invocation, Output, command, durati
 from garbagetruck.cli.arguments.lists import format_list_error, is_list_of_folders
 from garbagetruck.cli.calling import Notes, run_with_client
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import fail, note, print_stream_record
+from garbagetruck.cli.output.render import fail, print_note, print_stream_record
 from garbagetruck.cli.processes.worker_command import find_program
 from garbagetruck.cli.processes.worker_running import RunningWorker, open_root
 from garbagetruck.client import Task
@@ -139,7 +139,9 @@ def _check_command_arguments(argv: list[str]) -> None:
     """
     remedy = "pass the path through a shell, as in: -- sh -c 'rm -- \"$CLEANUP_PATH\"'"
     if argv and argv[-1] == "":
-        note(f"The command's last argument is empty. If your own shell has replaced $CLEANUP_PATH there, {remedy}")
+        print_note(
+            f"The command's last argument is empty. If your own shell has replaced $CLEANUP_PATH there, {remedy}"
+        )
     for before, each in pairwise(argv):
         if re.fullmatch(r"\S*\$\{?CLEANUP_PATH\}?\S*", each) and not re.fullmatch(r"-[a-z]*c|--command", before):
             raise typer.BadParameter(

@@ -29,7 +29,7 @@ from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_concurrently
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.importing.lines import BadLine, ImportLine
 from garbagetruck.cli.output.advice import TO_ERASE
-from garbagetruck.cli.output.render import Fields, Progress, note
+from garbagetruck.cli.output.render import Fields, Progress, print_note
 from garbagetruck.client import Lease, LeaseRequest, LeaseState, LeaseSummary, Listing, Resource, ResourceState, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import (
@@ -165,12 +165,12 @@ class Importer:
             raise UsageError(problem, flag="--from-line")
         if dotted:
             plain = DOT_FOLDER.sub(r"\1", example)
-            note(
+            print_note(
                 f"Warning: {counted(dotted, 'name')} with './', such as {example!r}. A lease on "
                 f"{plain!r} does not protect that resource; use the names that your services use"
             )
         if not self.report.lines:
-            note("Warning: the input names no resource")
+            print_note("Warning: the input names no resource")
 
     async def check_with_node(self, truck: Truck) -> None:
         """Have a node validate the lines, and report those with an invalid handler, path, labels or TTL.
@@ -185,13 +185,13 @@ class Importer:
             for line, error in zip(batch, errors, strict=True):
                 if error is not None and not isinstance(error, DENIED):
                     self.report.count_outcome(line, error)
-            progress.note(f"checked up to line {batch[-1].line:,}")
+            progress.print_note(f"checked up to line {batch[-1].line:,}")
 
         try:
             with suppress(*DENIED):
                 await self._process_in_batches(check_batch)
         except FeatureNotBuilt:
-            note("Warning: the node is older than 0.3, so it checks each line only when it imports it")
+            print_note("Warning: the node is older than 0.3, so it checks each line only when it imports it")
 
     async def send(self, truck: Truck) -> None:
         """Send the valid lines to the cluster, and count their outcomes in the report."""
@@ -212,7 +212,9 @@ class Importer:
                 denials.append(error)
                 return
             self._unfinished.remove(batch[0].line)
-            progress.note(f"{report.imported + report.already_there + report.refused:,} of {report.lines:,} lines")
+            progress.print_note(
+                f"{report.imported + report.already_there + report.refused:,} of {report.lines:,} lines"
+            )
 
         await self._process_in_batches(send_batch)
         if denials:

@@ -20,7 +20,7 @@ from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
 from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
-from garbagetruck.cli.output.render import Fields, note
+from garbagetruck.cli.output.render import Fields, print_note
 from garbagetruck.client import Cleanup, ResourceState
 
 RESOURCE_BYTES_MAX = 1_024
@@ -95,7 +95,9 @@ class Templates:
             _check_columns(row, words)
             is_column_guessed = not self.column and row.column and len(row.fields) > 1
             if not last and is_column_guessed:
-                note(f"Note: the names are from the column {row.column!r}, such as {row.name!r}; --column changes that")
+                print_note(
+                    f"Note: the names are from the column {row.column!r}, such as {row.name!r}; --column changes that"
+                )
             cleanups = [{"handler": each.handler, "parameters": each.fill_parameters(row)} for each in self.cleanups]
             resource = self.name.fill(row) if self.name else row.name
             line = json.dumps({"resource": resource, "cleanup": cleanups})

@@ -21,7 +21,7 @@ from typing_extensions import Buffer, override
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.documents import Document
 from garbagetruck.cli.listings.text import Text
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 
 LINES_MAX = 1_000_000
 """The most lines in one import. A larger import has to be split."""
@@ -84,7 +84,7 @@ def _to_json_lines(file: IO[bytes]) -> Iterator[bytes]:
     document = Document(text, WRITE_LINES)
     yield from (f"{json.dumps(each)}\n".encode() for each in document.entries())
     if document.partial:
-        note(f"Warning: this is only a part of a list; {document.partial}")
+        print_note(f"Warning: this is only a part of a list; {document.partial}")
 
 
 def _copy_within_limits(pieces: Iterator[bytes], spool: IO[bytes], *, is_format_unknown: bool) -> bool:

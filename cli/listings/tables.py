@@ -11,7 +11,7 @@ from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.columns import Columns, format_titles, is_name_column
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 
 DELIMITERS = ",;\t|"
 TITLE_LINES_MAX = 20
@@ -82,7 +82,7 @@ def read_csv(text: Text, column: str | None) -> Iterator[Row]:
     else:
         _, header = next(found)
         if any(head[: layout.header_at]) or (len(header) == 1 and not column):
-            note(f"Note: line {layout.header_at + 1} is read as the header, and the names begin after it")
+            print_note(f"Note: line {layout.header_at + 1} is read as the header, and the names begin after it")
     columns = Columns.from_header(header, column)
     for line, cells in _data_records(found, header, has_header=layout.header_at is not None):
         if cells[columns.name]:

@@ -52,19 +52,19 @@ class Progress:
         self._interval_s = interval_s
         self._printed_s = time.monotonic()
 
-    def note(self, message: str) -> None:
+    def print_note(self, message: str) -> None:
         if time.monotonic() - self._printed_s >= self._interval_s:
             self._printed_s = time.monotonic()
-            note(message)
+            print_note(message)
 
 
 def fail(problem: object, code: Exit = Exit.REFUSED) -> NoReturn:
     """Print an error message to stderr, and exit with this code."""
-    note(f"Error: {problem}")
+    print_note(f"Error: {problem}")
     raise typer.Exit(code)
 
 
-def note(*lines: str) -> None:
+def print_note(*lines: str) -> None:
     """Print messages to stderr, and ignore write errors. Control characters are escaped, and tickets are hidden."""
     if sys.stderr is not None:  # if stderr is closed, `print` would fall back to stdout
         with suppress(OSError):
@@ -72,7 +72,7 @@ def note(*lines: str) -> None:
             print(text, file=sys.stderr, flush=True)  # noqa: T201  # this is the command's output
 
 
-def say(text: str, end: str = "\n") -> None:
+def print_data(text: str, end: str = "\n") -> None:
     """Write text to stdout and flush it. Exit if the write fails, with an error message unless the pipe is broken."""
     try:
         if sys.stdout is None:
@@ -113,12 +113,12 @@ class ListPrinter:
         match self._output:
             case Output.JSON:
                 before = ", " if self.printed else f'{{"{self._key}": ['
-                say(before + json.dumps(rows, ensure_ascii=False)[1:-1], end="")
+                print_data(before + json.dumps(rows, ensure_ascii=False)[1:-1], end="")
             case Output.YAML:
                 _print_json_or_yaml(self._output, rows if self.printed else {self._key: rows})
             case Output.NAME:
                 escape = printable if prints_to_terminal() else str
-                say("\n".join(escape(str(row[self._name])) for row in rows))
+                print_data("\n".join(escape(str(row[self._name])) for row in rows))
             case _:
                 self._add_to_table(rows)
         self.printed += len(rows)
@@ -133,8 +133,8 @@ class ListPrinter:
             no_color = os.environ.get("NO_COLOR") or os.environ.get("TERM", "") in {"", "dumb"}
             if prints_to_terminal() and not no_color:
                 titles = f"{BOLD}{titles}{RESET_STYLE}"
-            say(titles)
-        say("\n".join(_format_table_line(row, self._widths) for row in cells))
+            print_data(titles)
+        print_data("\n".join(_format_table_line(row, self._widths) for row in cells))
 
     def finish(self, more: str = "", **fields: object) -> None:
         """Print the end of the list.
@@ -143,13 +143,13 @@ class ListPrinter:
         """
         last = {"next_page_token": more, **fields}
         if self._output is Output.JSON and self.printed:
-            say(f"], {json.dumps(last)[1:]}")
+            print_data(f"], {json.dumps(last)[1:]}")
         elif self._output.is_structured:
             _print_json_or_yaml(self._output, last if self.printed else {self._key: [], **last})
         elif more:
-            note(f"There is more: raise --limit, use --all, or continue with --page-token {shell_quote(more)}")
+            print_note(f"There is more: raise --limit, use --all, or continue with --page-token {shell_quote(more)}")
         elif not self.printed and self._output is not Output.NAME:
-            note(f"No {self._key}.")
+            print_note(f"No {self._key}.")
 
 
 def print_list(
@@ -164,7 +164,7 @@ def print_list(
 def print_result(output: Output, fields: Fields, name: str, sentence: str) -> None:
     """Print the result of a change: a sentence for people, or its fields for scripts."""
     if output in {Output.TABLE, Output.WIDE}:
-        note(sentence)
+        print_note(sentence)
     else:
         print_record(output, fields, (), name)
 
@@ -172,9 +172,9 @@ def print_result(output: Output, fields: Fields, name: str, sentence: str) -> No
 def print_stream_record(output: Output, fields: Fields, line: str, name: str) -> None:
     """Print one record of a stream, as a line or as a YAML document."""
     if output is Output.YAML:
-        say("---")
+        print_data("---")
     if output in {Output.TABLE, Output.WIDE}:
-        say(printable(line))
+        print_data(printable(line))
     else:
         print_record(output, fields, (), name)
 
@@ -216,18 +216,18 @@ def _format_cell(value: object) -> str:
 
 def _print_json_or_yaml(output: Output, value: object) -> None:
     if output is Output.JSON:
-        say(json.dumps(value, ensure_ascii=False))
+        print_data(json.dumps(value, ensure_ascii=False))
     else:
         plain = json.loads(json.dumps(value))
         import yaml  # imported late, because the import takes a tenth of a short command's run time
 
-        say(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True).removesuffix("\n"))
+        print_data(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True).removesuffix("\n"))
 
 
 def _exit_on_stdout_error(why: str) -> NoReturn:
     """Exit because stdout cannot be written. Print `why` as an error message, unless it is empty."""
     if why:
-        note(f"Error: nothing can be written to standard output: {why}")
+        print_note(f"Error: nothing can be written to standard output: {why}")
     if sys.stdout is not None:
         # Redirect stdout to /dev/null, so that Python's final flush does not report another error.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

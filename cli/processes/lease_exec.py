@@ -13,7 +13,7 @@ from typing import Any
 from typing_extensions import override
 
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, Order
@@ -100,7 +100,7 @@ class LeasedCommand(ExecCommand[Lease]):
             starting.result()
         lease = self._holding.lease
         if loss := self._holding.loss:
-            note(f"Error: the lease on {lease.resource} was lost before the command was started: {loss}")
+            print_note(f"Error: the lease on {lease.resource} was lost before the command was started: {loss}")
             return Exit.PRECONDITION
         self._tasks.append(asyncio.create_task(self._second.watch()))
         return await self._run_command(lease, self._deadline_ms(), PATIENCE_MS)

@@ -17,7 +17,7 @@ from typing import NoReturn
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.errors import exit_code
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import Lease, LeaseRequest, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, Refused
 from garbagetruck.client.session import recovery
@@ -73,12 +73,12 @@ class Holding:
                 if not failing and not self._ended:
                     ends = "may expire" if self.resume else "ends"
                     left = f"{ends} in {self.lease.remaining:.1f} s"
-                    note(f"Warning: the lease could not be renewed and {left}: {error.message}")
+                    print_note(f"Warning: the lease could not be renewed and {left}: {error.message}")
                 failing = True
                 await asyncio.sleep(min(backoff.next_s(), self.lease.ttl * RENEW_SHARE))
             else:
                 if failing and not self.loss:
-                    note("the lease is renewed again")
+                    print_note("the lease is renewed again")
                 backoff.reset()
                 failing = False
                 self.on_change()
@@ -112,7 +112,7 @@ class Holding:
             self.mark_lost(reason)
         else:
             what = "had expired" if request.existing else "was lost in a restore"
-            note(f"the lease {what}; {answer.resource} is taken back as lease {answer.id}")
+            print_note(f"the lease {what}; {answer.resource} is taken back as lease {answer.id}")
 
     def _raise_final_loss(self, reason: str, error: GarbageTruckError) -> NoReturn:
         self._ended = True
@@ -130,9 +130,11 @@ class Holding:
         except GarbageTruckError as error:
             if isinstance(error, LeaseEnded) or (self.resume and isinstance(error, LeaseNotFound)):
                 return None if self.loss else await self._reacquire_and_release(error)
-            note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
+            print_note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
             if self.resume:
-                note(f"If the cluster does not see this exit, {self.lease.resource} also stays for the silence wait.")
+                print_note(
+                    f"If the cluster does not see this exit, {self.lease.resource} also stays for the silence wait."
+                )
         return None
 
     async def _reacquire_and_release(self, end: LeaseEnded | LeaseNotFound) -> int | None:
@@ -170,14 +172,16 @@ class Holding:
                     break
                 is_keep_refused = isinstance(error, Refused) and not is_reacquiring
                 if not self.resume or is_keep_refused or give_up():
-                    note(f"Error: {self.lease.resource} could not be kept and may be cleaned: {error.message}")
+                    print_note(f"Error: {self.lease.resource} could not be kept and may be cleaned: {error.message}")
                     return exit_code(error)
                 if not waiting:
-                    note(f"Warning: {self.lease.resource} is not kept yet; waiting for the cluster: {error.message}")
+                    print_note(
+                        f"Warning: {self.lease.resource} is not kept yet; waiting for the cluster: {error.message}"
+                    )
                 waiting = True
                 await asyncio.sleep(RETRY_DELAY_S_MIN)
         return self._report_lost_before_release(self.loss)
 
     def _report_lost_before_release(self, reason: str) -> Exit:
-        note(f"Error: the lease on {self.lease.resource} was lost before it could be released: {reason}")
+        print_note(f"Error: the lease on {self.lease.resource} was lost before it could be released: {reason}")
         return Exit.PRECONDITION

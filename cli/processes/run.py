@@ -23,7 +23,7 @@ from typing_extensions import override
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.calling import allow_unusable_token, run_with_client
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, PASSED_ON, Order
@@ -142,7 +142,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
             await self._block.__aexit__(None, None, None)
         except GarbageTruckError as error:
             if not isinstance(error, LeaseLost):
-                note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
+                print_note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
             elif not self._loss:
                 raise
         return code
@@ -215,7 +215,9 @@ def _report_remaining_process(command: Command) -> None:
         with suppress(OSError):  # the process has just exited
             if pid != command.guardian.pid:
                 name = os.fsdecode(Path(f"/proc/{pid}/comm").read_bytes()).strip()
-                note(f"Note: the command has ended; waiting for process {pid} ({name}), which may still use TMPDIR")
+                print_note(
+                    f"Note: the command has ended; waiting for process {pid} ({name}), which may still use TMPDIR"
+                )
                 return
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.command_lines import find_programs
 
@@ -91,7 +91,7 @@ class Warnings:
         dir_bytes_max = bytes_max - len(f"/{self.folder.name}")
         if len(bytes(self.folder)) > bytes_max and not self.has_warned_about_sockets:
             self.has_warned_about_sockets = True
-            note(
+            print_note(
                 f"Warning: TMPDIR is over {bytes_max} bytes, too long for sockets in {where}; use a shorter --dir, "
                 f"of at most {dir_bytes_max} bytes, such as the root of `garbagetruck worker host --root DIR`"
             )
@@ -109,7 +109,7 @@ class Warnings:
                 remedies.append(f"use another --dir, because that user cannot enter {closed}")
         if remedies:
             self.has_warned_about_user = True
-            note(f"Warning: user {name} cannot write to TMPDIR; if it needs to, {', and '.join(remedies)}")
+            print_note(f"Warning: user {name} cannot write to TMPDIR; if it needs to, {', and '.join(remedies)}")
 
     def _has_dropped_tmpdir(self, pid: int) -> bool:
         """Return True if the process did not inherit TMPDIR, as happens under sudo.
@@ -128,7 +128,7 @@ def _warn_if_java_ignores_tmpdir(argv: Sequence[str], variables: Mapping[str, st
     has_option = any(JAVA_OPTION in each for each in options)
     if not has_option and "java" in find_programs(argv):
         remedy = f"to change that, start your command with `garbagetruck run -- {JAVA_REMEDY}`"
-        note(f"Warning: Java ignores TMPDIR, so its temporary files stay in /tmp; {remedy}")
+        print_note(f"Warning: Java ignores TMPDIR, so its temporary files stay in /tmp; {remedy}")
 
 
 def _find_target_users(words: Sequence[str]) -> Iterator[int]:

@@ -15,7 +15,7 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes.lease_holding import Holding
 from garbagetruck.client import LeaseState, Session
 from garbagetruck.client.connection.failures import is_outage
@@ -138,7 +138,7 @@ class SecondLease:
         if problem and not self._has_warned:
             self._has_warned = True
             risk = f"{self.first.lease.resource} can be cleaned while the command runs"
-            note(f"Warning: if this machine is cut off for the TTL and the grace, {risk}; {problem}")
+            print_note(f"Warning: if this machine is cut off for the TTL and the grace, {risk}; {problem}")
 
     async def _acquire(self) -> str:
         """Acquire the second lease, retrying once in a new session if the old session has ended.

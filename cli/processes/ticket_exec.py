@@ -15,7 +15,7 @@ from garbagetruck.base.tickets import has_ticket
 from garbagetruck.cli.calling import Notes
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.errors import exit_code
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.lease_exec import ExecCommand
 from garbagetruck.cli.processes.wrapped_command import NO_DEADLINE_MS
@@ -89,7 +89,7 @@ class TicketCommand(ExecCommand[Lease | None]):
         loop = asyncio.get_running_loop()
         stop_requests = self._stop_requests
         warning = f"Warning: {self._block} is not kept yet; waiting for the cluster"
-        warning_timer = loop.call_later(self.invocation.timeout_s, note, warning)
+        warning_timer = loop.call_later(self.invocation.timeout_s, print_note, warning)
         keeping = asyncio.create_task(self._thing.keep())
         try:
             while not keeping.done() and self._stop_requests == stop_requests:
@@ -99,14 +99,14 @@ class TicketCommand(ExecCommand[Lease | None]):
             keeping.cancel()
             await asyncio.wait({keeping})
         if keeping.cancelled():
-            note(f"Error: {self._block} may not be kept, because a signal ended the wait for the cluster")
+            print_note(f"Error: {self._block} may not be kept, because a signal ended the wait for the cluster")
             return Exit.UNREACHABLE
         try:
             keeping.result()
         except GarbageTruckError as error:
             if isinstance(error, LeaseLost):
                 self._loss = error.message
-            note(f"Error: {self._block} could not be kept and may be cleaned: {error.message}")
+            print_note(f"Error: {self._block} could not be kept and may be cleaned: {error.message}")
             return exit_code(error)
         return Exit.DONE
 
@@ -118,7 +118,7 @@ class TicketCommand(ExecCommand[Lease | None]):
             if not self._loss:
                 raise
         except GarbageTruckError as error:
-            note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
+            print_note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
 
     @override
     def _extra_environment(self, lease: Lease | None) -> dict[str, str]:

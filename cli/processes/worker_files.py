@@ -11,7 +11,7 @@ from structlog.typing import EventDict
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.hosts import HostError
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
@@ -152,11 +152,11 @@ def _print_trash_events(_logger: object, _level: str, event: EventDict) -> str:
     All other events are dropped, because the worker reports a changed root itself.
     """
     if event["event"] == PURGE_FAILED:
-        note(f"the trash cannot be purged: {event['problem']}")
+        print_note(f"the trash cannot be purged: {event['problem']}")
     elif event["event"] == PURGED_EARLY:
-        note(f"purged from the trash before its time, for free space: {event['path']}")
+        print_note(f"purged from the trash before its time, for free space: {event['path']}")
     elif event["event"] == BYPASSED:
-        note(f"deleted for good, because the trash had no room: {event['path']}")
+        print_note(f"deleted for good, because the trash had no room: {event['path']}")
     return ""
 
 

@@ -19,7 +19,7 @@ from garbagetruck.base.in_use import lacks_locks
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 from garbagetruck.base.privileged import real_path
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.render import fail, note
+from garbagetruck.cli.output.render import fail, print_note
 from garbagetruck.cli.processes.worker_command import CommandCleaner
 from garbagetruck.client import Task, Truck
 from garbagetruck.client.errors import InvalidArgument
@@ -47,7 +47,7 @@ def open_root(folder: str, handler: str) -> "HostRoot":
         raise HostError(f"{error.strerror}; name the folder by its real path") from error
     root.open()
     if lacks_locks(root.real):
-        note(f"Warning: {NO_LOCKS}")
+        print_note(f"Warning: {NO_LOCKS}")
     return root
 
 
@@ -82,10 +82,12 @@ class RunningWorker:
             received.append(number)
             is_leaving = working.cancelling()
             if is_leaving and self.argv and not command.stopping.is_set():
-                note("stopping the running commands")
+                print_note("stopping the running commands")
                 command.stopping.set()
             else:
-                note("killing the running cleanups" if is_leaving else "exiting once the running cleanups have ended")
+                print_note(
+                    "killing the running cleanups" if is_leaving else "exiting once the running cleanups have ended"
+                )
                 working.cancel()
 
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -140,7 +142,7 @@ class RunningWorker:
             self.root.bind_to_handler()
             self.root.reserve_for_cluster(_connected_cluster(truck))  # no task may begin before this has returned
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
-        note(f"ready: the cluster has accepted this worker for {self.name}{where}")
+        print_note(f"ready: the cluster has accepted this worker for {self.name}{where}")
         if self.root is not None:
             from garbagetruck.cluster.node.systemd import Notifier
 

@@ -27,7 +27,7 @@ from typing import Any, Generic, Self, TypeVar
 from garbagetruck.base.durations import format_duration
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, start_guardian, without_credentials
 from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, SIGNAL_BASE, GuardianReport, Order
@@ -119,7 +119,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
             await asyncio.wait({acquiring})
             received = self._first_signal.result()
             name = next((each.name for each in signal.Signals if each == received), f"signal {received}")
-            note(f"received {name} before the command was started; if a lease was taken, it ends after its TTL")
+            print_note(f"received {name} before the command was started; if a lease was taken, it ends after its TTL")
             return SIGNAL_BASE + received
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -173,12 +173,12 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                 code = await self._wait_for_command(command, is_patient=bool(patience_ms))
         except OSError as error:
             sequel = "" if lease is None else "; the lease is released"
-            note(f"Error: {self.argv[0]} cannot be started: {error.strerror}{sequel}")
+            print_note(f"Error: {self.argv[0]} cannot be started: {error.strerror}{sequel}")
             return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
         finally:
             self._command = None
         if self._loss:
-            note(f"Error: the lease on {self._resource} was lost before the command ended: {self._loss}")
+            print_note(f"Error: the lease on {self._resource} was lost before the command ended: {self._loss}")
             return Exit.PRECONDITION
         return code
 
@@ -203,7 +203,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                 case GuardianReport.OVERDUE, _:
                     self._on_lease_lost(f"{NOT_RENEWED}, and this process was stopped" if is_patient else NOT_RENEWED)
                 case GuardianReport.KILLED, _:
-                    note("the command did not exit after SIGTERM; sending SIGKILL")
+                    print_note("the command did not exit after SIGTERM; sending SIGKILL")
                 case GuardianReport.SENT_TO_ALL, number:
                     self._count_signal_copy(number, Receiver.ALL)
                 case GuardianReport.SENT_TO_JOB, number:
@@ -233,7 +233,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
             self._loss = reason
             self._command.send_order(Order.END)
             delay = format_duration(round(self.kill_after_s * 1_000))
-            note(f"the lease on {self._resource} is lost: {reason}; sending SIGTERM, and SIGKILL after {delay}")
+            print_note(f"the lease on {self._resource} is lost: {reason}; sending SIGTERM, and SIGKILL after {delay}")
 
     def _on_signal(self, number: int, receiver: Receiver) -> None:
         if number not in self.inherited.non_fatal_signals:

@@ -19,7 +19,7 @@ from urllib.parse import unquote
 
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.output.render import fail, note
+from garbagetruck.cli.output.render import fail, print_note
 from garbagetruck.cli.scan.inventory import is_internal_file
 
 PAGE_KEYS_MAX = 1_000
@@ -115,7 +115,7 @@ class Bucket:
         with suppress(BotoCoreError, ClientError):
             if not self._client.get_bucket_versioning(Bucket=self.name).get("Status"):
                 return
-        note("Warning: SeaweedFS may end the listing of a versioned bucket early, so the counts may be too low.")
+        print_note("Warning: SeaweedFS may end the listing of a versioned bucket early, so the counts may be too low.")
 
     def _fail_on_bad_response(self, problem: str) -> NoReturn:
         fail(f"--bucket: cannot list at {self.endpoint}: {problem}; {_ENDPOINT}", Exit.REFUSED)

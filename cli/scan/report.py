@@ -7,7 +7,7 @@ from dataclasses import asdict
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.flags import Output
-from garbagetruck.cli.output.render import Column, Fields, print_record, print_rows, say
+from garbagetruck.cli.output.render import Column, Fields, print_data, print_record, print_rows
 from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
 
 CLASSES = {each: each.name.lower() for each in ThingClass}
@@ -89,12 +89,12 @@ def print_report(output: Output, fields: Fields) -> None:
             *map(_amount_column, classes),
             Column("SAMPLE", lambda row: next(iter(row["unexplained"]["samples"]), None)),
         ]
-        say("")
+        print_data("")
         print_rows(output, prefixes[:PREFIXES_SHOWN_MAX], by_prefix, "")
         if len(prefixes) > PREFIXES_SHOWN_MAX:
-            say(f"and {len(prefixes) - PREFIXES_SHOWN_MAX:,} more, which -o json shows")
+            print_data(f"and {len(prefixes) - PREFIXES_SHOWN_MAX:,} more, which -o json shows")
     if fields["lists"]:
-        say("")
+        print_data("")
         print_rows(output, fields["lists"], LIST_COLUMNS, "")
 
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from tools.measurements import ROOT, machine, page, summary
 from tools.measurements.campaign import Campaign, CodeChanged
 from tools.measurements.figures import Declaration, Plan
@@ -75,9 +75,9 @@ def _has_means(campaign: Campaign, names: Sequence[str], *, anew: bool) -> bool:
     lacks = {name: machine.missing(need for each in to_run([name]) for need in each.needs) for name in names}
     if not any(lacks.values()):
         return True
-    note(*(f"The table {name} cannot be taken: {each}." for name in names for each in lacks[name]))
+    print_note(*(f"The table {name} cannot be taken: {each}." for name in names for each in lacks[name]))
     if others := [name for name in names if not lacks[name]]:
-        note(f"Nothing has run. To take the other tables: {_make(others)}")
+        print_note(f"Nothing has run. To take the other tables: {_make(others)}")
     return False
 
 
@@ -87,19 +87,19 @@ def _take(campaign: Campaign, names: Sequence[str], flags: Sequence[str]) -> int
         with treat_termination_as_interrupt():
             campaign.take(names)
     except KeyboardInterrupt:
-        note(f"Interrupted. To go on: {_make([*flags, *names])}")
+        print_note(f"Interrupted. To go on: {_make([*flags, *names])}")
         return Exit.INTERRUPTED
     except CodeChanged:
-        note("The product's code has changed meanwhile. Undo that to go on; otherwise the next run starts anew.")
+        print_note("The product's code has changed meanwhile. Undo that to go on; otherwise the next run starts anew.")
         return Exit.REFUSED
     finally:
         if campaign.path == page.PAGE:
             summary.write()
         took = f"=== {(time.monotonic() - began_s) / 60:.1f} minutes in all; the page is {campaign.path}"
         failures = [f"FAILED in {name}: {each}" for name, failed in campaign.failures.items() for each in failed]
-        note(took, *dict.fromkeys(campaign.remarks), *failures)
+        print_note(took, *dict.fromkeys(campaign.remarks), *failures)
     if campaign.failures:
-        note(f"Those tables are as they were. To repeat only what failed: {_make([*flags, *campaign.failures])}")
+        print_note(f"Those tables are as they were. To repeat only what failed: {_make([*flags, *campaign.failures])}")
     return Exit.REFUSED if campaign.failures else Exit.DONE
 
 

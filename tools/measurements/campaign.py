@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from garbagetruck.cli.commands.bench import draw_growth_chart
-from garbagetruck.cli.output.render import note
+from garbagetruck.cli.output.render import print_note
 from tools.measurements import machine, page, results, running
 from tools.measurements.commands import Command, Disturbed, Row, Unusable
 from tools.measurements.figures import Declaration, Plan, commands_of
@@ -41,11 +41,13 @@ class Campaign:
         """Raises `CodeChanged`."""
         for name in names:
             began_s = time.monotonic()
-            note(f"=== {name}; {self.forecast(names[names.index(name) :])}")
+            print_note(f"=== {name}; {self.forecast(names[names.index(name) :])}")
             for command in self.lacking([name]):
                 self._take(name, command)
             is_written = name not in self.failures and self._write([name])
-            note(f"=== {name}: {'written' if is_written else 'NOT WRITTEN'} after {time.monotonic() - began_s:.0f} s")
+            print_note(
+                f"=== {name}: {'written' if is_written else 'NOT WRITTEN'} after {time.monotonic() - began_s:.0f} s"
+            )
         if not self.failures and not self.lacking(list(self.tables)):
             self._write(list(self.tables))
 
@@ -59,12 +61,12 @@ class Campaign:
         for attempt in range(1, TRIES_MAX + 1):
             log = self.results.path(command, f".{attempt}.log")
             if was_busy := not self.small and machine.stays_busy():
-                note(f"{title}: the machine is busy with other work, and the page will say so")
+                print_note(f"{title}: the machine is busy with other work, and the page will say so")
             began_s = time.monotonic()
             try:
                 rows = running.run(command, log)
             except Unusable as error:
-                note(f"{title}: failed after {time.monotonic() - began_s:.0f} s: {error}")
+                print_note(f"{title}: failed after {time.monotonic() - began_s:.0f} s: {error}")
                 if isinstance(error, Disturbed) and attempt < TRIES_MAX:
                     self.remarks.append(f"{title} was tried again: {error}; see {log}")
                     continue
@@ -74,7 +76,7 @@ class Campaign:
             if results.code_digest() != self.results.code:
                 raise CodeChanged
             self.results.save(command, Result(rows, took_s, was_busy))
-            note(f"{title}: {took_s:.0f} s" + ("" if self.small else f", usually {command.usual_s:.0f} s"))
+            print_note(f"{title}: {took_s:.0f} s" + ("" if self.small else f", usually {command.usual_s:.0f} s"))
             return
 
     def _write(self, names: Sequence[str]) -> bool:

@@ -8,7 +8,14 @@ import yaml
 
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.flags import Output
-from garbagetruck.cli.output.render import Column, note, print_list, print_record, print_result, print_stream_record
+from garbagetruck.cli.output.render import (
+    Column,
+    print_list,
+    print_note,
+    print_record,
+    print_result,
+    print_stream_record,
+)
 
 COLUMNS = (
     Column("NAME", lambda row: row["name"]),
@@ -67,7 +74,7 @@ def test_control_characters_are_escaped(capsys: pytest.CaptureFixture[str]) -> N
     evil = {"name": "x\x1b[2J\ny", "count": 0, "labels": {}}
     print_record(Output.TABLE, evil, COLUMNS, "name")
     print_stream_record(Output.TABLE, evil, f"1  {evil['name']}", "name")
-    note(str(evil["name"]))
+    print_note(str(evil["name"]))
     reported = capsys.readouterr()
     assert "\x1b" not in reported.out + reported.err
     assert reported.err == "x\\x1b[2J\\ny\n"
@@ -97,11 +104,11 @@ def test_change_prints_sentence_or_data_by_format(capsys: pytest.CaptureFixture[
 
 def test_note_without_standard_error_prints_nothing(capsys, monkeypatch):
     monkeypatch.setattr("sys.stderr", None)
-    note("a warning")
+    print_note("a warning")
     assert capsys.readouterr().out == ""
 
 
 def test_note_leaves_a_name_that_only_begins_like_a_ticket(capsys):
     command = "garbagetruck lease acquire --unkeep gtt_orders_2027_01_03_partition_1"
-    note(command)
+    print_note(command)
     assert capsys.readouterr().err == f"{command}\n"
