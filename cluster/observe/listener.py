@@ -47,7 +47,7 @@ class Certificate:
         self._version: FilesVersion | None = None
         self._context: ssl.SSLContext | None = None
 
-    def context(self) -> ssl.SSLContext:
+    def get_ssl_context(self) -> ssl.SSLContext:
         """Return the SSL context, after reloading the certificate and key if their files have changed.
 
         If the new files are unusable, return the previous context. Raise `OSError` only if no context has been loaded
@@ -140,7 +140,7 @@ class Listener:
         Raise `OSError` if the certificate cannot be loaded, or if the port cannot be opened.
         """
         if self._certificate is not None:
-            self._certificate.context()
+            self._certificate.get_ssl_context()
         await self._runner.setup()
         found = await asyncio.get_running_loop().getaddrinfo(listening_host(host), port, type=socket.SOCK_STREAM)
         for family, _, _, _, address in dict.fromkeys(found):
@@ -215,7 +215,7 @@ class Listener:
                 wants_tls = accepted.recv(1, socket.MSG_PEEK) == TLS_HANDSHAKE
                 if wants_tls and self._certificate is None:
                     return
-                context = self._certificate.context() if wants_tls and self._certificate else None
+                context = self._certificate.get_ssl_context() if wants_tls and self._certificate else None
                 # Detach the socket, because the event loop takes over its descriptor and must be the one to close it.
                 transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
                     lambda: connection, socket.socket(fileno=accepted.detach()), ssl=context

@@ -755,7 +755,7 @@ class NodeMetrics(Collector):
         ProcessCollector(registry=self._registries["process"])
         GCCollector(registry=self._registries["process"])
 
-    def topics(self) -> dict[str, Iterable[Metric]]:
+    def collect_by_section(self) -> dict[str, Iterable[Metric]]:
         """Return all metrics, grouped by their section in docs/reference/metrics.md."""
         status = self._status()
         machine = self._machine
@@ -785,7 +785,7 @@ class NodeMetrics(Collector):
 
     @override
     def collect(self) -> Iterable[Metric]:
-        for metric in chain(*self.topics().values()):
+        for metric in chain(*self.collect_by_section().values()):
             # Drop the `_created` series, which are rarely used and would double the size of the output.
             metric.samples = [sample for sample in metric.samples if sample.name != f"{metric.name}_created"]
             yield metric

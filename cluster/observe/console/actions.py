@@ -23,7 +23,7 @@ from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.notices import SESSIONS_NAMED_MAX
 from garbagetruck.cluster.observe.console.pages import WAITING, has_sampled_lease_times
-from garbagetruck.cluster.observe.console.rendering import build_resource_url, moment
+from garbagetruck.cluster.observe.console.rendering import build_resource_url, format_timestamp
 from garbagetruck.cluster.observe.console.visit import GLANCE_ROWS_MAX, ROWS_MAX, Visit, sum_usage_by_namespace
 from garbagetruck.v1 import cleanup_pb2
 
@@ -272,10 +272,10 @@ async def plan_hold(visit: Visit) -> Plan:
 async def plan_timed_hold(visit: Visit) -> Plan:
     """Build the plan for postponing a resource's deletion with a hold that expires after the requested duration."""
     found, fields, back, _ = await _fetch_selected_resource(visit)
-    duration_ms = visit.duration_ms("duration")
+    duration_ms = visit.parse_duration_ms("duration")
     if not 0 < duration_ms <= KEEP_MS_MAX:
         raise invalid("duration", "must be more than zero, and at most ten years; a hold has no end")
-    until = f"until {moment(time.time_ns() // 1_000_000 + duration_ms)} UTC"
+    until = f"until {format_timestamp(time.time_ns() // 1_000_000 + duration_ms)} UTC"
 
     async def run_action() -> Result:
         options = {"duration_ms": duration_ms, "reason": visit.get("reason"), "request_id": visit.get("request_id")}

@@ -17,7 +17,7 @@ from garbagetruck.base import history as words
 from garbagetruck.base.moments import MomentError, parse_moment
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import next_page_token
-from garbagetruck.cluster.observe.console.rendering import build_url, format_enum_field, moment
+from garbagetruck.cluster.observe.console.rendering import build_url, format_enum_field, format_timestamp
 from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, ROWS_MAX, Context, ListPart, Visit
 from garbagetruck.v1 import cleanup_pb2, event_pb2, history_pb2, resource_pb2
 
@@ -73,19 +73,21 @@ class FinishedCleanups:
     def describe_gaps(self) -> list[str]:
         """Describe each period in which the history may be incomplete."""
         gaps = self.part.answer.gaps if self.is_from_history else ()
-        return [words.describe_gap(each.since_wall_ms, each.until_wall_ms, each.reason, moment) for each in gaps]
+        return [
+            words.describe_gap(each.since_wall_ms, each.until_wall_ms, each.reason, format_timestamp) for each in gaps
+        ]
 
     def describe_coverage(self) -> Iterator[str]:
         """Yield sentences that state which period the list covers, and whether the visitor's grant hides any rows."""
         answer = self.part.answer
         if self.is_from_history:
-            yield words.describe_coverage(answer.history_since_wall_ms, answer.history_until_wall_ms, moment)
+            yield words.describe_coverage(answer.history_since_wall_ms, answer.history_until_wall_ms, format_timestamp)
             if answer.limited_by_grant:
                 yield words.LIMITED_BY_GRANT
         elif self.is_latest_first:
             yield "These are only the latest deletions. To find earlier ones, enter a search text or a period."
         elif answer.record_since_wall_ms:
-            yield f"The record reaches back to {moment(answer.record_since_wall_ms + 999)}, and no further."
+            yield f"The record reaches back to {format_timestamp(answer.record_since_wall_ms + 999)}, and no further."
         elif answer.record_since_ms:
             yield "The record reaches back to an unknown time."
         else:
@@ -113,7 +115,7 @@ async def history(visit: Visit) -> Context:
             raise
         problem = error.message.removeprefix(f"{error.field}: ")
         return {"problem": f"{LABELS[error.field]}: {problem}"}
-    period = {name: moment(at_ms) for name, at_ms in (("since", since_ms), ("until", until_ms)) if at_ms}
+    period = {name: format_timestamp(at_ms) for name, at_ms in (("since", since_ms), ("until", until_ms)) if at_ms}
     return {
         "found": found,
         "period": period,
@@ -146,8 +148,8 @@ def _parse_period(visit: Visit) -> tuple[int, int]:
         until_s = parsed["until"].last_ms // 1_000
         until_ms = until_s * 1_000 + 999
     if 0 < until_ms < since_ms:
-        since = moment(since_ms)
-        until = moment(until_ms)
+        since = format_timestamp(since_ms)
+        until = format_timestamp(until_ms)
         raise invalid("since", f"{since} is later than Until, {until}; swap them, or add the dates")
     return since_ms, until_ms
 

@@ -16,7 +16,7 @@ from garbagetruck.cluster.access.expiry import Urgency, Validity
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
-from garbagetruck.cluster.observe.console.rendering import build_url, format_enum_constant, moment
+from garbagetruck.cluster.observe.console.rendering import build_url, format_enum_constant, format_timestamp
 from garbagetruck.cluster.observe.console.visit import (
     ANSWER_WAIT_S,
     GLANCE_ROWS_MAX,
@@ -147,7 +147,7 @@ class Section:
     method: str = "CleanupService.ListCleanups"
 
 
-def allowed_actions(
+def list_allowed_actions(
     state: str, *, has_failed: bool = False, has_work: bool = True, is_held: bool = False, goes_on: bool = False
 ) -> tuple[str, ...]:
     """Return the actions to offer for a resource, as keys of `actions.ACTIONS`. `state` is a name such as "dead
@@ -284,7 +284,7 @@ async def now(visit: Visit) -> Context:
         "problems": found,
         "overdue": late,
         "worst": min(ranked, key=_severity_sort_key, default=None),
-        "curves": visit.curves.values(),
+        "curves": visit.curves.get_series(),
         "refusals": sorted(refusals, key=lambda each: -each[1].last_wall_ms),
         "cleaned": await fetch_finished_cleanups(visit, "", GLANCE_ROWS_MAX, floor_ms=since_ms)
         if _may_read_anything(visit)
@@ -311,7 +311,7 @@ def _describe_early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
     meaning = "The purged entries cannot be restored, even if the history still shows them as being in the trash."
     for title, each in roots:
         if each.purged_early:
-            when = f" (last at {moment(each.purged_early_wall_ms)})" if each.purged_early_wall_ms else ""
+            when = f" (last at {format_timestamp(each.purged_early_wall_ms)})" if each.purged_early_wall_ms else ""
             text = f"{title}: {counted(each.purged_early, 'thing')} purged early for lack of space{when}"
             yield Problem("note", "A trash was purged early", text, "/history", "Show the history", meaning)
 
@@ -326,7 +326,7 @@ async def cleanups(visit: Visit) -> Context:
         raise invalid("view", f"must be one of {', '.join(SECTIONS)}")
     limit = ROWS_MAX if view else GLANCE_ROWS_MAX
     after = visit.get("after") if view else ""
-    period: Context = {"within_ms": visit.duration_ms("within", WITHIN_DEFAULT)} if view == "coming" else {}
+    period: Context = {"within_ms": visit.parse_duration_ms("within", WITHIN_DEFAULT)} if view == "coming" else {}
     listings = {}
     section_keys = (view,) if view else OVERVIEW
     for key in section_keys:
@@ -337,7 +337,7 @@ async def cleanups(visit: Visit) -> Context:
         # Sort by the expected end, and put the cleanups without one last.
         rows.sort(key=lambda row: (not row.expected_end.at_ms, row.expected_end.at_ms))
         has_failed = any(row.last_error for row in rows)
-        listings[key] = found, rows, allowed_actions(section.state, has_failed=has_failed)
+        listings[key] = found, rows, list_allowed_actions(section.state, has_failed=has_failed)
     status = (await visit.call("ClusterService.GetStatus")).status
     return {
         "view": view,
@@ -406,7 +406,7 @@ async def resource(visit: Visit) -> Context:
     contains_kept = any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
     state = format_enum_constant(resource_pb2.ResourceState.Name(record.state)) if record.state else ""
     has_work = bool(record.target) and not (record.kept_by or contains_kept)
-    actions = allowed_actions(
+    actions = list_allowed_actions(
         state,
         has_failed=bool(record.last_error),
         has_work=has_work,

@@ -38,7 +38,7 @@ CURVE_HEIGHT = 20
 
 
 @cache
-def templates() -> "Environment":
+def get_template_environment() -> "Environment":
     """Return the console's Jinja environment, which is created on the first call."""
     import jinja2  # A lazy import speeds up the start, and most nodes never render a page.
 
@@ -57,7 +57,7 @@ def templates() -> "Environment":
         number="{:,}".format,
         counted=counted,
         span=_format_time_span,
-        moment=moment,
+        moment=format_timestamp,
         named=format_enum_field,
         curve=_format_svg_points,
         item=_encode_cleanup_selection,
@@ -202,7 +202,7 @@ def _format_short_duration(duration_ms: int) -> str:
     return exact if is_short else _format_time_span(duration_ms)
 
 
-def moment(wall_ms: int) -> str:
+def format_timestamp(wall_ms: int) -> str:
     """Format a Unix time in milliseconds as a UTC date and time. Return "unknown" for 0."""
     if not wall_ms:
         return "unknown"

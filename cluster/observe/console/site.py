@@ -28,7 +28,7 @@ from grpc import StatusCode
 from garbagetruck.cluster.api.errors import CallError, of_reason
 from garbagetruck.cluster.observe.console import browsing, history, pages
 from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS
-from garbagetruck.cluster.observe.console.rendering import FOLDER, templates
+from garbagetruck.cluster.observe.console.rendering import FOLDER, get_template_environment
 from garbagetruck.cluster.observe.console.visit import ROWS_MAX, Context, Curves, Invoke, Visit
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import header_pb2
@@ -170,7 +170,7 @@ class Console:
         is_search = page in ("resources", "history") and _is_search(request, visit)
         # A live page reloads itself periodically. Searches are too expensive for that.
         is_live = request.method == "GET" and request.path != "/login" and page != "confirm" and not is_search
-        template = templates().get_template(f"{page}.html")
+        template = get_template_environment().get_template(f"{page}.html")
         text = template.render(
             variables, is_live=is_live, offers=OFFERS, read_only=_get_read_only_reason(request, visit)
         )

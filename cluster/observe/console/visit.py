@@ -67,7 +67,7 @@ class Curves:
 
     def start(self) -> None:
         """Take a sample, and schedule the next call of this method."""
-        self.sample()
+        self.take_sample()
         delay_s = SAMPLE_INTERVAL_S if self._samples else FIRST_SAMPLE_S
         self._timer = asyncio.get_running_loop().call_later(delay_s, self.start)
 
@@ -75,13 +75,13 @@ class Curves:
         if self._timer is not None:
             self._timer.cancel()
 
-    def sample(self) -> None:
+    def take_sample(self) -> None:
         """Record the cluster's current counts, unless the node has not been ready yet."""
         # Sampling starts only when the node is ready, because replaying the log would look like a burst of deletions.
         if self._samples or self._is_ready():
             self._samples.append(self._machine.summary())
 
-    def values(self) -> dict[str, list[int]]:
+    def get_series(self) -> dict[str, list[int]]:
         """Return each chart's values, from the oldest sample to the current state.
 
         The values of `deleted` are the number of deletions between consecutive samples.
@@ -132,7 +132,7 @@ class Visit:
         """Return all values of this request parameter."""
         return [value for key, value in self.fields if key == name]
 
-    def duration_ms(self, name: str, default: str = "") -> int:
+    def parse_duration_ms(self, name: str, default: str = "") -> int:
         """Parse a request parameter such as `36h` or `2 weeks` into milliseconds.
 
         Raise `CallError` if it is invalid.

@@ -73,7 +73,7 @@ def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has
     )
     assert tls.includes_or_issued_ca(authority, authority)
     assert load_certificates(ApiTls(certificate, key)).chain.split() == plain.split()
-    assert isinstance(Certificate(certificate, key).context(), ssl.SSLContext)
+    assert isinstance(Certificate(certificate, key).get_ssl_context(), ssl.SSLContext)
     assert Credentials(token="", tls=Tls(authority, certificate, key)).uses_tls
     options = services.TlsOptions(authority=str(authority), certificate=str(certificate), key=str(key))
     assert len(services.load_context("hook", options).get_ca_certs()) == 1
@@ -95,7 +95,7 @@ def test_endless_file_is_refused_wherever_it_is_named():
     with pytest.raises(OSError, match=endless):
         tls.load(tls.TlsFiles(ZERO, ZERO, ZERO))
     with pytest.raises(OSError, match=endless):
-        Certificate(ZERO, ZERO).context()
+        Certificate(ZERO, ZERO).get_ssl_context()
     with pytest.raises(HandlerSettingsError, match=endless):
         read_password("orders", str(ZERO))
     with pytest.raises(SettingsError, match="/dev/zero: is larger than 1 MiB; check"):

@@ -26,7 +26,7 @@ def row(metric: Metric, rules: list[dict[str, str]]) -> str:
 
 
 def render() -> str:
-    topics = World().metrics.topics()
+    topics = World().metrics.collect_by_section()
     rules = yaml.safe_load(RULES.read_bytes())["groups"][0]["rules"]
 
     def table(found: re.Match[str]) -> str:

@@ -10,9 +10,9 @@ def test_console_ignores_invalid_new_certificate(tmp_path):
     issuing.ensure_local(tmp_path, ["me"])
     files = tmp_path / "api-localhost.pem", tmp_path / "api-localhost.key"
     certificate = Certificate(*files)
-    before = certificate.context()
+    before = certificate.get_ssl_context()
     issuing.renew(tmp_path, "api-localhost", now=dt.datetime.now(dt.UTC) - dt.timedelta(days=2), days=1)
-    assert certificate.context() is before
+    assert certificate.get_ssl_context() is before
     for each in files:
         (tmp_path / f"client-me{each.suffix}").replace(each)
-    assert certificate.context() is before
+    assert certificate.get_ssl_context() is before

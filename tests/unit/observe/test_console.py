@@ -12,7 +12,7 @@ from garbagetruck.cluster.errors import NoLeader, OutcomeUnknown, StorageAway
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource, ResourceState, Tombstone
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenBreaker, ReleaseLeases, ReportCleanup
 from garbagetruck.cluster.observe.console import visit
-from garbagetruck.cluster.observe.console.rendering import templates
+from garbagetruck.cluster.observe.console.rendering import get_template_environment
 from garbagetruck.cluster.open_streams import Sighting
 from garbagetruck.v1 import namespace_pb2
 from tests.support.console import HOSTILE, MARKUP
@@ -78,8 +78,8 @@ async def test_pages_work_without_leader_or_storage(site):
 async def test_curves_keep_one_hour(site):
     for number in range(70):
         fill(site, [number])
-        site.server.curves.sample()
-    assert site.server.curves.values()["leases"] == [*range(11, 71), 70]
+        site.server.curves.take_sample()
+    assert site.server.curves.get_series()["leases"] == [*range(11, 71), 70]
     assert "peak 70 in 60 min" in (await site.get("/")).text
 
 
@@ -87,7 +87,7 @@ async def test_curves_start_when_node_is_ready(site, monkeypatch):
     monkeypatch.setattr(visit, "SAMPLE_INTERVAL_S", 3_600)
     curves = visit.Curves(site.machine, iter([False, True]).__next__)
     curves.start()
-    await eventually(lambda: curves.values()["leases"] == [0, 0])
+    await eventually(lambda: curves.get_series()["leases"] == [0, 0])
     curves.stop()
 
 
@@ -254,7 +254,7 @@ async def test_truncated_list_pages_through_all_namespaces(site, monkeypatch, ro
 
 @pytest.mark.parametrize("name", HOSTILE, ids=range(len(HOSTILE)))
 async def test_hostile_name_is_escaped_and_reachable(site, name):
-    assert templates().autoescape is True
+    assert get_template_environment().autoescape is True
     await site.lease(name, MARKUP, holder=name[:100], labels={MARKUP: MARKUP})
     pages = [await site.follow("/holders", "/holders?"), await site.follow("/holders", "/do/end-leases")]
     await site.confirm(pages[-1], reason=MARKUP)

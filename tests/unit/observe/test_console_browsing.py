@@ -8,7 +8,7 @@ from garbagetruck.cluster.machine import queries
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
 from garbagetruck.cluster.observe.console import browsing, visit
-from garbagetruck.cluster.observe.console.rendering import templates
+from garbagetruck.cluster.observe.console.rendering import get_template_environment
 from tests.support.console import GRANTS, TOKENS
 from tests.support.orphans import claim, orphan
 from tests.unit.api.stand import closed
@@ -128,4 +128,4 @@ async def test_pages_show_no_backticks_ms_or_raw_newlines(site):
     ],
 )
 def test_sentence_filter_rewords_but_keeps_names(sentence, shown):
-    assert templates().from_string("{{ text|sentence }}").render(text=sentence) == shown
+    assert get_template_environment().from_string("{{ text|sentence }}").render(text=sentence) == shown

@@ -11,7 +11,7 @@ from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.client import ResourceState
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import PauseCleanups, ReportCleanup
-from garbagetruck.cluster.observe.console.rendering import moment
+from garbagetruck.cluster.observe.console.rendering import format_timestamp
 from garbagetruck.cluster.observe.console.visit import Visit
 from garbagetruck.v1 import cluster_pb2, history_pb2, resource_pb2
 from tests.support.orphans import claim, dead_letter, orphan, trashed
@@ -64,7 +64,11 @@ async def test_keep_for_holds_until_the_announced_end(site):
     await site.lease("a", release=True)
     asked = await site.submit("/r/default/a", "/do/keep-for", duration="60 days")
     announced = re.search(r"until (.{19}) UTC; the grace of 2s follows", asked.text)[1]
-    assert moment(time.time_ns() // 10**6 + 59 * DAY_MS) < announced <= moment(time.time_ns() // 10**6 + 60 * DAY_MS)
+    assert (
+        format_timestamp(time.time_ns() // 10**6 + 59 * DAY_MS)
+        < announced
+        <= format_timestamp(time.time_ns() // 10**6 + 60 * DAY_MS)
+    )
     assert (await site.confirm(asked, reason="")).status == 400
     assert [(await site.confirm(asked)).status for _ in range(2)] == [200, 200]
     assert len(site.resource("a").holds) == 1
@@ -89,7 +93,7 @@ async def test_keep_for_holds_until_the_announced_end(site):
     ],
 )
 def test_durations_are_read_as_people_type_them(typed, hours):
-    assert Visit(None, None, "", [("duration", typed)]).duration_ms("duration") == hours * HOUR_MS
+    assert Visit(None, None, "", [("duration", typed)]).parse_duration_ms("duration") == hours * HOUR_MS
 
 
 async def test_unclear_duration_holds_nothing(site):

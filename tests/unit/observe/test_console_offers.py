@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS
-from garbagetruck.cluster.observe.console.pages import allowed_actions
+from garbagetruck.cluster.observe.console.pages import list_allowed_actions
 from tests.support.orphans import dead_letter, orphan
 
 
@@ -28,7 +28,7 @@ from tests.support.orphans import dead_letter, orphan
     ],
 )
 def test_allowed_actions(state, facts, expected):
-    allowed = allowed_actions(state, **facts)
+    allowed = list_allowed_actions(state, **facts)
     assert list(allowed) == expected.split()
     assert set(allowed) <= set(ACTIONS) & set(OFFERS)
 
