@@ -218,17 +218,17 @@ class PeerStatus(Protocol):
 class MethodObserver(Protocol):
     """Records the metrics of one gRPC method."""
 
-    def started(self) -> None:
+    def record_call_started(self) -> None:
         """Record that a call has started."""
 
-    def finished(self, code: str, seconds: float) -> None:
+    def record_call_finished(self, code: str, seconds: float) -> None:
         """Record that a call has ended after `seconds` with the status `code`, such as `OK` or `NOT_FOUND`."""
 
 
 class CallObserver(Protocol):
     """Provides the metrics recorder for each gRPC method."""
 
-    def method(self, service: str, method: str, kind: str) -> MethodObserver:
+    def create_method_observer(self, service: str, method: str, kind: str) -> MethodObserver:
         """Return the metrics recorder for one gRPC method. This is called once for each method.
 
         `kind` is unary, server_stream, client_stream or bidi_stream.

@@ -347,7 +347,7 @@ class ApiServer:
         streams_requests, streams_responses = descriptor.client_streaming, descriptor.server_streaming
         counts_as_stream = streams_responses or right.waits
         guard = self._node.access
-        observer = self._observer.method(service, descriptor.name, _rpc_kind(descriptor))
+        observer = self._observer.create_method_observer(service, descriptor.name, _rpc_kind(descriptor))
         # A keep-alive stream authorizes each of its messages itself.
         authorizes_here = guard.mode is not Mode.OFF and not (streams_requests and right.renews)
         is_logged = audit.audit_filter(right, GetMessageClass(descriptor.input_type))
@@ -357,7 +357,7 @@ class ApiServer:
             call = Call(self._node, context.time_remaining)
             running = self._calls
             code, request, result = "CANCELLED", None, audit.CANCELLED
-            observer.started()
+            observer.record_call_started()
             try:
                 if service == HEALTH:
                     response = await method(parse(received), context)
@@ -392,7 +392,7 @@ class ApiServer:
                 await context.abort(failure.answer.code, status.message, trailers)
             finally:
                 running.discard(call)
-                observer.finished(code, time.monotonic() - began_s)
+                observer.record_call_finished(code, time.monotonic() - began_s)
                 self._signal_if_idle()
                 if is_logged and is_logged(call, request):
                     audit.log_call(call, short_name, context.peer(), request, result)

@@ -518,11 +518,11 @@ class MethodMetrics:
         small.
         """
 
-    def started(self) -> None:
+    def record_call_started(self) -> None:
         self._started.inc()
         self._parent.in_flight.inc()
 
-    def finished(self, code: str, seconds: float) -> None:
+    def record_call_finished(self, code: str, seconds: float) -> None:
         handled = self._handled.get(code)
         if handled is None:
             handled = self._handled[code] = self._parent.calls_handled.labels(*self._labels, code)
@@ -562,7 +562,7 @@ class CallMetrics:
             registry=registry,
         )
 
-    def method(self, service: str, method: str, kind: str) -> MethodMetrics:
+    def create_method_observer(self, service: str, method: str, kind: str) -> MethodMetrics:
         """Create the metrics for one gRPC method. `kind` is the call type, such as "unary"."""
         return MethodMetrics(self, (kind, service, method))
 

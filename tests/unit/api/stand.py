@@ -227,7 +227,7 @@ class Tally:
         self.started: list[str] = []
         self.some_finished = asyncio.Event()
 
-    def method(self, service: str, method: str, kind: str) -> "MethodTally":
+    def create_method_observer(self, service: str, method: str, kind: str) -> "MethodTally":
         assert kind in {"unary", "server_stream", "bidi_stream"}
         return MethodTally(self, f"{service}/{method}")
 
@@ -237,10 +237,10 @@ class MethodTally:
         self._tally = tally
         self._name = name
 
-    def started(self) -> None:
+    def record_call_started(self) -> None:
         self._tally.started.append(self._name)
 
-    def finished(self, code: str, seconds: float) -> None:
+    def record_call_finished(self, code: str, seconds: float) -> None:
         assert seconds >= 0
         self._tally.finished.append((self._name, code))
         self._tally.some_finished.set()

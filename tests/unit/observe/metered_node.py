@@ -55,9 +55,9 @@ def names_of(world: World) -> set[str]:
 
 def exercise(world: World) -> None:
     """Let everything that is counted happen once."""
-    method = world.metrics.calls.method("garbagetruck.v1.LeaseService", "Acquire", "unary")
-    method.started()
-    method.finished("OK", 0.002)
+    method = world.metrics.calls.create_method_observer("garbagetruck.v1.LeaseService", "Acquire", "unary")
+    method.record_call_started()
+    method.record_call_finished("OK", 0.002)
     cleanups = world.metrics.cleanups
     cleanups.slots_in_use("file", 2)
     cleanups.claim_refused("file", "CLEANUP_NOT_DUE")

@@ -39,7 +39,7 @@ async def test_metrics_are_prometheus_text_or_openmetrics(site):
 async def test_go_status_code_spelling_is_opt_in(site):
     spellings = {"OK": "OK", "NOT_FOUND": "NotFound", "CANCELLED": "Canceled"}
     for code in spellings:
-        site.metrics.calls.method("S", "M", "unary").finished(code, 0)
+        site.metrics.calls.create_method_observer("S", "M", "unary").record_call_finished(code, 0)
     for path, codes in ("/metrics?grpc_code=go", spellings.values()), ("/metrics", spellings):
         assert re.findall(r'grpc_code="(\w+)"', (await site.get(path)).body) == list(codes)
 

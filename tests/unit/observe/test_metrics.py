@@ -152,13 +152,13 @@ def test_events_evicted_from_ring_are_not_counted() -> None:
 
 def test_calls_are_counted_by_method_and_code() -> None:
     world = World()
-    method = world.metrics.calls.method("garbagetruck.v1.LeaseService", "Renew", "unary")
+    method = world.metrics.calls.create_method_observer("garbagetruck.v1.LeaseService", "Renew", "unary")
     labels = {"grpc_type": "unary", "grpc_service": "garbagetruck.v1.LeaseService", "grpc_method": "Renew"}
-    method.started()
-    method.started()
-    method.finished("OK", 0.003)
+    method.record_call_started()
+    method.record_call_started()
+    method.record_call_finished("OK", 0.003)
     assert world.value("garbagetruck_calls_in_flight") == 1
-    method.finished("NOT_FOUND", 0.001)
+    method.record_call_finished("NOT_FOUND", 0.001)
     assert world.value("grpc_server_started_total", **labels) == 2
     assert world.value("grpc_server_handled_total", **labels, grpc_code="NOT_FOUND") == 1
     assert world.value("grpc_server_handling_seconds_count", **labels) == 2
@@ -169,9 +169,9 @@ def test_a_long_poll_is_counted_but_is_no_slow_call():
     world = World()
     labels = {"grpc_type": "unary", "grpc_service": "garbagetruck.v1.WorkerService"}
     for name in "Poll", "Begin":
-        method = world.metrics.calls.method(labels["grpc_service"], name, "unary")
-        method.started()
-        method.finished("OK", 10.0)
+        method = world.metrics.calls.create_method_observer(labels["grpc_service"], name, "unary")
+        method.record_call_started()
+        method.record_call_finished("OK", 10.0)
     assert world.value("grpc_server_handled_total", **labels, grpc_method="Poll", grpc_code="OK") == 1
     assert world.value("grpc_server_handling_seconds_count", **labels, grpc_method="Poll") is None
     assert world.value("grpc_server_handling_seconds_count", **labels, grpc_method="Begin") == 1
