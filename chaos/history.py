@@ -215,7 +215,7 @@ class History:
     """True if the scenario fills the nodes on purpose, so that their memory and disk usage may grow."""
     figures: dict[str, int] = field(default_factory=dict)
     """The measurements that the scenario adds to the report, by name."""
-    turn_due_ns: int | None = None
+    stall_check_due_ns: int | None = None
     """When the task that detects stalls is next due to wake up, or None if that task has not started."""
 
     def longest_standstill_ms(self, since_ns: int, now_ns: int) -> int:
@@ -223,15 +223,15 @@ class History:
 
         This includes a stall that has only just ended, and is not recorded yet.
         """
-        spans_ns = [each.ended_ns - each.began_ns for each in self.of(Standstill) if each.ended_ns > since_ns]
-        unrecorded_ns = 0 if self.turn_due_ns is None else now_ns - self.turn_due_ns
+        spans_ns = [each.ended_ns - each.began_ns for each in self.records_of(Standstill) if each.ended_ns > since_ns]
+        unrecorded_ns = 0 if self.stall_check_due_ns is None else now_ns - self.stall_check_due_ns
         longest_ms = max([*spans_ns, unrecorded_ns]) // NS_PER_MS
         return longest_ms if longest_ms >= STANDSTILL_MS_MIN else 0
 
     def add(self, record: Record) -> None:
         self.records.append(record)
 
-    def of(self, kind: type[RecordT]) -> Iterator[RecordT]:
+    def records_of(self, kind: type[RecordT]) -> Iterator[RecordT]:
         """Return the records of one kind."""
         return (record for record in self.records if isinstance(record, kind))
 

@@ -29,29 +29,29 @@ CHECKERS: Sequence[Callable[[History], Iterable[str]]] = (
 )
 
 
-def violations_of(history: History) -> list[str]:
+def find_violations(history: History) -> list[str]:
     """Return the scenario's failed checks and the checkers' violations, up to `VIOLATIONS_MAX` in total."""
-    failed_checks = [each for each in history.of(Finding) if not each.holds and not each.stalled_ms]
+    failed_checks = [each for each in history.records_of(Finding) if not each.holds and not each.stalled_ms]
     found = [f"not as it should be: {each.what}" for each in failed_checks]
     for check in CHECKERS:
         found.extend(check(history))
     return found[:VIOLATIONS_MAX]
 
 
-def doubts_of(history: History) -> list[str]:
+def find_undecided_reasons(history: History) -> list[str]:
     """Return the reasons why the run is undecided even if it has no violations."""
-    faults = list(history.of(Disturbance))
+    faults = list(history.records_of(Disturbance))
     doubts = [f"{each.fault} did not bite" for each in faults if not each.proof]
     doubts.extend(
         f"the host stalled for {each.stalled_ms} ms, which may be why this check failed: {each.what}"
-        for each in history.of(Finding)
+        for each in history.records_of(Finding)
         if each.stalled_ms and not each.holds
     )
     if not faults:
         doubts.append("there was no fault")
-    if not any(each.ok and each.verb is Verb.ACQUIRE for each in history.of(Attempt)):
+    if not any(each.ok and each.verb is Verb.ACQUIRE for each in history.records_of(Attempt)):
         doubts.append("no lease was acquired")
-    if not any(True for _ in history.of(Gone)):
+    if not any(True for _ in history.records_of(Gone)):
         doubts.append("nothing was deleted")
     if not nodes.indexes_compared(history):
         doubts.append("no two nodes were seen at the same index, so their states could not be compared")
@@ -59,7 +59,7 @@ def doubts_of(history: History) -> list[str]:
     return doubts
 
 
-def verdict_of(violations: list[str], doubts: list[str]) -> RunOutcome:
+def decide_verdict(violations: list[str], doubts: list[str]) -> RunOutcome:
     if violations:
         return RunOutcome.VIOLATED
     return RunOutcome.UNDECIDED if doubts else RunOutcome.PASSED

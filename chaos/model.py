@@ -75,7 +75,7 @@ class Promise:
         """Record that the holder sent a release. The holder stops relying on the lease even if that request fails."""
         self.released_ns = min(self.released_ns, sent_ns)
 
-    def relied_on(self, at_ns: int) -> bool:
+    def is_relied_on_at(self, at_ns: int) -> bool:
         """Return True if, at `at_ns`, the lease has been acknowledged and has neither expired nor been released."""
         return self.acked_ns <= at_ns < min(self.until_ns, self.given_up_ns)
 
@@ -97,11 +97,11 @@ class LeaseModel:
             self.by_key.setdefault(promise.key, []).append(promise)
         return self.by_lease[promise.lease_id]
 
-    def protecting(self, key: str, at_ns: int) -> list[Promise]:
+    def find_protecting_leases(self, key: str, at_ns: int) -> list[Promise]:
         """Return the leases that forbid a cleanup of the resource at `at_ns` (I1)."""
-        return [each for each in self.by_key.get(key, ()) if each.relied_on(at_ns)]
+        return [each for each in self.by_key.get(key, ()) if each.is_relied_on_at(at_ns)]
 
-    def denied(self, key: str) -> list[Promise]:
+    def find_denied_leases(self, key: str) -> list[Promise]:
         """Return the resource's leases whose renewal was denied, which forbid a cleanup even after expiry (I12).
 
         The cluster puts a hold on such a resource. Call `release` on these leases when that hold is removed.
@@ -121,12 +121,12 @@ class CleanupOrder:
         self.done.difference_update(targets)
         self.earlier.update({target: targets[:position] for position, target in enumerate(targets)})
 
-    def waiting_for(self, target: str) -> list[str]:
+    def find_pending_earlier_steps(self, target: str) -> list[str]:
         """Return the targets that are not cleaned yet, and must be cleaned before `target`."""
         return [each for each in self.earlier.get(target, ()) if each not in self.done]
 
 
-def misordered_tokens(promises: Iterable[Promise]) -> Iterator[str]:
+def find_misordered_tokens(promises: Iterable[Promise]) -> Iterator[str]:
     """Yield a message for each violation of the order of fencing tokens (I5).
 
     No two leases may share a token. A lease that was requested after another lease was acknowledged must have the

@@ -16,7 +16,7 @@ from garbagetruck.v1 import cluster_pb2, event_pb2
 POLL_S = 0.5
 USAGE_EVERY = 2
 """The number of status polls for each sample of resource usage."""
-TURN_S = 0.05
+WAKE_INTERVAL_S = 0.05
 """How long the stall detector sleeps between wake-ups. Also the delay before a broken watch is retried."""
 ROLES = {
     cluster_pb2.NODE_ROLE_LEADER: "leader",
@@ -25,7 +25,7 @@ ROLES = {
 }
 
 
-async def observe(cluster: Cluster, history: History, now_ns: Callable[[], int]) -> None:
+async def sample_nodes(cluster: Cluster, history: History, now_ns: Callable[[], int]) -> None:
     """Sample the status and resource usage of every node at regular intervals, until cancelled."""
     for poll_number in itertools.count():
         nodes = list(cluster.nodes.values())
@@ -49,14 +49,14 @@ async def record_cleanups(cluster: Cluster, history: History, now_ns: Callable[[
                 request.from_index = answer.next_index
                 for event in answer.events:
                     history.add(Cleaned(key=event.resource, token=event.fencing_token, at_ns=now_ns()))
-        await asyncio.sleep(TURN_S)
+        await asyncio.sleep(WAKE_INTERVAL_S)
 
 
-async def notice_standstills(history: History, now_ns: Callable[[], int]) -> None:
+async def record_standstills(history: History, now_ns: Callable[[], int]) -> None:
     """Record each period in which the machine was paused or this event loop was blocked, until cancelled."""
     while True:
-        history.turn_due_ns = due_ns = now_ns() + round(TURN_S * NS_PER_S)
-        await asyncio.sleep(TURN_S)
+        history.stall_check_due_ns = due_ns = now_ns() + round(WAKE_INTERVAL_S * NS_PER_S)
+        await asyncio.sleep(WAKE_INTERVAL_S)
         woke_ns = now_ns()
         if woke_ns - due_ns >= STANDSTILL_MS_MIN * NS_PER_MS:
             history.add(Standstill(began_ns=due_ns, ended_ns=woke_ns))

@@ -38,7 +38,7 @@ class Report:
     counts: dict[str, Any] = field(default_factory=dict)
     timeline: tuple[str, ...] = ()
 
-    def fields(self) -> dict[str, Any]:
+    def to_json_fields(self) -> dict[str, Any]:
         """Return the report as a dictionary, for `-o json` and report.json."""
         return {
             "scenario": self.scenario,
@@ -52,7 +52,7 @@ class Report:
             "timeline": list(self.timeline),
         }
 
-    def lines(self) -> list[str]:
+    def format_lines(self) -> list[str]:
         """Return the report as lines of text for the terminal."""
         shown = ", ".join(f"{name} {value}" for name, value in self.counts.items() if not isinstance(value, dict))
         lines = [
@@ -68,17 +68,17 @@ class Report:
         return lines
 
 
-def nothing_shown(scenario: str, seed: int, why: str, repeat: str) -> Report:
+def build_undecided_report(scenario: str, seed: int, why: str, repeat: str) -> Report:
     """Return an undecided report for a run that ended before its first fault."""
     return Report(scenario=scenario, seed=seed, verdict=RunOutcome.UNDECIDED, doubts=(why,), repeat=repeat)
 
 
-def counts_of(history: History) -> dict[str, Any]:
+def compute_statistics(history: History) -> dict[str, Any]:
     """Return the statistics of a run: how much work it did, and the worst delays and resource usage that it saw."""
-    attempts = list(history.of(Attempt))
+    attempts = list(history.records_of(Attempt))
     late = lateness_ms(history)
-    samples = list(history.of(StatusSample))
-    usages = list(history.of(UsageSample))
+    samples = list(history.records_of(StatusSample))
+    usages = list(history.records_of(UsageSample))
     p99_index = min(len(late) - 1, len(late) * 99 // 100)
     return {
         **history.figures,
@@ -86,41 +86,42 @@ def counts_of(history: History) -> dict[str, Any]:
         "calls": len(attempts),
         "outcomes": dict(sorted(Counter(each.outcome.value for each in attempts).items())),
         "refusals": dict(sorted(Counter(each.reason for each in attempts if each.outcome == "refused").items())),
-        "deleted": sum(1 for _ in history.of(Gone)),
+        "deleted": sum(1 for _ in history.records_of(Gone)),
         "late_ms_p99": round(late[p99_index]) if late else None,
         "late_counted": len(late),
-        "faults": sum(1 for _ in history.of(Disturbance)),
+        "faults": sum(1 for _ in history.records_of(Disturbance)),
         "recovery_ms_max": max(
-            ((each.recovered_ns - each.healed_ns) // NS_PER_MS for each in history.of(Disturbance)), default=None
+            ((each.recovered_ns - each.healed_ns) // NS_PER_MS for each in history.records_of(Disturbance)),
+            default=None,
         ),
-        "stood_still_ms": sum((each.ended_ns - each.began_ns) // NS_PER_MS for each in history.of(Standstill)),
+        "stood_still_ms": sum((each.ended_ns - each.began_ns) // NS_PER_MS for each in history.records_of(Standstill)),
         "terms": len({each.term for each in samples}),
         "shared_looks": shared_looks(history),
         "indexes_compared": indexes_compared(history),
-        "checks_of_its_own": sum(1 for _ in history.of(Finding)),
+        "checks_of_its_own": sum(1 for _ in history.records_of(Finding)),
         "resident_mb_max": max((each.resident_bytes for each in usages), default=0) >> 20,
         "data_mb_max": max((each.journal_bytes for each in usages), default=0) >> 20,
         "descriptors_max": max((each.descriptors for each in usages), default=0),
     }
 
 
-def timeline_of(history: History, began_ns: int) -> tuple[str, ...]:
+def format_timeline(history: History, began_ns: int) -> tuple[str, ...]:
     """Return one line of text for each leader change, fault, stall and check of the run, in order of time."""
     lines: list[tuple[int, str]] = []
     leading = ("", 0)
-    for sample in history.of(StatusSample):
+    for sample in history.records_of(StatusSample):
         if sample.role == "leader" and (sample.node, sample.term) != leading:
             leading = (sample.node, sample.term)
             lines.append((sample.at_ns, f"{sample.node} leads in term {sample.term}"))
-    for fault in history.of(Disturbance):
+    for fault in history.records_of(Disturbance):
         lines.append((fault.began_ns, f"fault: {fault.fault}"))
         healed = f"healed: {fault.fault} ({fault.proof or 'no effect was observed'})"
         recovered_s = (fault.recovered_ns - fault.healed_ns) / NS_PER_S
         lines.append((fault.healed_ns, f"{healed}; the cluster recovered after {recovered_s:.1f} s"))
-    for stall in history.of(Standstill):
+    for stall in history.records_of(Standstill):
         stalled_s = (stall.ended_ns - stall.began_ns) / NS_PER_S
         lines.append((stall.began_ns, f"this process stalled for {stalled_s:.1f} s, and observed nothing meanwhile"))
-    for finding in history.of(Finding):
+    for finding in history.records_of(Finding):
         result = "holds" if finding.holds else "DOES NOT HOLD"
         lines.append((finding.at_ns, f"{result}: {finding.what.splitlines()[0]}"))
     return tuple(f"{(at_ns - began_ns) / NS_PER_S:7.1f} s  {line}" for at_ns, line in sorted(lines))

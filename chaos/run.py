@@ -16,11 +16,11 @@ from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.checkers.nodes import indexes_compared
 from garbagetruck.chaos.checkers.objects import LATENESS_MS_MAX, kept_keys
 from garbagetruck.chaos.history import Attempt, Finding, History, Verb
-from garbagetruck.chaos.judge import doubts_of, verdict_of, violations_of
-from garbagetruck.chaos.observing import notice_standstills, observe
+from garbagetruck.chaos.judge import decide_verdict, find_undecided_reasons, find_violations
+from garbagetruck.chaos.observing import record_standstills, sample_nodes
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
 from garbagetruck.chaos.processes.waiting import within
-from garbagetruck.chaos.report import Report, counts_of, timeline_of
+from garbagetruck.chaos.report import Report, compute_statistics, format_timeline
 from garbagetruck.chaos.scenarios.scenario import Scenario
 from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.stage import GRACE_MS, FaultUnavailable, Plan, Stage, set_up_namespace
@@ -84,7 +84,7 @@ async def run_scenario(
                     history.add(Finding(what=f"the run can continue: {error}", holds=False, at_ns=boottime_ns()))
     report = _build_report(scenario, plan, history, began_ns, repeat)
     history.write(folder / "history.jsonl")
-    (folder / "report.json").write_text(json.dumps(report.fields(), indent=1) + "\n", encoding="utf-8")
+    (folder / "report.json").write_text(json.dumps(report.to_json_fields(), indent=1) + "\n", encoding="utf-8")
     if report.verdict is RunOutcome.PASSED:
         # The nodes' data and logs are only needed to debug a run that did not pass.
         await asyncio.to_thread(shutil.rmtree, folder / "cluster", ignore_errors=True)
@@ -98,18 +98,18 @@ def _flatten_exceptions(error: BaseException) -> list[BaseException]:
 
 
 def _build_report(scenario: Scenario, plan: Plan, history: History, began_ns: int, repeat: str) -> Report:
-    violations = violations_of(history)
-    doubts = doubts_of(history)
+    violations = find_violations(history)
+    doubts = find_undecided_reasons(history)
     return Report(
         scenario=scenario.name,
         seed=plan.seed,
-        verdict=verdict_of(violations, doubts),
+        verdict=decide_verdict(violations, doubts),
         violations=tuple(violations),
         doubts=tuple(doubts),
         repeat=repeat,
         seconds=(boottime_ns() - began_ns) / NS_PER_S,
-        counts=counts_of(history),
-        timeline=timeline_of(history, began_ns),
+        counts=compute_statistics(history),
+        timeline=format_timeline(history, began_ns),
     )
 
 
@@ -124,8 +124,8 @@ async def _run_observers(cluster: Cluster, history: History) -> AsyncIterator[Ob
     async with asyncio.TaskGroup() as observers:
         tasks = [
             observers.create_task(object_folder.watch(), name="chaos-shelf"),
-            observers.create_task(observe(cluster, history, boottime_ns), name="chaos-observer"),
-            observers.create_task(notice_standstills(history, boottime_ns), name="chaos-standstills"),
+            observers.create_task(sample_nodes(cluster, history, boottime_ns), name="chaos-observer"),
+            observers.create_task(record_standstills(history, boottime_ns), name="chaos-standstills"),
         ]
         yield object_folder
         for task in tasks:
@@ -140,7 +140,7 @@ async def _warm_up(history: History) -> None:
     """
 
     def has_enough_leases() -> bool:
-        return sum(each.ok and each.verb is Verb.ACQUIRE for each in history.of(Attempt)) >= WARM_UP_LEASES
+        return sum(each.ok and each.verb is Verb.ACQUIRE for each in history.records_of(Attempt)) >= WARM_UP_LEASES
 
     if not await within(WARM_UP_TIMEOUT_S, has_enough_leases, poll_s=POLL_S):
         raise ClusterFailed(f"the clients acquired fewer than {WARM_UP_LEASES} leases in {WARM_UP_TIMEOUT_S:g} s")

@@ -128,7 +128,7 @@ class Stage:
     @property
     def deleted(self) -> int:
         """How many objects have disappeared from the object folder so far."""
-        return sum(1 for _ in self._history.of(Gone))
+        return sum(1 for _ in self._history.records_of(Gone))
 
     async def measured(self, seconds: float) -> Latency:
         """Let the clients work for `seconds`, and return the latency of their acquires during that time."""

@@ -53,17 +53,17 @@ class StepReader:
         self._held: set[str] = set()
 
     @property
-    def holds_nothing(self) -> bool:
+    def holds_no_task(self) -> bool:
         return not self._held
 
-    def sending(self, request: object) -> Reached:
+    def steps_before_request(self, request: object) -> Reached:
         """Yield the steps that the worker has reached when it is about to send `request`."""
         if isinstance(request, worker_pb2.BeginRequest):
             yield from ((Step.OFFERED, self._tasks[each]) for each in request.task_ids)
         elif isinstance(request, worker_pb2.AnswerRequest):
             yield from self._steps_for_outcome(request, worker_pb2.TASK_OUTCOME_DONE, Step.DELETED)
 
-    def received(self, request: object, response: object) -> Reached:
+    def steps_after_response(self, request: object, response: object) -> Reached:
         """Yield the steps that the worker has reached when it receives `response`."""
         if isinstance(response, worker_pb2.PollResponse):
             self._tasks.update((task.id, task) for task in response.tasks)

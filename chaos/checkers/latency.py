@@ -57,7 +57,7 @@ def latency_of(history: History, from_ns: int, to_ns: int) -> Latency:
     """Measure the latency of the acquires that began and ended between `from_ns` and `to_ns`."""
     finished = [
         each
-        for each in history.of(Attempt)
+        for each in history.records_of(Attempt)
         if each.verb is Verb.ACQUIRE and from_ns <= each.sent_ns and each.ended_ns <= to_ns
     ]
     counted = [each for each in finished if each.outcome is not Outcome.REFUSED]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from garbagetruck.chaos.checkers.promises import promises_of
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
-from garbagetruck.chaos.model import NS_PER_MS, Promise, misordered_tokens
+from garbagetruck.chaos.model import NS_PER_MS, Promise, find_misordered_tokens
 
 ENDED_REASONS = frozenset({"LEASE_ENDED", "SESSION_ENDED", "ended"})
 """The refusal reasons with which the cluster reports that a lease has ended."""
@@ -44,7 +44,7 @@ def tokens_are_monotonic(history: History) -> Iterator[str]:
 
     A lease that was requested after another lease was acknowledged must have the higher token.
     """
-    return misordered_tokens(promises_of(history).by_lease.values())
+    return find_misordered_tokens(promises_of(history).by_lease.values())
 
 
 def a_retry_is_one_operation(history: History) -> Iterator[str]:
@@ -53,7 +53,7 @@ def a_retry_is_one_operation(history: History) -> Iterator[str]:
     All responses to a request must name the same lease and token, and no read may show two leases of one request.
     """
     answers: dict[str, Attempt] = {}
-    for attempt in history.of(Attempt):
+    for attempt in history.records_of(Attempt):
         for request_id, leases in Counter(attempt.seen).items():
             if leases > 1:
                 yield f"I6: request {request_id} made {leases} leases on {attempt.key}, according to {attempt.node}"
@@ -73,12 +73,12 @@ def _find_refusals_of_valid_leases(history: History) -> Iterator[tuple[Attempt, 
     leases_by_session: dict[str, list[Promise]] = {}
     for promise in promises.by_lease.values():
         leases_by_session.setdefault(promise.session_id, []).append(promise)
-    for attempt in history.of(Attempt):
+    for attempt in history.records_of(Attempt):
         if attempt.verb not in LIVENESS_VERBS or attempt.outcome is not Outcome.REFUSED:
             continue
         concerned = [promises.by_lease[attempt.lease_id]] if attempt.lease_id in promises.by_lease else []
         if not attempt.lease_id and attempt.session_id:
             concerned = leases_by_session.get(attempt.session_id, [])
         for promise in concerned:
-            if promise.relied_on(attempt.ended_ns):
+            if promise.is_relied_on_at(attempt.ended_ns):
                 yield attempt, promise

@@ -42,7 +42,7 @@ def undecided(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[str]:
 
 def shared_looks(history: History) -> int:
     """Count the reads that returned several leases. Such reads make the linearizability check more meaningful."""
-    return sum(len(each.seen) > 1 for each in history.of(Attempt))
+    return sum(len(each.seen) > 1 for each in history.records_of(Attempt))
 
 
 def _search_each_resource(history: History, steps_max: int) -> Iterator[tuple[str, SearchResult]]:
@@ -61,7 +61,7 @@ def calls_of(history: History) -> dict[str, Calls]:
     leases_by_session: dict[str, list[Promise]] = defaultdict(list)
     for promise in promises.by_lease.values():
         leases_by_session[promise.session_id].append(promise)
-    for attempt in history.of(Attempt):
+    for attempt in history.records_of(Attempt):
         for key, call in _derive_calls(attempt, promises, leases_by_session):
             resources[key].answered.append(call)
     return dict(resources)
@@ -97,7 +97,7 @@ def _add_acquires(promises: Promises, resources: dict[str, Calls]) -> None:
 def _add_possible_end_times(history: History, promises: Promises, resources: dict[str, Calls]) -> None:
     """Record the earliest time at which a release, a keep or the closing of its session may have ended each lease."""
     closed_ns: dict[str, int] = {}
-    for attempt in history.of(Attempt):
+    for attempt in history.records_of(Attempt):
         if attempt.outcome not in POSSIBLY_APPLIED:
             continue
         if attempt.verb is Verb.CLOSE_SESSION:

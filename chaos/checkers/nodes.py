@@ -31,7 +31,7 @@ SAMPLES_MIN = 40
 def one_history(history: History) -> Iterator[str]:
     """Report nodes whose state digests differ at the same applied index (I3)."""
     first: dict[int, StatusSample] = {}
-    for sample in history.of(StatusSample):
+    for sample in history.records_of(StatusSample):
         if not sample.digest:
             continue
         other = first.setdefault(sample.applied_index, sample)
@@ -42,7 +42,7 @@ def one_history(history: History) -> Iterator[str]:
 def one_leader_for_each_term(history: History) -> Iterator[str]:
     """Report each term in which two nodes claimed to be the leader (I3)."""
     leaders: dict[int, str] = {}
-    for sample in history.of(StatusSample):
+    for sample in history.records_of(StatusSample):
         if sample.role == "leader" and leaders.setdefault(sample.term, sample.node) != sample.node:
             yield f"I3: {leaders[sample.term]} and {sample.node} both led in term {sample.term}"
 
@@ -52,7 +52,7 @@ def time_is_fair(history: History) -> Iterator[str]:
     # The times of a status request and its response bound how far cluster time was ahead of the observer's clock.
     lead_ms_max: dict[int, float] = {}
     lead_ms_min: dict[int, float] = {}
-    for sample in history.of(StatusSample):
+    for sample in history.records_of(StatusSample):
         if sample.role != "leader":
             continue
         at_most = sample.clock_ms - sample.asked_ns / NS_PER_MS
@@ -68,11 +68,11 @@ def time_is_fair(history: History) -> Iterator[str]:
 
 def no_zombie_leader(history: History) -> Iterator[str]:
     """Report each write or linearizable read that a node served although it could reach no majority (I8)."""
-    for fault in history.of(Disturbance):
+    for fault in history.records_of(Disturbance):
         if not fault.cut_off:
             continue
         since_ns = fault.began_ns + STEP_DOWN_MS_MAX * NS_PER_MS
-        for attempt in history.of(Attempt):
+        for attempt in history.records_of(Attempt):
             if attempt.node not in fault.cut_off or not attempt.ok:
                 continue
             if attempt.sent_ns >= since_ns and attempt.ended_ns <= fault.healed_ns:
@@ -84,7 +84,7 @@ def no_zombie_leader(history: History) -> Iterator[str]:
 def usage_is_bounded(history: History) -> Iterator[str]:
     """Report steady growth of a process's memory, descriptors or threads, or of a node's data folder."""
     samples: dict[tuple[str, str], list[int]] = defaultdict(list)
-    for usage in history.of(UsageSample):
+    for usage in history.records_of(UsageSample):
         for name in GROWTH_MAX:
             whose = usage.node if name == "journal_bytes" else f"{usage.node} (pid {usage.pid})"
             samples[name, whose].append(getattr(usage, name))
@@ -101,6 +101,6 @@ def usage_is_bounded(history: History) -> Iterator[str]:
 def indexes_compared(history: History) -> int:
     """Count the applied indexes at which several nodes were sampled, so that their digests could be compared."""
     nodes: dict[int, set[str]] = defaultdict(set)
-    for sample in history.of(StatusSample):
+    for sample in history.records_of(StatusSample):
         nodes[sample.applied_index].add(sample.node)
     return sum(len(each) > 1 for each in nodes.values())

@@ -39,10 +39,10 @@ _Span = tuple[int, int]
 def in_use_is_never_deleted(history: History) -> Iterator[str]:
     """Report each object that was deleted while a holder could rely on a lease on it, or after it was kept (I1)."""
     promises = promises_of(history)
-    for gone in history.of(Gone):
+    for gone in history.records_of(Gone):
         if gone.key in history.foreign:
             yield f"I1: {gone.key}, which no lease ever named, was deleted"
-        for promise in promises.protecting(gone.key, gone.absent_ns):
+        for promise in promises.find_protecting_leases(gone.key, gone.absent_ns):
             if promise.acked_ns <= gone.present_ns:
                 left_ms = (min(promise.until_ns, promise.given_up_ns) - gone.absent_ns) / NS_PER_MS
                 yield (
@@ -60,10 +60,10 @@ def every_orphan_is_reclaimed(history: History) -> Iterator[str]:
     After the last lease and the grace have ended, the cluster has `LATENESS_MS_MAX` plus the duration of any faults.
     """
     promises = promises_of(history)
-    gone = {each.object_id: each for each in history.of(Gone)}
-    left = {each.object_id: each for each in history.of(Left)}
+    gone = {each.object_id: each for each in history.records_of(Gone)}
+    left = {each.object_id: each for each in history.records_of(Left)}
     faults = _list_fault_spans(history)
-    for written in history.of(Written):
+    for written in history.records_of(Written):
         if written.key in history.foreign or _is_kept(promises, written.key):
             continue
         end = gone.get(written.object_id)
@@ -85,13 +85,15 @@ def what_is_called_cleaned_is_gone(history: History) -> Iterator[str]:
 
     An object is ignored if it was written under a lease that is newer than the cleanup's claim.
     """
-    tokens = {each.lease_id: each.token for each in history.of(Attempt) if each.ok and each.verb is Verb.ACQUIRE}
-    seen_ns = {each.object_id: each.present_ns for each in history.of(Gone)}
-    seen_ns |= {each.object_id: each.at_ns for each in history.of(Left)}
+    tokens = {
+        each.lease_id: each.token for each in history.records_of(Attempt) if each.ok and each.verb is Verb.ACQUIRE
+    }
+    seen_ns = {each.object_id: each.present_ns for each in history.records_of(Gone)}
+    seen_ns |= {each.object_id: each.at_ns for each in history.records_of(Left)}
     by_key = defaultdict(list)
-    for written in history.of(Written):
+    for written in history.records_of(Written):
         by_key[written.key].append(written)
-    for cleaned in history.of(Cleaned):
+    for cleaned in history.records_of(Cleaned):
         for written in by_key[cleaned.key]:
             after_ms = (seen_ns.get(written.object_id, 0) - cleaned.at_ns) / NS_PER_MS
             if after_ms > 0 and tokens.get(written.lease_id, 0) < cleaned.token:
@@ -101,7 +103,7 @@ def what_is_called_cleaned_is_gone(history: History) -> Iterator[str]:
 def kept_keys(history: History) -> set[str]:
     """Return the keys of the resources that were kept, or may have been. The objects of these resources may remain."""
     possibly_applied = {Outcome.OK, Outcome.UNKNOWN}
-    attempts = [*history.of(Attempt)]
+    attempts = [*history.records_of(Attempt)]
     leases = {each.lease_id for each in attempts if each.verb is Verb.KEEP and each.outcome in possibly_applied}
     return {each.key for each in attempts if each.verb is Verb.ACQUIRE and each.lease_id in leases}
 
@@ -112,10 +114,10 @@ def lateness_ms(history: History) -> list[float]:
     Lateness is measured from the latest possible end of the object's leases, plus the grace.
     """
     promises = promises_of(history)
-    written = {each.object_id: each for each in history.of(Written)}
+    written = {each.object_id: each for each in history.records_of(Written)}
     faults = _list_fault_spans(history)
     found = []
-    for gone in history.of(Gone):
+    for gone in history.records_of(Gone):
         made = written.get(gone.object_id)
         if made is None or gone.key in history.foreign or _time_under_faults_ns(faults, made.at_ns, gone.absent_ns):
             continue
@@ -155,8 +157,8 @@ def _is_kept(promises: Promises, key: str) -> bool:
 
 def _list_fault_spans(history: History) -> list[_Span]:
     """Return the time spans in which a fault was active or the observer was stalled."""
-    disturbed = [(each.began_ns, each.recovered_ns) for each in history.of(Disturbance)]
-    return [*disturbed, *((each.began_ns, each.ended_ns) for each in history.of(Standstill))]
+    disturbed = [(each.began_ns, each.recovered_ns) for each in history.records_of(Disturbance)]
+    return [*disturbed, *((each.began_ns, each.ended_ns) for each in history.records_of(Standstill))]
 
 
 def _time_under_faults_ns(faults: Sequence[_Span], from_ns: int, to_ns: int) -> int:

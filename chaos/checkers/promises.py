@@ -52,7 +52,7 @@ def promises_of(history: History) -> Promises:
 
     A successful renewal also proves that the lease was live at all times since it was granted.
     """
-    attempts = sorted(history.of(Attempt), key=lambda each: each.ended_ns)
+    attempts = sorted(history.records_of(Attempt), key=lambda each: each.ended_ns)
     promises = Promises()
     _record_acquires(promises, [each for each in attempts if each.verb is Verb.ACQUIRE])
     for attempt in attempts:

@@ -54,7 +54,7 @@ class Trap(aio.UnaryUnaryClientInterceptor):
 
     @override
     async def intercept_unary_unary(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
-        self._suspend_at_any(self._reader.sending(request))
+        self._suspend_at_any(self._reader.steps_before_request(request))
         call = await continuation(client_call_details, request)
         is_poll = isinstance(request, worker_pb2.PollRequest) and self._is_ready
         idling = asyncio.create_task(self._watch_for_idle_step()) if is_poll else None
@@ -68,7 +68,7 @@ class Trap(aio.UnaryUnaryClientInterceptor):
         if isinstance(response, worker_pb2.PollResponse) and not self._is_ready:
             self._is_ready = True
             self._orders.bit(READY)
-        self._suspend_at_any(self._reader.received(request, response))
+        self._suspend_at_any(self._reader.steps_after_response(request, response))
         return call
 
     def _suspend_at_any(self, reached: Reached) -> None:
@@ -78,7 +78,7 @@ class Trap(aio.UnaryUnaryClientInterceptor):
     async def _watch_for_idle_step(self) -> None:
         while True:
             await asyncio.sleep(IDLE_S)
-            if self._reader.holds_nothing:
+            if self._reader.holds_no_task:
                 self.suspend_if_ordered(Step.IDLE)
 
 

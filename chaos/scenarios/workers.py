@@ -123,7 +123,7 @@ class Probe:
 
     @property
     def is_cleaned(self) -> bool:
-        return any(each.key == self.key for each in self.caller.context.history.of(Cleaned))
+        return any(each.key == self.key for each in self.caller.context.history.records_of(Cleaned))
 
     async def _acquire(self) -> Attempt:
         request_id = self.caller.fresh_request_id()

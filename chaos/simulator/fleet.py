@@ -95,7 +95,7 @@ class Fleet:
     def _has_recent_heartbeat(self, name: str) -> bool:
         """Return True if the holder has a lease that was renewed within the last `HEARTBEAT_AGE_S_MAX`."""
         promise = self._oracle.model.by_lease.get(self._leases[name].id) if name in self._leases else None
-        return promise is not None and promise.relied_on(
+        return promise is not None and promise.is_relied_on_at(
             self._world.now_ns + int((TTL_S - HEARTBEAT_AGE_S_MAX) * NS_PER_S)
         )
 

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
-from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseModel, Promise, misordered_tokens
+from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseModel, Promise, find_misordered_tokens
 
 
 @dataclass(slots=True)
@@ -109,7 +109,7 @@ class Oracle:
             )
         )
         lease.lifetime.extend(sent_ns, remaining_ms)
-        for violation in misordered_tokens(self.model.by_lease.values()):
+        for violation in find_misordered_tokens(self.model.by_lease.values()):
             self.fail(violation)
         if not remaining_ms or {request_id, lease_id} & self._given_up:
             lease.release(first_sent_ns)  # The lease has ended or was given up, so no client relies on it.
@@ -171,7 +171,7 @@ class Oracle:
 
     def is_protected(self, lease_id: str) -> bool:
         """Return True if the lease's holder may rely on the lease now."""
-        return lease_id in self.model.by_lease and self.model.by_lease[lease_id].relied_on(self.now_ns())
+        return lease_id in self.model.by_lease and self.model.by_lease[lease_id].is_relied_on_at(self.now_ns())
 
     def spare(self, key: str, why: str, until_ns: int = NEVER_NS) -> Span:
         """Forbid cleanups of `key` to begin from now until `until_ns`. An earlier attempt may still take effect."""
@@ -195,14 +195,14 @@ class Oracle:
         self.removals.append(removal)
         if key in self.foreign:
             self.fail(f"I1: {key}, which no resource names, was removed under token {token}")
-        for lease in self.model.denied(key):
+        for lease in self.model.find_denied_leases(key):
             self.fail(f"I12: {key} was removed, though the holder of {lease.lease_id} was denied a renewal")
-        if earlier := self.order.waiting_for(key):
+        if earlier := self.order.find_pending_earlier_steps(key):
             self.fail(f"I1: {key} was removed out of order, before {', '.join(earlier)}")
         self.order.done.add(key)
         if object_token >= token:
             self.fail(f"I5: {key}, which was written with token {object_token}, was removed under token {token}")
-        for lease in self.model.protecting(key, removal.at_ns):
+        for lease in self.model.find_protecting_leases(key, removal.at_ns):
             self._fail_removed_in_use(removal, lease)
 
     def _fail_removed_in_use(self, removal: Removal, lease: Promise) -> None:

@@ -28,7 +28,7 @@ async def survey(context: RunContext, seed: int) -> None:
     at_ns = context.now_ns()
     # This runs in a thread, so that the observers on the event loop keep running.
     promises = await asyncio.to_thread(promises_of, context.history)
-    valid_leases = [each for each in promises.by_lease.values() if each.relied_on(at_ns)]
+    valid_leases = [each for each in promises.by_lease.values() if each.is_relied_on_at(at_ns)]
     semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
 
     async def read_with_retries(promise: Promise) -> Outcome:
@@ -67,7 +67,7 @@ async def _check_listed_leases(context: RunContext, caller: RecordingCaller) -> 
     else:
         _record_check(context, "all leases can be listed", holds=False)
     outcomes: dict[str, set[Outcome]] = defaultdict(set)
-    for attempt in context.history.of(Attempt):
+    for attempt in context.history.records_of(Attempt):
         if attempt.verb is Verb.ACQUIRE:
             outcomes[attempt.request_id].add(attempt.outcome)
     for request_id, lease_ids in by_request.items():

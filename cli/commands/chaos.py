@@ -378,7 +378,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
         raise
     code = _scenarios_exit_code(reports)
     if output is Shape.JSON:
-        print_data(json.dumps([each.fields() for each in reports], ensure_ascii=False))
+        print_data(json.dumps([each.to_json_fields() for each in reports], ensure_ascii=False))
     if keep is None and code is Exit.DONE:
         shutil.rmtree(folder, ignore_errors=True)
     else:
@@ -426,14 +426,14 @@ def _create_run_folder(folder: Path, name: str) -> Path:
 
 def _run_one_scenario(scenario: "Scenario", plan: "Plan", folder: Path, repeat: str) -> "Report":
     from garbagetruck.chaos.processes.cluster import ClusterFailed
-    from garbagetruck.chaos.report import nothing_shown
+    from garbagetruck.chaos.report import build_undecided_report
     from garbagetruck.chaos.run import run_scenario
 
     print_note(f"{scenario.name}: {scenario.summary} Seed {plan.seed}.")
     try:
         return asyncio.run(run_scenario(scenario, plan, folder=folder, repeat=repeat, say=print_note))
     except ClusterFailed as error:
-        return nothing_shown(scenario.name, plan.seed, str(error), repeat)
+        return build_undecided_report(scenario.name, plan.seed, str(error), repeat)
 
 
 def _scenarios_exit_code(reports: Sequence["Report"]) -> Exit:

@@ -73,7 +73,7 @@ def play(folder: Path, *arguments: str) -> dict[str, Any]:
 async def test_i1_sabotaged_run_reports_violations(folder: Path, seed: int) -> None:
     plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=8, size=0)
     report = await run_scenario(sabotage, plan, folder=folder, repeat="again", say=print)
-    print(*report.lines(), sep="\n")
+    print(*report.format_lines(), sep="\n")
     assert report.verdict is RunOutcome.VIOLATED
     assert any(violation.startswith("I1: shared-") for violation in report.violations)
     assert any("no node ended by itself; gone: n" in violation for violation in report.violations)

@@ -20,7 +20,7 @@ async def report_of(scenario, program, steps, folder, seed):
     plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=1, size=0)
     short = replace(scenario, play=partial(workers.play, program=program, steps=steps))
     report = await run_scenario(short, plan, folder=folder, repeat="again", say=print)
-    print(*report.lines(), sep="\n")
+    print(*report.format_lines(), sep="\n")
     assert not processes_of(folder)
     return report
 

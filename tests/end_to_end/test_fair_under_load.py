@@ -40,8 +40,8 @@ async def loads(tmp_path_factory):
 
 def assert_passed(loads):
     history = loads.stage.caller.context.history
-    assert [each.what for each in history.of(Finding) if not each.holds] == []
-    assert [each.fault for each in history.of(Disturbance) if not each.proof] == []
+    assert [each.what for each in history.records_of(Finding) if not each.holds] == []
+    assert [each.fault for each in history.records_of(Disturbance) if not each.proof] == []
     assert history.figures.pop("renewals") > 0
     assert history.figures.pop("sessions_lost") == 0
 

@@ -113,7 +113,7 @@ class Workers:
         """Choose the cleanup step at which the next fault hits a worker."""
         self._awaited = self.chance.choice(list(Step))
         if self._awaited is Step.IDLE:
-            idle = [name for name, worker in self._latest.items() if worker.reader.holds_nothing]
+            idle = [name for name, worker in self._latest.items() if worker.reader.holds_no_task]
             if not any(self.schedule_fault_if_due(name, Step.IDLE) for name in idle):
                 self._call_later(BETWEEN_S[0], self._draw_step)
 
@@ -172,10 +172,10 @@ class Worker:
             await truck.work(handler, self._delete, name=self.process.name, concurrency=concurrency)
 
     async def before_request(self, request: object) -> None:
-        await self._pass_steps(self.reader.sending(request))
+        await self._pass_steps(self.reader.steps_before_request(request))
 
     async def after_response(self, request: object, response: object) -> None:
-        await self._pass_steps(self.reader.received(request, response))
+        await self._pass_steps(self.reader.steps_after_response(request, response))
 
     async def _pass_steps(self, reached: Reached) -> None:
         for step, task in list(reached):

@@ -59,7 +59,7 @@ async def test_batch_records_one_attempt_per_lease() -> None:
     caller = caller_at(SimpleNamespace(lease=SimpleNamespace(BatchRenew=batch_renew)))
     attempts = await renew_batch(caller, LEASES)
     assert told(attempts) == [("L", Outcome.OK, "", 900), ("M", Outcome.REFUSED, "", 0)]
-    assert list(caller.context.history.of(Attempt)) == attempts
+    assert list(caller.context.history.records_of(Attempt)) == attempts
     assert (asked[0].namespace, list(asked[0].lease_ids)) == ("tenant", ["L", "M"])
 
 

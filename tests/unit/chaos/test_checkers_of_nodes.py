@@ -11,7 +11,7 @@ from garbagetruck.chaos.checkers.nodes import (
     usage_is_bounded,
 )
 from garbagetruck.chaos.history import Outcome, Verb
-from garbagetruck.chaos.judge import CHECKERS, doubts_of, verdict_of, violations_of
+from garbagetruck.chaos.judge import CHECKERS, decide_verdict, find_undecided_reasons, find_violations
 from garbagetruck.chaos.simulator.result import RunOutcome
 from tests.unit.chaos.telling import Story
 
@@ -104,29 +104,29 @@ def test_detects_journal_growth_across_restarts() -> None:
 
 def test_good_history_passes_all_checkers() -> None:
     story = good()
-    assert violations_of(story.history) == []
-    assert doubts_of(story.history) == []
-    assert verdict_of([], []) is RunOutcome.PASSED
+    assert find_violations(story.history) == []
+    assert find_undecided_reasons(story.history) == []
+    assert decide_verdict([], []) is RunOutcome.PASSED
     assert len(CHECKERS) == 13
 
 
 def test_ineffective_fault_leaves_run_undecided() -> None:
     story = good()
     story.fault(100, 200, 300, proof="")
-    assert doubts_of(story.history) == ["fault did not bite"]
-    assert verdict_of([], doubts_of(story.history)) is RunOutcome.UNDECIDED
+    assert find_undecided_reasons(story.history) == ["fault did not bite"]
+    assert decide_verdict([], find_undecided_reasons(story.history)) is RunOutcome.UNDECIDED
 
 
 def test_empty_run_is_undecided() -> None:
-    assert len(doubts_of(Story().history)) == 4
+    assert len(find_undecided_reasons(Story().history)) == 4
 
 
 def test_scenario_violation_outweighs_undecided() -> None:
     story = good()
     story.found("the term stays", holds=False)
-    violations = violations_of(story.history)
+    violations = find_violations(story.history)
     assert len(violations) == 1
-    assert verdict_of(violations, ["something did not bite"]) is RunOutcome.VIOLATED
+    assert decide_verdict(violations, ["something did not bite"]) is RunOutcome.VIOLATED
 
 
 def good() -> Story:

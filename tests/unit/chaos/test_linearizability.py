@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.chaos.checkers import linearizability, search
 from garbagetruck.chaos.checkers.linearizability import linearizable, undecided
 from garbagetruck.chaos.history import Outcome, Verb
-from garbagetruck.chaos.judge import doubts_of, verdict_of, violations_of
+from garbagetruck.chaos.judge import decide_verdict, find_undecided_reasons, find_violations
 from garbagetruck.chaos.simulator.result import RunOutcome
 from tests.unit.chaos.telling import Story
 
@@ -202,10 +202,10 @@ def test_exhausted_search_is_undecided(story: Story) -> None:
     assert list(linearizable(story.history, steps_max=0)) == []
     (doubt,) = undecided(story.history, steps_max=0)
     assert "the search ended after" in doubt
-    assert verdict_of([], [doubt]) is RunOutcome.UNDECIDED
+    assert decide_verdict([], [doubt]) is RunOutcome.UNDECIDED
 
 
 def test_verdict_includes_linearizability_check(story: Story) -> None:
     story.looked("a", 20, 30)
-    assert any(each.startswith("not linearizable: no order") for each in violations_of(story.history))
-    assert not any("linearizable" in each for each in doubts_of(story.history))
+    assert any(each.startswith("not linearizable: no order") for each in find_violations(story.history))
+    assert not any("linearizable" in each for each in find_undecided_reasons(story.history))

@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 
 from garbagetruck.chaos.history import History
-from garbagetruck.chaos.judge import doubts_of, violations_of
+from garbagetruck.chaos.judge import find_undecided_reasons, find_violations
 from garbagetruck.chaos.processes.cluster import ClusterFailed
 from garbagetruck.chaos.scenarios import mass_expiry
 from garbagetruck.chaos.stage import FaultUnavailable, Plan, Stage
@@ -66,8 +66,8 @@ async def test_late_observation_leaves_run_undecided(
     stage = Stage(cluster=cluster, context=context, object_folder=object_folder, plan=plan, say=lambda _: None)
     with pytest.raises(ClusterFailed):
         await mass_expiry.mass_expiry_leader_dies.play(stage)
-    assert violations_of(history) == []
-    assert sum("did not bite" in each for each in doubts_of(history)) == doubts
+    assert find_violations(history) == []
+    assert sum("did not bite" in each for each in find_undecided_reasons(history)) == doubts
 
 
 @pytest.mark.parametrize(("term_after", "ending"), [(2, FaultUnavailable), (1, ClusterFailed)])
@@ -91,5 +91,5 @@ async def test_failed_batch_is_excused_only_by_an_election(monkeypatch, term_aft
         await mass_expiry.mass_expiry_leader_dies.play(stage)
 
     assert {type(each) for each in raised.value.exceptions} == {ending}
-    assert bool(violations_of(story.history)) == (ending is ClusterFailed)
+    assert bool(find_violations(story.history)) == (ending is ClusterFailed)
     assert asyncio.all_tasks() == tasks, "no batch is sent after the end"

@@ -39,7 +39,7 @@ def test_second_put_leaves_object_unchanged(object_folder: ObjectFolder, history
     assert put(object_folder, "a") == "a#1"
     assert put(object_folder, "a") == ""
     assert "a#1" in (tmp_path / "files/a").read_text()
-    assert [each.object_id for each in history.of(Written)] == ["a#1"]
+    assert [each.object_id for each in history.records_of(Written)] == ["a#1"]
     assert list((tmp_path / "drafts").iterdir()) == []
 
 
@@ -48,21 +48,21 @@ def test_deletion_time_lies_between_two_scans(object_folder: ObjectFolder, histo
     object_folder.look()
     (tmp_path / "files/a").unlink()
     object_folder.look()
-    (gone,) = history.of(Gone)
+    (gone,) = history.records_of(Gone)
     assert (gone.key, gone.object_id) == ("a", "a#1")
-    (written,) = history.of(Written)
+    (written,) = history.records_of(Written)
     assert written.at_ns < gone.present_ns < gone.absent_ns
     object_folder.look()
-    assert len(list(history.of(Gone))) == 1
+    assert len(list(history.records_of(Gone))) == 1
 
 
 def test_recreated_object_gets_new_id(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
     put(object_folder, "a")
     (tmp_path / "files/a").unlink()
     assert put(object_folder, "a") == "a#2"
-    assert [each.object_id for each in history.of(Gone)] == ["a#1"]
+    assert [each.object_id for each in history.records_of(Gone)] == ["a#1"]
     object_folder.close()
-    assert [each.object_id for each in history.of(Left)] == ["a#2"]
+    assert [each.object_id for each in history.records_of(Left)] == ["a#2"]
 
 
 def test_put_past_deadline_is_undone(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
@@ -77,5 +77,5 @@ def test_scan_ignores_hidden_and_unknown_files(object_folder: ObjectFolder, hist
     (tmp_path / "files/nobody").touch()
     object_folder.look()
     assert history.foreign == {"b"}
-    assert list(history.of(Gone)) == []
+    assert list(history.records_of(Gone)) == []
     assert object_folder.keys == ("b",)

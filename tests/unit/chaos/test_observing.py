@@ -19,4 +19,4 @@ async def test_clock_is_not_recorded_under_a_term_that_ended_during_the_answer(t
     history = History()
     node = SimpleNamespace(id="n2", running=True)
     assert await _sample_status(SimpleNamespace(status=status), node, history, lambda: 0)
-    assert [(each.term, each.clock_ms) for each in history.of(StatusSample)] == recorded
+    assert [(each.term, each.clock_ms) for each in history.records_of(StatusSample)] == recorded

@@ -101,4 +101,4 @@ async def test_cancelled_run_skips_recovery_wait() -> None:
     with pytest.raises(asyncio.CancelledError):
         await running
     assert cluster.waits == 1
-    assert len(list(history.of(Disturbance))) == 2
+    assert len(list(history.records_of(Disturbance))) == 2

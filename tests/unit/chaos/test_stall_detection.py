@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from garbagetruck.chaos.history import History, Standstill
-from garbagetruck.chaos.judge import doubts_of, violations_of
-from garbagetruck.chaos.observing import STANDSTILL_MS_MIN, TURN_S, notice_standstills
+from garbagetruck.chaos.judge import find_undecided_reasons, find_violations
+from garbagetruck.chaos.observing import STANDSTILL_MS_MIN, WAKE_INTERVAL_S, record_standstills
 from garbagetruck.chaos.stage import Plan, Stage
 from garbagetruck.chaos.workload.caller import RunContext
 from tests.unit.replication.rig import turns
@@ -25,13 +25,13 @@ def stage_of(history, now_ns=STALL.ended_ns):
 async def test_loop_stall_is_recorded_with_duration() -> None:
     history, loop = History(), asyncio.get_running_loop()
     began_s = loop.time()
-    noticing = asyncio.create_task(notice_standstills(history, lambda: round((loop.time() - began_s) * 1e9)))
+    noticing = asyncio.create_task(record_standstills(history, lambda: round((loop.time() - began_s) * 1e9)))
     await turns()
     loop.advance(BLOCKED_S)
     await turns()
     noticing.cancel()
-    (noticed,) = history.of(Standstill)
-    assert (noticed.began_ns / 1e9, noticed.ended_ns / 1e9) == pytest.approx((TURN_S, BLOCKED_S), abs=0.001)
+    (noticed,) = history.records_of(Standstill)
+    assert (noticed.began_ns / 1e9, noticed.ended_ns / 1e9) == pytest.approx((WAKE_INTERVAL_S, BLOCKED_S), abs=0.001)
 
 
 @pytest.mark.parametrize(
@@ -46,8 +46,11 @@ async def test_loop_stall_is_recorded_with_duration() -> None:
 def test_timing_that_fails_after_a_stall_is_undecided(stalled, holds, violated, undecided):
     history = History([STALL] * stalled)
     stage_of(history).check_timing("the leader stays", holds=holds)
-    assert ("not as it should be: the leader stays" in violations_of(history)) == violated
-    assert any("400 ms" in each and each.endswith("the leader stays") for each in doubts_of(history)) == undecided
+    assert ("not as it should be: the leader stays" in find_violations(history)) == violated
+    assert (
+        any("400 ms" in each and each.endswith("the leader stays") for each in find_undecided_reasons(history))
+        == undecided
+    )
 
 
 async def test_stall_before_the_fault_excuses_nothing():
@@ -55,16 +58,16 @@ async def test_stall_before_the_fault_excuses_nothing():
     stage = stage_of(history, 2 * STALL.ended_ns)
     await stage.during(AsyncMock(unavailable=lambda _: "", proof="it bit"), 0, recovers=False)
     stage.check_timing("the leader stays", holds=False)
-    assert "not as it should be: the leader stays" in violations_of(history)
+    assert "not as it should be: the leader stays" in find_violations(history)
 
 
 def test_stall_counts_before_its_observer_has_woken():
-    history = History(turn_due_ns=0)
+    history = History(stall_check_due_ns=0)
     stage_of(history).check_timing("the leader stays", holds=False)
-    assert not violations_of(history)
+    assert not find_violations(history)
 
 
 def test_stall_that_another_process_did_not_see_excuses_nothing():
     history = History([STALL])
     stage_of(history).check_timing("no session is lost", holds=False, stalled_ms=0)
-    assert violations_of(history) == ["not as it should be: no session is lost"]
+    assert find_violations(history) == ["not as it should be: no session is lost"]

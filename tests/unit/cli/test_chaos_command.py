@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from garbagetruck.chaos.report import Report, nothing_shown
+from garbagetruck.chaos.report import Report, build_undecided_report
 from garbagetruck.chaos.scenarios import SCENARIOS
 from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.cli.commands import chaos
@@ -103,7 +103,7 @@ def test_flags_override_scenario_defaults() -> None:
 
 
 def test_failed_cluster_start_is_undecided() -> None:
-    shown = nothing_shown("kill-all", 1, "no ports", "again")
+    shown = build_undecided_report("kill-all", 1, "no ports", "again")
     assert shown.verdict is RunOutcome.UNDECIDED
     assert any("no ports" in line for line in shown.lines())
 

@@ -227,7 +227,7 @@ class Promises:
     def _note_claim(self, clock_ms: int, asked: ClaimCleanup, claim: CleanupClaimed) -> None:
         key = (asked.namespace, asked.resource)
         self._rises(claim.token)
-        for each in self.model.protecting("/".join(key), clock_ms * NS_PER_MS):
+        for each in self.model.find_protecting_leases("/".join(key), clock_ms * NS_PER_MS):
             assert each.lease_id in self.revoked, "I1: claimed while an acknowledged lease is unexpired"
             assert each.token < asked.generation, "I1: claimed while a revoked lease is unexpired"
         was_kept = self.kept.get("/".join(key), 0) >= asked.generation
@@ -277,7 +277,7 @@ class Promises:
             each.lifetime = Lifetime(min(each.until_ns, told.until_ns))  # its session's renewals no longer extend it
 
     def _relied_on(self, clock_ms: int) -> list[Promise]:
-        return [each for each in self.model.by_lease.values() if each.relied_on(clock_ms * NS_PER_MS)]
+        return [each for each in self.model.by_lease.values() if each.is_relied_on_at(clock_ms * NS_PER_MS)]
 
     def check_leases(self, machine: Machine) -> None:
         for each in self._relied_on(machine.clock_ms):
