@@ -19,7 +19,7 @@ from garbagetruck.chaos.history import Attempt, Finding, History, Verb
 from garbagetruck.chaos.judge import decide_verdict, find_undecided_reasons, find_violations
 from garbagetruck.chaos.observing import record_standstills, sample_nodes
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
-from garbagetruck.chaos.processes.waiting import within
+from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.chaos.report import Report, compute_statistics, format_timeline
 from garbagetruck.chaos.scenarios.scenario import Scenario
 from garbagetruck.chaos.simulator.result import RunOutcome
@@ -142,7 +142,7 @@ async def _warm_up(history: History) -> None:
     def has_enough_leases() -> bool:
         return sum(each.ok and each.verb is Verb.ACQUIRE for each in history.records_of(Attempt)) >= WARM_UP_LEASES
 
-    if not await within(WARM_UP_TIMEOUT_S, has_enough_leases, poll_s=POLL_S):
+    if not await poll_until(WARM_UP_TIMEOUT_S, has_enough_leases, poll_s=POLL_S):
         raise ClusterFailed(f"the clients acquired fewer than {WARM_UP_LEASES} leases in {WARM_UP_TIMEOUT_S:g} s")
 
 
@@ -160,8 +160,10 @@ async def _drain(
     # The clients have stopped, so this set cannot grow any more.
     permanent_keys = context.history.foreign | kept_keys(context.history)
     cleanup_timeout_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
-    await within(cleanup_timeout_s, lambda: permanent_keys.issuperset(object_folder.keys), poll_s=POLL_S)
-    await within(COMPARISON_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S)
+    await poll_until(cleanup_timeout_s, lambda: permanent_keys.issuperset(object_folder.keys), poll_s=POLL_S)
+    await poll_until(
+        COMPARISON_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S
+    )
     status = await cluster.status(await cluster.leader())
     dead = status.cleanup.dead_letter if status is not None else -1
     context.history.add(Finding(what=f"I4: no dead letters; there are {dead}", holds=dead == 0, at_ns=boottime_ns()))

@@ -17,7 +17,7 @@ from garbagetruck.chaos.checkers.latency import Latency, latency_of
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
-from garbagetruck.chaos.processes.waiting import within
+from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2, namespace_pb2
@@ -81,7 +81,7 @@ class Stage:
         """True if the next fault starts a new period in which `check_timing` looks for stalls of the host."""
 
     @asynccontextmanager
-    async def under(
+    async def with_fault(
         self, fault: Fault, *, recovers: bool = True, recovery_s_max: float = RECOVERY_S_MAX
     ) -> AsyncIterator[None]:
         """Inject a fault for the duration of the block, then heal it and record it in the history.
@@ -115,28 +115,28 @@ class Stage:
             finally:
                 self._record_disturbance(fault.name, began_ns, healed_ns, fault)
 
-    async def during(self, fault: Fault, seconds: float, *, recovers: bool = True) -> None:
+    async def run_fault(self, fault: Fault, seconds: float, *, recovers: bool = True) -> None:
         """Inject a fault, wait for `seconds`, and heal the fault."""
-        async with self.under(fault, recovers=recovers):
+        async with self.with_fault(fault, recovers=recovers):
             await asyncio.sleep(seconds)
 
-    async def load(self, seconds: float) -> None:
+    async def run_workload(self, seconds: float) -> None:
         """Let the clients work for `seconds`, and then check that their calls still succeed."""
         await asyncio.sleep(seconds)
-        await self.progress()
+        await self.wait_for_progress()
 
     @property
-    def deleted(self) -> int:
+    def deleted_count(self) -> int:
         """How many objects have disappeared from the object folder so far."""
         return sum(1 for _ in self._history.records_of(Gone))
 
-    async def measured(self, seconds: float) -> Latency:
+    async def measure_latency(self, seconds: float) -> Latency:
         """Let the clients work for `seconds`, and return the latency of their acquires during that time."""
         since_ns = self._now_ns()
         await asyncio.sleep(seconds)
         return latency_of(self._history, since_ns, self._now_ns())
 
-    async def progress(self) -> None:
+    async def wait_for_progress(self) -> None:
         """Wait until a newly sent client call succeeds. Record a failed check after `PROGRESS_S_MAX` without one."""
         since_ns = self._now_ns()
         records_before = len(self._history.records)
@@ -145,7 +145,7 @@ class Stage:
             fresh = self._history.records[records_before:]
             return any(isinstance(each, Attempt) and each.ok and each.sent_ns >= since_ns for each in fresh)
 
-        if not await self.within(PROGRESS_S_MAX, has_progressed):
+        if not await self.poll_until(PROGRESS_S_MAX, has_progressed):
             self.check(f"some call succeeds within {PROGRESS_S_MAX:g} s", holds=False)
 
     async def acquire(self, key: str, *, ttl_ms: int, handler: str, parameters: dict[str, str]) -> Attempt:
@@ -154,7 +154,7 @@ class Stage:
         After `PROGRESS_S_MAX`, record a failed check and raise `ClusterFailed`.
         """
         cleanup = cleanup_spec_pb2.CleanupSpec(handler=handler, parameters=parameters)
-        async with self.in_time(f"{key} can be leased", PROGRESS_S_MAX):
+        async with self.time_limit(f"{key} can be leased", PROGRESS_S_MAX):
             request_id = self.caller.fresh_request_id()
             while not (attempt := await self.caller.acquire(key, request_id, ttl_ms=ttl_ms, cleanup=cleanup)).ok:
                 if attempt.outcome is Outcome.REFUSED:
@@ -163,7 +163,7 @@ class Stage:
             return attempt
 
     @asynccontextmanager
-    async def in_time(self, what: str, seconds: float) -> AsyncIterator[None]:
+    async def time_limit(self, what: str, seconds: float) -> AsyncIterator[None]:
         """Limit the block to `seconds`. On timeout, record `what` as a failed check and raise `ClusterFailed`."""
         try:
             async with asyncio.timeout(seconds):
@@ -171,16 +171,16 @@ class Stage:
         except TimeoutError:
             self.fail(f"{what} within {seconds:g} s")
 
-    async def within(self, seconds: float, holds: Callable[[], bool]) -> bool:
+    async def poll_until(self, seconds: float, holds: Callable[[], bool]) -> bool:
         """Poll until `holds` returns True or `seconds` have passed. Return False on timeout."""
-        return await within(seconds, holds, poll_s=POLL_S)
+        return await poll_until(seconds, holds, poll_s=POLL_S)
 
-    async def until(self, what: str, seconds: float, holds: Callable[[], bool]) -> None:
+    async def require_within(self, what: str, seconds: float, holds: Callable[[], bool]) -> None:
         """Poll until `holds` returns True. On timeout, record `what` as a failed check and raise `ClusterFailed`."""
-        if not await self.within(seconds, holds):
+        if not await self.poll_until(seconds, holds):
             self.fail(f"{what} within {seconds:g} s")
 
-    def doubt(self, why: str) -> None:
+    def mark_undecided(self, why: str) -> None:
         """Mark the run as undecided, and continue. Violations still count.
 
         `why` is recorded as the name of a fault without an effect, so the report uses it as the subject of a sentence.
@@ -189,9 +189,9 @@ class Stage:
         self._history.add(Disturbance(fault=why, began_ns=now_ns, healed_ns=now_ns, recovered_ns=now_ns, proof=""))
         self._say(f"  {why}")
 
-    def cannot_tell(self, why: str) -> Never:
+    def abort_as_undecided(self, why: str) -> Never:
         """End the run as undecided, because the run could not show the fault's effect. Raises `FaultUnavailable`."""
-        self.doubt(why)
+        self.mark_undecided(why)
         raise FaultUnavailable(why)
 
     def fail(self, what: str) -> Never:
@@ -220,7 +220,7 @@ class Stage:
         result = "holds" if finding.holds else "DOES NOT HOLD"
         self._say(f"  {result}: {finding.what}")
 
-    def report(self, **figures: int) -> None:
+    def add_figures(self, **figures: int) -> None:
         """Add named measurements to the run's report."""
         self._history.figures.update(figures)
 
@@ -242,7 +242,7 @@ class Stage:
     async def leader(self) -> str:
         return await self.cluster.leader()
 
-    async def follower(self) -> str:
+    async def pick_follower(self) -> str:
         """Return the id of a random member that is not the current leader."""
         leader = await self.leader()
         return self.random.choice([node_id for node_id in self.cluster.ids if node_id != leader])

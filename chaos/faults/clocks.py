@@ -13,7 +13,7 @@ from typing_extensions import override
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.clocks import FOLLOWED, RATE, WALL
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, Node
-from garbagetruck.chaos.processes.waiting import within
+from garbagetruck.chaos.processes.waiting import poll_until
 
 FOLLOWED_S_MAX = 10.0
 CALL_S = 10.0
@@ -38,7 +38,7 @@ class _ClockFault(Fault, ABC):
         for node in nodes:
             node.clocks.give(self._order)
         for node in nodes:
-            if not await within(FOLLOWED_S_MAX, node.clocks.effects):
+            if not await poll_until(FOLLOWED_S_MAX, node.clocks.effects):
                 raise ClusterFailed(f"{node.id} did not apply the clock fault within {FOLLOWED_S_MAX:g} s")
 
     @override

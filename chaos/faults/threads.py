@@ -5,7 +5,7 @@ from typing_extensions import override
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, Node
 from garbagetruck.chaos.processes.threads import HELD
-from garbagetruck.chaos.processes.waiting import within
+from garbagetruck.chaos.processes.waiting import poll_until
 
 REPORT_TIMEOUT_S = 20.0
 """How long a node may take to report that its thread has stalled or resumed."""
@@ -34,5 +34,5 @@ class Stall(Fault):
 
     async def _wait_for_effects(self, node: Node, lines: int) -> None:
         """Wait until the node has recorded `lines` effects: one when the thread stalls, and one when it resumes."""
-        if not await within(REPORT_TIMEOUT_S, lambda: len(node.threads.effects()) >= lines):
+        if not await poll_until(REPORT_TIMEOUT_S, lambda: len(node.threads.effects()) >= lines):
             raise ClusterFailed(f"{node.id} did not stall or resume its thread within {REPORT_TIMEOUT_S:g} s")

@@ -13,7 +13,7 @@ from typing_extensions import override
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.proxy import Direction
-from garbagetruck.chaos.processes.waiting import within
+from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.chaos.processes.workers import WorkerProcess
 from garbagetruck.chaos.worker_steps import Mishap, Step
 
@@ -71,7 +71,7 @@ class HitWorkers(Fault):
         worker.orders.give(self._step if is_idle else f"{self._step} {victim.path}")
         if not is_idle:
             await victim.release()
-        await within(REACHED_S_MAX, lambda: worker.is_stopped)
+        await poll_until(REACHED_S_MAX, lambda: worker.is_stopped)
         victim.has_reached = worker.orders.take_back() == [self._step]
         match victim.mishap:
             case Mishap.KILLED:
@@ -94,7 +94,9 @@ class HitWorkers(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         # Wait for proof of each network cut, because an idle worker whose node has died sends nothing for a while.
-        await within(REACHED_S_MAX, lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF))
+        await poll_until(
+            REACHED_S_MAX, lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF)
+        )
         for timer in self._timers:
             timer.cancel()
         for victim in self._victims:

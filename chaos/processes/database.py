@@ -20,7 +20,7 @@ from garbagetruck.chaos.processes.database_process import resume
 from garbagetruck.chaos.processes.node_proxies import HOST
 from garbagetruck.chaos.processes.proxy import Wire
 from garbagetruck.chaos.processes.small_disk import SmallDisk
-from garbagetruck.chaos.processes.waiting import within
+from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.protocol import Storage
 
@@ -204,7 +204,7 @@ class Database:
         pids = self.processes()
         for pid in pids:
             proc.send(pid, signal.SIGKILL)
-        await within(ENDED_TIMEOUT_S, lambda: not any(map(has_life, pids)))
+        await poll_until(ENDED_TIMEOUT_S, lambda: not any(map(has_life, pids)))
         return [pid for pid in pids if not has_life(pid)]
 
     async def stop(self) -> list[int]:
@@ -216,7 +216,7 @@ class Database:
             for pid in to_stop:
                 proc.send(pid, signal.SIGSTOP)
                 stopped.append(pid)
-            await within(
+            await poll_until(
                 ENDED_TIMEOUT_S, lambda: all(proc.state_of(pid) == proc.STOPPED for pid in filter(has_life, stopped))
             )
         return stopped

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 
-async def within(seconds: float, holds: Callable[[], object], *, poll_s: float = 0.01) -> bool:
+async def poll_until(seconds: float, holds: Callable[[], object], *, poll_s: float = 0.01) -> bool:
     """Poll until `holds` returns a true value or `seconds` have passed. Return False on timeout.
 
     `holds` must be fast, because it runs on the same event loop as the observers. Running it in a thread would not

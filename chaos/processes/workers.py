@@ -13,7 +13,7 @@ from garbagetruck.chaos.processes.cluster import LOG_LINES, POLL_S, READY_TIMEOU
 from garbagetruck.chaos.processes.node_proxies import HOST
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.chaos.processes.proxy import Wire
-from garbagetruck.chaos.processes.waiting import within
+from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.chaos.processes.worker import PROXIES, READY
 from garbagetruck.cluster.local.supervisor import start_logged
 
@@ -57,7 +57,7 @@ class WorkerProcess:
         environment |= {"GARBAGETRUCK_ENDPOINTS": ",".join(proxies), PROXIES: json.dumps(proxies)}
         command = (*python(), "-c", program, str(self._orders_path), handler, str(root))
         self.process = await start_logged(command, self._log, environment)
-        await within(
+        await poll_until(
             READY_TIMEOUT_S, lambda: READY in self.orders.effects() or self.exit_code is not None, poll_s=POLL_S
         )
         if READY not in self.orders.effects():

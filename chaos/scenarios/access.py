@@ -48,7 +48,7 @@ async def grants_broken(stage: Stage) -> None:
     nodes = {each: Stubs(cluster.channel(cluster.nodes[each].api, token)) for each in cluster.ids}
     async with _run_holders(stage, "unusable", nodes) as holders:
         for readable in (True, False):
-            async with stage.under(GrantsUnusable(readable=readable)):
+            async with stage.with_fault(GrantsUnusable(readable=readable)):
                 await _check_files(stage, holders)
         stage.check("the last good grants stayed in force", holds=not any(each.denials for each in holders))
     for key, value in MISTAKES.items():
@@ -62,7 +62,7 @@ async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_
     After the fault is healed, check that the leases with a long TTL are renewed again.
     """
     long = [each for each in holders if each.ttl_ms > SHORT_MS]
-    async with stage.under(fault):
+    async with stage.with_fault(fault):
         await _check_files(stage, holders)
         stage.check(f"renewals fail with {DENIED}", holds=all(each.denials for each in holders))
         request = event_pb2.ListEventsRequest(namespace=NAMESPACE, types=[event_pb2.EVENT_TYPE_HOLDER_REFUSED])
@@ -75,7 +75,7 @@ async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_
             if not request.page_token:
                 break
         stage.check(f"denials of long leases are recorded; missing: {sorted(unrecorded)}", holds=not unrecorded)
-    renewed = await stage.within(PROGRESS_S_MAX, lambda: not any(each.lifetime.denied for each in long))
+    renewed = await stage.poll_until(PROGRESS_S_MAX, lambda: not any(each.lifetime.denied for each in long))
     stage.check("the long leases are renewed again", holds=renewed)
 
 
@@ -91,12 +91,12 @@ async def certificates_replaced(stage: Stage) -> None:
         endpoints, stage.plan.size, ttl_s=sessions.TTL_S, **access.files(SERVICE)
     ) as process:
         for _ in range(stage.plan.times):
-            await stage.during(CertificatesReplaced(CERTIFICATE_S), CERTIFICATE_S / 4, recovers=False)
-        await stage.during(CertificatesReplaced(DAY_S), CERTIFICATE_S)
+            await stage.run_fault(CertificatesReplaced(CERTIFICATE_S), CERTIFICATE_S / 4, recovers=False)
+        await stage.run_fault(CertificatesReplaced(DAY_S), CERTIFICATE_S)
         refused = await process.acquire()
         stage.check(f"all sessions acquire with their new certificate; refused: {refused}", holds=not refused)
         seen = await process.heartbeats()
-    stage.report(**asdict(seen))
+    stage.add_figures(**asdict(seen))
     stage.check_timing(
         f"no heartbeat is missed: {seen.renewals} succeeded, {seen.renewals_failed} failed, {seen.sessions_lost} lost",
         holds=bool(seen.renewals) and not seen.renewals_failed and not seen.sessions_lost,
@@ -110,7 +110,7 @@ async def certificate_expires(stage: Stage) -> None:
         fault = _CertificateExpires(stage.cluster, reconnects=reconnects)
         async with (
             _run_holders(stage, "new" if reconnects else "open", fault.nodes) as fault.holders,
-            stage.under(fault),
+            stage.with_fault(fault),
         ):
             await _check_files(stage, fault.holders)
 
@@ -143,7 +143,7 @@ class _Holder:
             self.file.name, caller.fresh_request_id(), ttl_ms=self.ttl_ms, session_id=session_id, cleanup=cleanup
         )
         if not answer.ok:
-            stage.cannot_tell(f"{caller.name} got no lease ({answer.reason}), so the fault")
+            stage.abort_as_undecided(f"{caller.name} got no lease ({answer.reason}), so the fault")
         self.lifetime.extend(answer.sent_ns, answer.remaining_ms)
         return answer
 
@@ -201,7 +201,7 @@ async def _check_files(stage: Stage, holders: Sequence[_Holder]) -> None:
     """
     crashed = _create_holder(stage, stage.caller.fresh_request_id(), stage.cluster.apis, SHORT_MS + 1_000)
     await crashed.acquire(stage)
-    deleted = await stage.within(PROGRESS_S_MAX, lambda: not crashed.file.exists())
+    deleted = await stage.poll_until(PROGRESS_S_MAX, lambda: not crashed.file.exists())
     stage.check("I4: a crashed holder's file is deleted meanwhile", holds=deleted)
     gone = [each for each in holders if not each.file.exists()]
     wrongly_deleted = [each.file.name for each in gone if each.is_protected]
@@ -209,7 +209,7 @@ async def _check_files(stage: Stage, holders: Sequence[_Holder]) -> None:
         f"I12: the files of {len(holders)} living holders stay; deleted: {wrongly_deleted}", holds=not wrongly_deleted
     )
     if gone and not wrongly_deleted:
-        stage.doubt(f"{gone[0].file.name} got no response within its TTL, so for that holder the fault")
+        stage.mark_undecided(f"{gone[0].file.name} got no response within its TTL, so for that holder the fault")
 
 
 class _CertificateExpires(Fault):

@@ -27,25 +27,25 @@ POLL_S = 0.02
 async def wall_clock_jumps(stage: Stage) -> None:
     """The wall clocks of one or all nodes jump by a day or by an NTP step: no lease expires early or late."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
         await _check_lease_lifetimes(stage, WallClock([await stage.leader()], DAY_S))
         await _check_lease_lifetimes(stage, WallClock([await stage.leader()], -DAY_S))
-        await _check_lease_lifetimes(stage, WallClock([await stage.follower()], NTP_STEP_S))
+        await _check_lease_lifetimes(stage, WallClock([await stage.pick_follower()], NTP_STEP_S))
         await _check_lease_lifetimes(stage, WallClock(stage.cluster.ids, -DAY_S))
         # Transfer leadership during a jump, because the jump must not affect the next leader either.
-        successor = await stage.follower()
-        async with stage.under(WallClock([await stage.leader()], DAY_S)):
-            await stage.during(Transfer(successor), LOAD_S)
+        successor = await stage.pick_follower()
+        async with stage.with_fault(WallClock([await stage.leader()], DAY_S)):
+            await stage.run_fault(Transfer(successor), LOAD_S)
 
 
 @scenario("clock-rates", covers=(11,), times=1, settings={"clock": {"drift_ppm_max": DRIFT_PPM}})
 async def clock_rates(stage: Stage) -> None:
     """The leader's clock drifts by `clock.drift_ppm_max` both ways, then a follower's drifts: no lease ends early."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
         await _check_lease_lifetimes(stage, ClockRate(await stage.leader(), DRIFT_PPM))
         await _check_lease_lifetimes(stage, ClockRate(await stage.leader(), -DRIFT_PPM))
-        await _check_lease_lifetimes(stage, ClockRate(await stage.follower(), DRIFT_PPM))
+        await _check_lease_lifetimes(stage, ClockRate(await stage.pick_follower(), DRIFT_PPM))
 
 
 async def _check_lease_lifetimes(stage: Stage, fault: Fault) -> None:
@@ -54,7 +54,7 @@ async def _check_lease_lifetimes(stage: Stage, fault: Fault) -> None:
     One lease is acquired before the fault and one during it. Neither is renewed.
     """
     leases = [await _acquire_test_lease(stage)]
-    async with stage.under(fault):
+    async with stage.with_fault(fault):
         leases.append(await _acquire_test_lease(stage))
         answered = set[str]()
         for lived_ms in await asyncio.gather(*(_measure_lifetime_ms(stage, each, answered) for each in leases)):
@@ -78,7 +78,7 @@ async def _measure_lifetime_ms(stage: Stage, lease: Attempt, answered: set[str])
     Each node that responds is added to `answered`.
     """
     nodes = itertools.cycle(stage.cluster.ids)
-    async with stage.in_time(f"a lease of {TTL_MS} ms is over", END_S_MAX):
+    async with stage.time_limit(f"a lease of {TTL_MS} ms is over", END_S_MAX):
         while True:
             seen = await stage.caller.read(lease.lease_id, next(nodes))
             if seen.outcome in {Outcome.OK, Outcome.REFUSED}:

@@ -18,23 +18,23 @@ SNAPSHOTS_S_MAX = 120.0
 async def corrupt_journal(stage: Stage) -> None:
     """A byte of a follower's journal is flipped: the node exits with code 65, and is replaced with an empty disk."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
-        node_id = await stage.follower()
+        await stage.run_workload(LOAD_S)
+        node_id = await stage.pick_follower()
         await _check_refusal_and_replace(stage, node_id, Damage(node_id, "the journal", newest_segment, refuses=True))
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
 
 
 @scenario("corrupt-snapshot", covers=(10, 17), times=1)
 async def corrupt_snapshot(stage: Stage) -> None:
     """A follower with a corrupt snapshot uses the older one. If all are corrupt, it exits with 65 and is replaced."""
     for _ in range(stage.plan.times):
-        node_id = await stage.follower()
+        node_id = await stage.pick_follower()
         data_dir = stage.cluster.nodes[node_id].data_dir
         await _wait_for_snapshots(stage, data_dir)
-        await stage.during(Damage(node_id, "the newest snapshot", newest_snapshot, refuses=False), 0.0)
-        await stage.load(LOAD_S)
+        await stage.run_fault(Damage(node_id, "the newest snapshot", newest_snapshot, refuses=False), 0.0)
+        await stage.run_workload(LOAD_S)
         await _check_refusal_and_replace(stage, node_id, Damage(node_id, "every snapshot", snapshots, refuses=True))
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
 
 
 async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
@@ -43,7 +43,7 @@ async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
     def depends_on_snapshots() -> bool:
         return len(snapshots(data_dir)) >= SNAPSHOTS and log_begins_late(data_dir)
 
-    await stage.until(
+    await stage.require_within(
         f"{SNAPSHOTS} snapshots are taken, and the start of the journal is deleted,",
         SNAPSHOTS_S_MAX,
         depends_on_snapshots,
@@ -52,7 +52,7 @@ async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
 
 async def _check_refusal_and_replace(stage: Stage, node_id: str, damage: Damage) -> None:
     """Inject the damage, check that the node exits with the code for damaged data, and then replace the node."""
-    async with stage.under(damage, recovers=False):
-        await stage.progress()
+    async with stage.with_fault(damage, recovers=False):
+        await stage.wait_for_progress()
     stage.check(f"{node_id} ended with {damage.code}: {damage.log_line}", holds=damage.code == EXIT_DAMAGED)
-    await stage.during(Replace(node_id), 0.0)
+    await stage.run_fault(Replace(node_id), 0.0)

@@ -81,11 +81,11 @@ async def postgres_killed_with_leader(stage: Stage) -> None:
     """The leader dies while PostgreSQL is down: the next leader continues the archive without a gap."""
     for _ in range(stage.plan.times):
         await caught_up(stage)
-        async with stage.under(DatabaseKilled()):
-            await stage.load(stage.plan.outage_s)
-            async with stage.under(Kill([await stage.leader()]), recovers=False):
-                await stage.progress()
-            await stage.load(stage.plan.outage_s)
+        async with stage.with_fault(DatabaseKilled()):
+            await stage.run_workload(stage.plan.outage_s)
+            async with stage.with_fault(Kill([await stage.leader()]), recovers=False):
+                await stage.wait_for_progress()
+            await stage.run_workload(stage.plan.outage_s)
         await caught_up(stage)
 
 
@@ -101,13 +101,13 @@ async def _check_clients_unaffected(
     await caught_up(stage)
     term = await stage.term()
     calm_s = min(CALM_S, outage_s)
-    before = await stage.measured(calm_s)
+    before = await stage.measure_latency(calm_s)
     if not before.calm or await stage.term() != term:
-        stage.cannot_tell(f"the machine is too busy even without a fault ({before.told}), so the fault")
-    async with stage.under(fault):
-        during, lag = await asyncio.gather(stage.measured(outage_s), lag_within(stage.cluster, outage_s))
+        stage.abort_as_undecided(f"the machine is too busy even without a fault ({before.told}), so the fault")
+    async with stage.with_fault(fault):
+        during, lag = await asyncio.gather(stage.measure_latency(outage_s), lag_within(stage.cluster, outage_s))
     await caught_up(stage)
-    after = await stage.measured(calm_s)
+    after = await stage.measure_latency(calm_s)
     least_s = outage_s / 2 if lag_s_min is None else lag_s_min
     stage.check(f"a lag of {lag.lag_s:.1f} s was in the metrics, at least {least_s:g} s", holds=lag.lag_s >= least_s)
     if must_warn is None:
@@ -116,7 +116,7 @@ async def _check_clients_unaffected(
         stage.check(f"the status warned: {lag.warning}", holds=bool(lag.warning))
     await keeps_the_password(stage)
     if not after.calm:
-        stage.cannot_tell(f"the machine was too busy afterwards ({after.told}), so the fault")
+        stage.abort_as_undecided(f"the machine was too busy afterwards ({after.told}), so the fault")
     stage.check_timing(
         f"I10: acquires took {before.told}; during the fault {during.told}; after it {after.told}",
         holds=during.within_noise_of(before, after),

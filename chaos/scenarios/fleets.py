@@ -51,7 +51,7 @@ async def cut_fleet(stage: Stage) -> None:
             stage, "I4: the file of a crashed service is cleaned without an operator", lambda: not crashed.file_exists
         )
         fleet.check_files_exist(others, "while one service has crashed")
-        async with stage.under(_FleetCut(fleet.wires)):
+        async with stage.with_fault(_FleetCut(fleet.wires)):
             await asyncio.sleep(CUT_S)
             fleet.check_files_exist(others, f"after {CUT_S:g} s without the network")
             brake = await fleet.fetch_brake_status()
@@ -62,7 +62,7 @@ async def cut_fleet(stage: Stage) -> None:
         fleet.check_files_exist(others, "when the network is back")
         await fleet.wait_for_brake_release()
         fleet.check_files_exist(others, "when the fleet's brake is released")
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
 
 
 @dataclass(slots=True)
@@ -216,5 +216,5 @@ async def _set_namespace_grace(stage: Stage, namespace: str) -> None:
 
 async def _check_eventually(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
     """Wait until the condition holds, and record it as a passed check. Fail the run on timeout."""
-    await stage.until(what, WAIT_TIMEOUT_S, holds)
+    await stage.require_within(what, WAIT_TIMEOUT_S, holds)
     stage.check(what, holds=True)

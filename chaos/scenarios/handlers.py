@@ -18,9 +18,9 @@ WAIT_TIMEOUT_S = 45.0
 async def stale_handler(stage: Stage) -> None:
     """A leader is suspended before its delete, and the name is cleaned and leased again: the stale delete is fenced."""
     for number in range(1, stage.plan.times + 1):
-        await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
         await _check_stale_delete_is_fenced(stage, f"vault-{number}")
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
 
 
 @scenario("kill-mid-cleanup", covers=(13,), times=1)
@@ -28,20 +28,20 @@ async def kill_mid_cleanup(stage: Stage) -> None:
     """The leader is killed before a delete, then after one: the next leader finishes, and it is deleted only once."""
     for number in range(1, stage.plan.times + 1):
         for point in Point:
-            await stage.load(LOAD_S)
+            await stage.run_workload(LOAD_S)
             await _check_next_leader_finishes(stage, f"vault-{point}-{number}", point)
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
 
 
 async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
     """Suspend a leader just before its delete, recreate the object, and check that the late delete is fenced."""
     vault, stale_pid = await _block_cleanup_at(stage, key, Point.CLAIMED)
-    async with stage.under(Stop(stage.cluster.node_of(stale_pid))):
+    async with stage.with_fault(Stop(stage.cluster.node_of(stale_pid))):
         vault.open(Point.CLAIMED, key)
-        await stage.until(f"another leader deletes {key}", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None)
+        await stage.require_within(f"another leader deletes {key}", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None)
         new_lease = await _acquire_vault_lease(stage, key, LONG_MS)
         vault.put(key, new_lease.token)
-    await stage.until(
+    await stage.require_within(
         f"the stale handler tries to delete {key}",
         WAIT_TIMEOUT_S,
         lambda: stale_pid in _pids_that_tried_deleting(vault, key),
@@ -54,7 +54,9 @@ async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
     )
     stage.check(f"I1: {key} is there, under its new lease", holds=vault.token_of(key) == new_lease.token)
     await stage.caller.release(new_lease.lease_id)
-    await stage.until(f"I4: {key} is deleted after its last lease", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None)
+    await stage.require_within(
+        f"I4: {key} is deleted after its last lease", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None
+    )
 
 
 async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> None:
@@ -62,9 +64,9 @@ async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> N
     vault, killed_pid = await _block_cleanup_at(stage, key, point)
     again = await stage.caller.acquire(key, f"again-{key}", ttl_ms=SHORT_MS)
     stage.check(f"{key} cannot be leased during its cleanup: {again.outcome} {again.reason}", holds=not again.ok)
-    async with stage.under(Kill([stage.cluster.node_of(killed_pid)])):
+    async with stage.with_fault(Kill([stage.cluster.node_of(killed_pid)])):
         vault.open(point, key)
-        await stage.until(
+        await stage.require_within(
             f"another leader ends the cleanup of {key}",
             WAIT_TIMEOUT_S,
             lambda: bool(_pids_that_tried_deleting(vault, key) - {killed_pid}),
@@ -90,7 +92,7 @@ async def _block_cleanup_at(stage: Stage, key: str, point: Point) -> tuple[Vault
     vault.shut(point, key)
     first = await _acquire_vault_lease(stage, key, SHORT_MS)
     vault.put(key, first.token)
-    await stage.until(
+    await stage.require_within(
         f"a handler reaches the gate for {key}", WAIT_TIMEOUT_S, lambda: vault.waiting(point, key) is not None
     )
     pid = vault.waiting(point, key)

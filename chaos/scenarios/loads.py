@@ -84,7 +84,7 @@ async def load_connections(stage: Stage) -> None:
     """2,000 idle connections (--size) are opened to each port of the leader: no session is lost, the leader stays."""
     for node in stage.cluster.nodes.values():
         node.prelude = "ulimit -Sn 1024"  # This is the default limit in most shells and in systemd.
-    await stage.during(Kill(stage.cluster.ids), 0)
+    await stage.run_fault(Kill(stage.cluster.ids), 0)
     async with with_sessions(stage) as test:
         await test.run(SilentConnections(stage.plan.size, spread_s=OPENING_BATCHES * test.batch_ms / 1_000))
 
@@ -96,18 +96,18 @@ async def cap_memory(stage: Stage, node_ids: Sequence[str], limit_bytes: int) ->
         try:
             node.cgroup = make_cgroup(limit_bytes)
         except OSError as error:
-            stage.cannot_tell(f"no cgroup can be made ({error}), so the memory cap")
+            stage.abort_as_undecided(f"no cgroup can be made ({error}), so the memory cap")
         node.prelude = f"echo $$ > {shlex.quote(str(node.cgroup / 'cgroup.procs'))}"
-    await stage.during(Kill(node_ids), 0)
+    await stage.run_fault(Kill(node_ids), 0)
 
 
 async def until_effect(stage: Stage, load: Batches) -> None:
     """Run the load until it has acquired all its leases, or until it has acquired none for `EFFECT_S_MAX`."""
-    async with stage.under(load, recovers=False):
+    async with stage.with_fault(load, recovers=False):
         granted = -1
         while not load.effect() and load.granted > granted:
             granted = load.granted
-            await stage.within(EFFECT_S_MAX, lambda: bool(load.effect()))
+            await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.effect()))
 
 
 async def time_a_batch(stage: Stage) -> float:
@@ -148,14 +148,14 @@ class LoadTest:
         loop = asyncio.get_running_loop()
         term = await stage.term()
         await self.process.heartbeats(reset=True)
-        async with stage.under(load):
+        async with stage.with_fault(load):
             end_s = loop.time() + max(stage.plan.duration_s, self.ttl_s)
             yield
             await asyncio.sleep(end_s - loop.time())
-            await stage.within(EFFECT_S_MAX, lambda: bool(load.effect()))
+            await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.effect()))
             seen = await self._check_sessions()
         changes = await stage.term() - term
-        stage.report(**asdict(seen), leader_changes=changes)
+        stage.add_figures(**asdict(seen), leader_changes=changes)
         if self.timed:
             bound = f"{RENEWAL_BATCHES_P99_MAX} times the {self.batch_ms:.0f} ms of an unloaded batch"
             stage.check_timing(
@@ -171,7 +171,7 @@ class LoadTest:
         """Run `count` watchers while one caller acquires `leases` leases as fast as it can."""
         watchers = Watchers(count, bytes_min=leases * EVENT_BYTES_MIN)
         async with self.apply_load(watchers):
-            await self.stage.within(EFFECT_S_MAX, lambda: watchers.all_watching)
+            await self.stage.poll_until(EFFECT_S_MAX, lambda: watchers.all_watching)
             await until_effect(self.stage, Batches(1, total=leases))
 
     async def fill_and_restart(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
@@ -184,7 +184,7 @@ class LoadTest:
         await self.run(fill)
         await self.process.heartbeats(reset=True)
         for node_id in node_ids:
-            await stage.during(Kill([node_id]), 0)
+            await stage.run_fault(Kill([node_id]), 0)
             # A slow host needs a long time to replay a few hundred full batches.
             await cluster.until_caught_up(timeout_s=EFFECT_S_MAX)
         async with connect(cluster.endpoints, namespace=NAMESPACE, timeout=EFFECT_S_MAX, token="", tls=False) as truck:
@@ -194,7 +194,7 @@ class LoadTest:
         kills = sum(oom_kills(node.cgroup) for node in cluster.nodes.values() if node.cgroup)
         stage.check(f"no process ran out of memory; killed: {kills}", holds=not kills)
         await asyncio.sleep(self.ttl_s)
-        stage.report(sessions_lost=(await self._check_sessions()).sessions_lost)
+        stage.add_figures(sessions_lost=(await self._check_sessions()).sessions_lost)
 
     async def _check_sessions(self) -> sessions.Heartbeats:
         """Check that no session was lost since the previous check, and return the renewal statistics.
@@ -217,6 +217,6 @@ async def with_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIt
         await set_up_namespace(stage.cluster, namespace)
     batch_ms = await time_a_batch(stage)
     ttl_s = max(sessions.TTL_S, TTL_BATCHES * batch_ms // 1_000)
-    stage.report(session_ttl_s=round(ttl_s))
+    stage.add_figures(session_ttl_s=round(ttl_s))
     async with sessions.session_process(stage.cluster.endpoints, count, ttl_s=ttl_s) as process:
         yield LoadTest(stage, process, batch_ms, ttl_s)

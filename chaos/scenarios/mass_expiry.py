@@ -55,16 +55,16 @@ async def mass_expiry_leader_dies(stage: Stage) -> None:
     if _now_s() < end_s:
         stage.check(f"I7: all leases still exist before their deadline; found {leases}", holds=leases == size)
     else:
-        stage.doubt("the check for early expiries came after the deadline, so it")
+        stage.mark_undecided("the check for early expiries came after the deadline, so it")
     left = await mass.until(lambda left: left < size)
     if left:
         stage.check(f"the leader dies while {left} leases are left", holds=True)
     else:
-        stage.doubt("all leases had already expired, so killing the leader")
-    async with stage.under(Kill([await stage.leader()]), recovery_s_max=RECOVERY_S_MAX + size / LEASES_PER_S_MIN):
-        await stage.progress()
+        stage.mark_undecided("all leases had already expired, so killing the leader")
+    async with stage.with_fault(Kill([await stage.leader()]), recovery_s_max=RECOVERY_S_MAX + size / LEASES_PER_S_MIN):
+        await stage.wait_for_progress()
         await mass.until(lambda left: left == 0)
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
 
 
 @dataclass(slots=True)
@@ -101,7 +101,7 @@ class _Mass:
         except grpc.aio.AioRpcError as error:
             self.stage.context.history.grows = True  # The run ends while the nodes' usage is still growing.
             if await self.stage.term() > self._term:
-                self.stage.cannot_tell("an election left the number of leases unknown, so killing the leader")
+                self.stage.abort_as_undecided("an election left the number of leases unknown, so killing the leader")
             self.stage.fail(f"a batch of leases is acquired: {error}")
         refused = next((result.error for result in answer.results if result.HasField("error")), None)
         if refused is not None:
@@ -131,7 +131,7 @@ class _Mass:
 
     async def until(self, holds: Callable[[int], bool]) -> int:
         """Wait until the number of remaining leases satisfies `holds`, and return that number."""
-        async with self.stage.in_time("the leases expire", ENDED_S_MAX + self.stage.plan.size / LEASES_PER_S_MIN):
+        async with self.stage.time_limit("the leases expire", ENDED_S_MAX + self.stage.plan.size / LEASES_PER_S_MIN):
             while not holds(left := await self.left()):  # noqa: ASYNC110 - the count is in another process
                 await asyncio.sleep(POLL_S)
             return left

@@ -17,38 +17,38 @@ async def flapping(stage: Stage) -> None:
     clock = asyncio.get_running_loop().time
     until_s = clock() + stage.plan.duration_s
     while clock() < until_s:
-        await stage.during(isolated(await stage.leader()), stage.random.uniform(0.3, 2.0), recovers=False)
+        await stage.run_fault(isolated(await stage.leader()), stage.random.uniform(0.3, 2.0), recovers=False)
         await asyncio.sleep(stage.random.uniform(0.2, 1.5))
     await stage.cluster.until_healthy(timeout_s=60.0)
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
 
 
 @scenario("bridge", covers=(15,), times=2, outage_s=8.0, nodes=5)
 async def bridge(stage: Stage) -> None:
     """Five nodes split into two halves and one node that reaches both. That node is the leader, then a follower."""
     for _ in range(stage.plan.times):
-        for pick_node in (stage.leader, stage.follower):
-            await stage.during(bridged(await pick_node()), stage.plan.outage_s)
-            await stage.load(LOAD_S)
+        for pick_node in (stage.leader, stage.pick_follower):
+            await stage.run_fault(bridged(await pick_node()), stage.plan.outage_s)
+            await stage.run_workload(LOAD_S)
 
 
 @scenario("halves", covers=(4, 15), times=2, outage_s=8.0, nodes=5)
 async def halves(stage: Stage) -> None:
     """The leader and one follower are cut off from three nodes: the three keep serving, the two acknowledge nothing."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
-        minority = [await stage.leader(), await stage.follower()]
-        async with stage.under(split(minority)):
-            await stage.load(stage.plan.outage_s)
+        await stage.run_workload(LOAD_S)
+        minority = [await stage.leader(), await stage.pick_follower()]
+        async with stage.with_fault(split(minority)):
+            await stage.run_workload(stage.plan.outage_s)
 
 
 @scenario("slow-network", outage_s=10.0)
 async def slow_network(stage: Stage) -> None:
     """All traffic between nodes is delayed: calls keep succeeding, and the term rises by at most one."""
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
     term = await stage.term()
-    async with stage.under(Slow(SLOW_S)):
-        await stage.load(stage.plan.outage_s)
+    async with stage.with_fault(Slow(SLOW_S)):
+        await stage.run_workload(stage.plan.outage_s)
     term_now = await stage.term()
     stage.check_timing(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
 
@@ -59,6 +59,6 @@ async def cut_connections(stage: Stage) -> None:
     clock = asyncio.get_running_loop().time
     until_s = clock() + stage.plan.duration_s
     while clock() < until_s:
-        await stage.during(Cut(), stage.random.uniform(0.2, 2.0), recovers=False)
+        await stage.run_fault(Cut(), stage.random.uniform(0.2, 2.0), recovers=False)
     await stage.cluster.until_healthy(timeout_s=60.0)
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)

@@ -16,38 +16,38 @@ LONGER_THAN_EVERY_TTL_S = 2 * max(TTLS_MS) / 1_000
 async def stop_leader(stage: Stage) -> None:
     """The leader is suspended for longer than the TTLs: once resumed, it does not expire leases renewed meanwhile."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
         stopped = await stage.leader()
-        async with stage.under(Stop(stopped)):
-            await stage.load(stage.plan.outage_s)
-        await stage.load(LOAD_S)
+        async with stage.with_fault(Stop(stopped)):
+            await stage.run_workload(stage.plan.outage_s)
+        await stage.run_workload(LOAD_S)
 
 
 @scenario("stop-follower", covers=(23,), times=1, outage_s=30.0, settings=CALM)
 async def stop_follower(stage: Stage) -> None:
     """A follower is suspended and resumed: the term changes at most once, and its return does not depose the leader."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
-        await _check_follower_outage(stage, Stop(await stage.follower()))
+        await stage.run_workload(LOAD_S)
+        await _check_follower_outage(stage, Stop(await stage.pick_follower()))
 
 
 @scenario("cut-node", times=1, outage_s=30.0, settings=CALM)
 async def cut_node(stage: Stage) -> None:
     """A follower is cut off and comes back: the term changes at most once, and its return deposes no leader."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
-        await _check_follower_outage(stage, isolated(await stage.follower()))
+        await stage.run_workload(LOAD_S)
+        await _check_follower_outage(stage, isolated(await stage.pick_follower()))
 
 
 @scenario("minority-leader", covers=(4,), times=3, outage_s=8.0)
 async def minority_leader(stage: Stage) -> None:
     """The leader is cut off from its peers but not from clients: it acknowledges, expires and deletes nothing."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
         leader = await stage.leader()
         term = await stage.term()
-        async with stage.under(isolated(leader)):
-            await stage.load(stage.plan.outage_s)
+        async with stage.with_fault(isolated(leader)):
+            await stage.run_workload(stage.plan.outage_s)
         stage.check(f"the others elected a leader after term {term}", holds=await stage.term() > term)
 
 
@@ -55,10 +55,10 @@ async def _check_follower_outage(stage: Stage, fault: Fault) -> None:
     """Take a follower out with a fault, and check that the follower's return does not depose the leader."""
     leader = await stage.leader()
     term = await stage.term()
-    async with stage.under(fault):
-        await stage.load(stage.plan.outage_s)
+    async with stage.with_fault(fault):
+        await stage.run_workload(stage.plan.outage_s)
         leader_then = await stage.leader()
-    await stage.load(2 * LOAD_S)
+    await stage.run_workload(2 * LOAD_S)
     leader_now = await stage.leader()
     term_now = await stage.term()
     stage.check_timing(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)

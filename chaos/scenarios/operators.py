@@ -16,31 +16,31 @@ async def member_replaced(stage: Stage) -> None:
 
     Then a follower is replaced at the same address, with an empty disk.
     """
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
     (fresh,) = stage.cluster.spares
-    await stage.during(AddNode(fresh), 0.0)
-    await stage.load(LOAD_S)
-    await stage.during(Remove(await stage.leader()), 0.0)
+    await stage.run_fault(AddNode(fresh), 0.0)
+    await stage.run_workload(LOAD_S)
+    await stage.run_fault(Remove(await stage.leader()), 0.0)
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
-        await stage.during(Replace(await stage.follower()), 0.0)
-    await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
+        await stage.run_fault(Replace(await stage.pick_follower()), 0.0)
+    await stage.run_workload(LOAD_S)
 
 
 @scenario("rolling-upgrade", covers=(16,), times=1, feature_level=OLDER)
 async def rolling_upgrade(stage: Stage) -> None:
     """A node is upgraded and rolled back before new features are used; then all are upgraded, the leader last."""
-    await stage.load(LOAD_S)
-    first = await stage.follower()
+    await stage.run_workload(LOAD_S)
+    first = await stage.pick_follower()
     for level in (NEWER, OLDER):
-        await stage.during(Upgrade(first, level), 0.0)
-        await stage.load(LOAD_S)
+        await stage.run_fault(Upgrade(first, level), 0.0)
+        await stage.run_workload(LOAD_S)
         stage.check(f"the cluster is at level {OLDER}", holds=await _fetch_feature_level(stage) == OLDER)
     leader = await stage.leader()
     for node_id in sorted(stage.cluster.ids, key=lambda each: each == leader):
-        await stage.load(LOAD_S)
-        await stage.during(Upgrade(node_id, NEWER), 0.0)
-    await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
+        await stage.run_fault(Upgrade(node_id, NEWER), 0.0)
+    await stage.run_workload(LOAD_S)
     stage.check(f"the cluster is at level {NEWER}", holds=await _fetch_feature_level(stage) == NEWER)
 
 
@@ -48,11 +48,11 @@ async def rolling_upgrade(stage: Stage) -> None:
 async def leader_transfer(stage: Stage) -> None:
     """Leadership is repeatedly transferred through the API: the chosen node leads, one or two terms later."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
         term = await stage.term()
-        target = await stage.follower()
-        async with stage.under(Transfer(target)):
-            await stage.progress()
+        target = await stage.pick_follower()
+        async with stage.with_fault(Transfer(target)):
+            await stage.wait_for_progress()
         leader_now = await stage.leader()
         term_now = await stage.term()
         stage.check_timing(f"{target} has become the leader; the leader is {leader_now}", holds=leader_now == target)

@@ -16,20 +16,20 @@ async def rolling_restart(stage: Stage) -> None:
     for _ in range(stage.plan.times):
         leader = await stage.leader()
         for node_id in sorted(stage.cluster.ids, key=lambda each: each == leader):
-            await stage.load(LOAD_S)
-            await stage.during(Drain(node_id), 0.0)
-    await stage.load(LOAD_S)
+            await stage.run_workload(LOAD_S)
+            await stage.run_fault(Drain(node_id), 0.0)
+    await stage.run_workload(LOAD_S)
 
 
 @scenario("drain-leader", times=3)
 async def drain_leader(stage: Stage) -> None:
     """The leader is repeatedly shut down gracefully: it hands over leadership, and the term rises by one or two."""
     for _ in range(stage.plan.times):
-        await stage.load(LOAD_S)
+        await stage.run_workload(LOAD_S)
         leader = await stage.leader()
         term = await stage.term()
-        async with stage.under(Drain(leader)):
-            await stage.progress()
+        async with stage.with_fault(Drain(leader)):
+            await stage.wait_for_progress()
         term_now = await stage.term()
         stage.check_timing(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
 
@@ -37,10 +37,10 @@ async def drain_leader(stage: Stage) -> None:
 @scenario("wiped-follower", covers=(10, 17))
 async def wiped_follower(stage: Stage) -> None:
     """A follower loses its disk: it refuses to start, and the other nodes keep serving."""
-    await stage.load(LOAD_S)
-    fault = Wipe([await stage.follower()])
-    async with stage.under(fault, recovers=False):
-        await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
+    fault = Wipe([await stage.pick_follower()])
+    async with stage.with_fault(fault, recovers=False):
+        await stage.run_workload(LOAD_S)
     stage.check(
         f"the wiped node refused to start; exit code: {fault.codes}", holds=set(fault.codes.values()) == {REFUSED_EXIT}
     )
@@ -49,10 +49,10 @@ async def wiped_follower(stage: Stage) -> None:
 @scenario("wiped-majority", covers=(10,), outage_s=5.0, ends_serving=False)
 async def wiped_majority(stage: Stage) -> None:
     """A majority loses its disks: those nodes refuse to start, and the rest acknowledge nothing."""
-    await stage.load(LOAD_S)
-    survivor = await stage.follower()
+    await stage.run_workload(LOAD_S)
+    survivor = await stage.pick_follower()
     fault = Wipe([node_id for node_id in stage.cluster.ids if node_id != survivor])
-    async with stage.under(fault, recovers=False):
+    async with stage.with_fault(fault, recovers=False):
         await asyncio.sleep(stage.plan.outage_s)
     stage.check(
         f"the wiped nodes refused to start; exit codes: {fault.codes}",

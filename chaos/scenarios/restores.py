@@ -52,9 +52,9 @@ async def _check_mistaken_restore(stage: Stage, ttl_ms: int, *, cut_off: bool) -
 
     If `cut_off` is true, the old cluster cannot reach PostgreSQL during the restore.
     """
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
     await _lease_and_write(stage, "control", SHORT_MS)
-    await stage.until(
+    await stage.require_within(
         "a file whose lease has ended is deleted", WAIT_TIMEOUT_S, lambda: "control" not in stage.object_folder.keys
     )
     holders = _Holders([await _lease_and_write(stage, f"moves-{number}", ttl_ms) for number in range(FILES)])
@@ -64,8 +64,8 @@ async def _check_mistaken_restore(stage: Stage, ttl_ms: int, *, cut_off: bool) -
     restored = RestoredElsewhere()
     async with AsyncExitStack() as away:
         if cut_off:
-            await away.enter_async_context(stage.under(DatabaseCutOff(noticed=True), recovers=False))
-        async with stage.under(restored, recovers=False), asyncio.TaskGroup() as moved:
+            await away.enter_async_context(stage.with_fault(DatabaseCutOff(noticed=True), recovers=False))
+        async with stage.with_fault(restored, recovers=False), asyncio.TaskGroup() as moved:
             assert restored.elsewhere is not None, "injecting the fault sets this"
             context = replace(stage.caller.context, nodes={restored_node.ID: restored.elsewhere.stubs})
             holding = moved.create_task(holders.renew_forever(RecordingCaller("moved", context, stage.random), ttl_ms))
@@ -85,9 +85,9 @@ async def _check_old_cluster_deletes_nothing(stage: Stage, keys: list[str]) -> N
     """Check that the old cluster deletes nothing, even under a new leader or after an operator resumes cleanups."""
     await _wait_until_paused(stage, "the old cluster pauses its cleanups")
     await asyncio.sleep(LANDED_S)
-    before = stage.deleted
+    before = stage.deleted_count
     await _wait_until_all_due(stage, keys)
-    async with stage.under(Kill([await stage.leader()]), recovers=False):
+    async with stage.with_fault(Kill([await stage.leader()]), recovers=False):
         await stage.leader()
     await _wait_until_paused(stage, "the old cluster is still paused under its next leader")
     await asyncio.sleep(RESUMED_S)  # This lets the new leader reach its longest interval for polling PostgreSQL.
@@ -97,8 +97,8 @@ async def _check_old_cluster_deletes_nothing(stage: Stage, keys: list[str]) -> N
     gone = [key for key in keys if key not in stage.object_folder.keys]
     stage.check(
         f"I9, I10: the old cluster deletes nothing; it deleted {len(gone)} of {len(keys)} due files,"
-        f" and {stage.deleted - before} files in total",
-        holds=not gone and stage.deleted == before,
+        f" and {stage.deleted_count - before} files in total",
+        holds=not gone and stage.deleted_count == before,
     )
 
 

@@ -48,12 +48,12 @@ def _define_scenario(
     """
 
     async def play(stage: Stage) -> None:
-        for _, sickness, pick_node in product(range(stage.plan.times), sicknesses, (stage.follower, stage.leader)):
-            await stage.load(LOAD_S)
+        for _, sickness, pick_node in product(range(stage.plan.times), sicknesses, (stage.pick_follower, stage.leader)):
+            await stage.run_workload(LOAD_S)
             sick = await pick_node()
             leader = await stage.leader()
             peer, *_, witness = sorted({*stage.cluster.ids} - {sick}, key=lambda each: (each == leader, each))
-            async with stage.under(fault := sickness(sick, peer)):
+            async with stage.with_fault(fault := sickness(sick, peer)):
                 must_answer = not exits and not isinstance(fault, Starve)
                 await _check_sick_node_is_reported(stage, sick, witness, exits=exits, must_answer=must_answer)
 
@@ -89,13 +89,13 @@ async def _check_sick_node_is_reported(
         await asyncio.sleep(POLL_S)
         alerts = not node.alive or any([await _metrics_raise_alert(stage, each) for each in cluster.ids])
     stage.check("the metrics raise an alert", holds=alerts)
-    await stage.load(stage.plan.outage_s)
+    await stage.run_workload(stage.plan.outage_s)
     if exits:
         code = await node.ended()
         stage.check(f"it ended with {code}, and said why", holds=code == EXIT_DISK and bool(node.said("disk_failed")))
     if was_safe or any(each.quorum.safe_to_stop for each in (own_status, await cluster.status(witness)) if each):
         leader = await stage.leader()
-        async with stage.under(Kill([witness if leader == sick else leader]), recovers=False):
+        async with stage.with_fault(Kill([witness if leader == sick else leader]), recovers=False):
             key = f"scenario-{stage.random.getrandbits(32):08x}"
             await stage.acquire(key, ttl_ms=1_000, handler="file", parameters={"path": key})
 

@@ -15,6 +15,6 @@ async def soak(stage: Stage) -> None:
     clock = asyncio.get_running_loop().time
     until_s = clock() + stage.plan.duration_s
     while clock() < until_s:
-        await stage.load(min(BETWEEN_KILLS_S, max(0.0, until_s - clock())))
-        async with stage.under(Kill([await stage.leader()])):
-            await stage.progress()
+        await stage.run_workload(min(BETWEEN_KILLS_S, max(0.0, until_s - clock())))
+        async with stage.with_fault(Kill([await stage.leader()])):
+            await stage.wait_for_progress()

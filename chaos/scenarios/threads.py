@@ -15,11 +15,11 @@ async def stalled_leader(stage: Stage) -> None:
     """The leader's main loop, then its Raft thread, hangs for longer than the TTLs: another leads, no lease is lost."""
     for _ in range(stage.plan.times):
         for thread in (MAIN_LOOP, RAFT_THREAD):
-            await stage.load(LOAD_S)
+            await stage.run_workload(LOAD_S)
             stalled = await stage.leader()
             term = await stage.term()
-            async with stage.under(Stall(stalled, thread)):
-                await stage.load(stage.plan.outage_s)
+            async with stage.with_fault(Stall(stalled, thread)):
+                await stage.run_workload(stage.plan.outage_s)
             stage.check(f"the others elected a leader after term {term}", holds=await stage.term() > term)
 
 
@@ -28,12 +28,12 @@ async def stalled_follower(stage: Stage) -> None:
     """A follower's main loop hangs, then its Raft thread: the leader and the term do not change."""
     for _ in range(stage.plan.times):
         for thread in (MAIN_LOOP, RAFT_THREAD):
-            await stage.load(LOAD_S)
+            await stage.run_workload(LOAD_S)
             leader = await stage.leader()
             term = await stage.term()
-            async with stage.under(Stall(await stage.follower(), thread)):
-                await stage.load(stage.plan.outage_s)
-            await stage.load(LOAD_S)
+            async with stage.with_fault(Stall(await stage.pick_follower(), thread)):
+                await stage.run_workload(stage.plan.outage_s)
+            await stage.run_workload(LOAD_S)
             leader_now = await stage.leader()
             term_now = await stage.term()
             stage.check_timing(

@@ -156,9 +156,9 @@ async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
             probes += own
         await _gather_with_timeout(stage, "every name can be leased again", *writing)
         await _gather_with_timeout(stage, "the leases can be released", *(each.release() for each in probes))
-    stage.report(workers_hit=len(probes), workers_overtaken=overtaken)
+    stage.add_figures(workers_hit=len(probes), workers_overtaken=overtaken)
     if not overtaken:
-        stage.doubt("no replacement finished a cleanup while the first worker was away, so the fault")
+        stage.mark_undecided("no replacement finished a cleanup while the first worker was away, so the fault")
 
 
 async def _play_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
@@ -166,22 +166,22 @@ async def _play_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kill
 
     Return the number of probes that were cleaned, and whose name was requested again, while the fault lasted.
     """
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
     victims = [Victim(each.site.worker, each.site.mishap, each.key, each.release) for each in probes]
     leader = await stage.leader()
-    async with stage.under(HitWorkers(step, victims, freeze_s_max=EMBARGO_S)):
-        async with stage.under(Kill([leader])) if kills_leader else nullcontext():
+    async with stage.with_fault(HitWorkers(step, victims, freeze_s_max=EMBARGO_S)):
+        async with stage.with_fault(Kill([leader])) if kills_leader else nullcontext():
             await asyncio.gather(*(each.site.start_worker() for each in probes))
-        await stage.within(EMBARGO_S, lambda: all(each.was_asked_for_again for each in probes))
+        await stage.poll_until(EMBARGO_S, lambda: all(each.was_asked_for_again for each in probes))
         overtaken = sum(each.was_asked_for_again for each in probes)
-    is_cleaned = await stage.within(WAIT_TIMEOUT_S, lambda: all(each.is_cleaned for each in probes))
+    is_cleaned = await stage.poll_until(WAIT_TIMEOUT_S, lambda: all(each.is_cleaned for each in probes))
     if probes[0].caller.namespace == ONE_ATTEMPT:
         dead = await operating.dead_letters_ever(stage.cluster, ONE_ATTEMPT)
         own = [f"{each.resource}: {each.detail}" for each in dead if each.resource in {probe.key for probe in probes}]
         stage.check(f"a worker that vanishes at the step {step} uses up no attempt; used: {own}", holds=not own)
     if not is_cleaned:
         stage.fail(f"I4: {', '.join(each.key for each in probes)} are cleaned within {WAIT_TIMEOUT_S:g} s")
-    await stage.load(LOAD_S)
+    await stage.run_workload(LOAD_S)
     await asyncio.gather(*(_stop_worker(stage, each.worker) for each in victims if each.mishap is not Mishap.KILLED))
     return overtaken
 
@@ -191,7 +191,7 @@ async def _stop_worker(stage: Stage, worker: WorkerProcess) -> None:
     if worker.exit_code is not None:
         stage.fail(f"the worker {worker.name} is still running after its fault: {worker.last_words}")
     worker.signal(signal.SIGTERM)
-    if not await stage.within(WAIT_TIMEOUT_S, lambda: worker.exit_code is not None):
+    if not await stage.poll_until(WAIT_TIMEOUT_S, lambda: worker.exit_code is not None):
         stage.fail(f"the worker {worker.name} ends within {WAIT_TIMEOUT_S:g} s of SIGTERM: {worker.last_words}")
 
 
@@ -213,8 +213,8 @@ async def _run_sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
             yield sites
         await asyncio.gather(*(each.let_go() for each in holders))
         kept = kept_keys(context.history)
-        await stage.within(WAIT_TIMEOUT_S, lambda: all(kept.issuperset(site.objects.keys) for site in sites))
-        await stage.within(WAIT_TIMEOUT_S, lambda: not _find_half_deleted_files(sites))
+        await stage.poll_until(WAIT_TIMEOUT_S, lambda: all(kept.issuperset(site.objects.keys) for site in sites))
+        await stage.poll_until(WAIT_TIMEOUT_S, lambda: not _find_half_deleted_files(sites))
         stage.check(
             f"I4: no deletion is left half done: {_find_half_deleted_files(sites)}",
             holds=not _find_half_deleted_files(sites),
@@ -231,5 +231,5 @@ def _find_half_deleted_files(sites: Sequence[Site]) -> list[str]:
 
 async def _gather_with_timeout(stage: Stage, what: str, *work: Awaitable[None]) -> None:
     """Run the awaitables concurrently. After `WAIT_TIMEOUT_S`, fail the run with `what` as the failed check."""
-    async with stage.in_time(what, WAIT_TIMEOUT_S):
+    async with stage.time_limit(what, WAIT_TIMEOUT_S):
         await asyncio.gather(*work)

@@ -46,15 +46,15 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 @scenario("sabotage")
 async def sabotage(stage: Stage) -> None:
     """Delete leased files behind the cluster's back until enough are gone, then kill a node."""
-    async with stage.under(Cut()):
+    async with stage.with_fault(Cut()):
         deleted = 0
         while deleted < SABOTAGED:
             for path in stage.cluster.files.glob("shared-*"):
                 path.unlink(missing_ok=True)
                 deleted += 1
             await asyncio.sleep(0.05)
-    await stage.load(1.0)
-    stage.cluster.nodes[await stage.follower()].signal(signal.SIGKILL)
+    await stage.run_workload(1.0)
+    stage.cluster.nodes[await stage.pick_follower()].signal(signal.SIGKILL)
 
 
 def play(folder: Path, *arguments: str) -> dict[str, Any]:

@@ -68,8 +68,8 @@ async def test_sessions_survive_silent_connections(loads):
 
 async def test_full_node_refuses_and_restarts_within_cap(loads):
     """The scenario `load-memory` has cgroups. Here a stall could make the kernel kill a node for its backlog."""
-    capped = [await loads.stage.follower()]
+    capped = [await loads.stage.pick_follower()]
     loads.stage.cluster.nodes[capped[0]].prelude = "export GARBAGETRUCK_MEMORY_LIMIT=176MiB"
-    await loads.stage.during(Kill(capped), 0)
+    await loads.stage.run_fault(Kill(capped), 0)
     await loads.fill_and_restart(MemoryFill(1, label_bytes=960), capped)
     assert_passed(loads)

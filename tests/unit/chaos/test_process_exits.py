@@ -93,9 +93,9 @@ async def test_cancelled_run_skips_recovery_wait() -> None:
     stage = Stage(
         cluster=cast("Cluster", cluster), context=context, object_folder=cast("Any", None), plan=plan, say=print
     )
-    await stage.during(Anything(), 0.0)
+    await stage.run_fault(Anything(), 0.0)
     assert cluster.waits == 1
-    running = asyncio.create_task(stage.during(Anything(), 60.0))
+    running = asyncio.create_task(stage.run_fault(Anything(), 60.0))
     await asyncio.sleep(0)
     running.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -19,7 +19,7 @@ async def test_wait_ends_with_the_last_batch_or_without_progress(monkeypatch, co
     context = RunContext(nodes={}, history=History(), now_ns=lambda: round(loop.time() * 1e9))
     plan = Plan(seed=1, duration_s=0, outage_s=0, times=1, nodes=3, clients=1, size=0)
     stage = Stage(cluster=None, context=context, object_folder=None, plan=plan, say=print)
-    stage.under = lambda *_, **__: nullcontext()
+    stage.with_fault = lambda *_, **__: nullcontext()
     for number in range(1, coming + 1):
         loop.call_later(0.9 * loads.EFFECT_S_MAX * number, setattr, load, "granted", number * BATCH)
 
