@@ -89,7 +89,7 @@ class Stage:
         If `recovers` is true, also wait until all nodes serve again, unless the run was cancelled. Raises
         `FaultUnavailable` if the fault cannot be injected on this machine.
         """
-        reason = fault.unavailable(self.cluster)
+        reason = fault.unavailable_reason(self.cluster)
         if reason:
             self._record_disturbance(
                 f"{fault.name} (cannot be injected here: {reason})", self._now_ns(), self._now_ns(), fault
@@ -232,7 +232,7 @@ class Stage:
                 healed_ns=healed_ns,
                 recovered_ns=self._now_ns(),
                 proof=fault.proof,
-                cut_off=fault.cut_off,
+                cut_off=fault.cut_off_nodes,
             )
         )
         self._say(f"  {fault.proof or 'the fault had no visible effect'}")

@@ -39,7 +39,10 @@ class Damage(Fault):
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         await cluster.kill([self._node_id])
-        damaged = [f"byte {await asyncio.to_thread(flip, path)} of {path.name}" for path in self._choose(node.data_dir)]
+        damaged = [
+            f"byte {await asyncio.to_thread(flip_middle_byte, path)} of {path.name}"
+            for path in self._choose(node.data_dir)
+        ]
         if damaged:
             self.proof = f"{', '.join(damaged)} flipped"
         await cluster.start(self._node_id)
@@ -52,7 +55,7 @@ class Damage(Fault):
         self.log_line = node.said("storage_refused")
 
 
-def flip(path: Path) -> int:
+def flip_middle_byte(path: Path) -> int:
     """Invert the middle byte of a file, ignoring the file's zero padding at the end. Return that byte's offset."""
     content = path.read_bytes()
     offset = len(content.rstrip(b"\0")) // 2
@@ -71,7 +74,7 @@ def snapshots(data_dir: Path) -> Sequence[Path]:
     return sorted((data_dir / "raft/snapshots").glob("*.snap"))
 
 
-def log_begins_late(data_dir: Path) -> bool:
+def is_first_segment_deleted(data_dir: Path) -> bool:
     """Return True if the journal's first segment has been deleted, so that the node needs a snapshot to start."""
     return not any((data_dir / "raft/journal").glob("0000000001-*.seg"))
 

@@ -33,33 +33,33 @@ A node checks the schema version when it reconnects.
 
 
 class DatabaseFault(Fault, ABC):
-    """The base class for PostgreSQL faults. Subclasses implement `hurt` and `cure`."""
+    """The base class for PostgreSQL faults. Subclasses implement `break_database` and `repair_database`."""
 
     _before = 0
     """The value, at injection, of the counter whose increase proves the fault's effect."""
 
     @override
-    def unavailable(self, cluster: Cluster) -> str:
+    def unavailable_reason(self, cluster: Cluster) -> str:
         return "" if cluster.database is not None else "the cluster does not use PostgreSQL as its storage"
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         assert cluster.database is not None, "this fault needs a cluster with PostgreSQL"
         with _fail_run_on_error(self.name):
-            await self.hurt(cluster.database, cluster)
+            await self.break_database(cluster.database, cluster)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         assert cluster.database is not None, "this fault needs a cluster with PostgreSQL"
         with _fail_run_on_error(f"after {self.name}"):
-            await self.cure(cluster.database, cluster)
+            await self.repair_database(cluster.database, cluster)
 
     @abstractmethod
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         """Apply the fault to the database."""
 
     @abstractmethod
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         """Undo the fault, and set `proof` if it had an effect."""
 
 
@@ -70,11 +70,11 @@ class DatabaseKilled(DatabaseFault):
     _killed: Sequence[int] = ()
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._killed = await database.kill()
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if self._killed and not database.processes():
             self.proof = f"{len(self._killed)} processes ended by SIGKILL"
         await database.start()
@@ -87,11 +87,11 @@ class DatabaseStopped(DatabaseFault):
     _stopped: Sequence[int] = ()
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._stopped = await database.stop()
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if {proc.state_of(pid) for pid in self._stopped if has_life(pid)} == {proc.STOPPED}:
             self.proof = f"{len(self._stopped)} processes stayed stopped until the fault was healed"
         database.go_on()
@@ -105,12 +105,12 @@ class DatabaseSlow(DatabaseFault):
         self._delay_s = answer_s / 2
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._before = _count_delayed_bytes(database)
         database.wire.slow(self._delay_s)
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (delayed := _count_delayed_bytes(database) - self._before) > 0:
             self.proof = f"{delayed} bytes of queries and responses were delayed"
         database.wire.slow(0.0)
@@ -129,14 +129,14 @@ class DatabaseCutOff(DatabaseFault):
         self._noticed = noticed
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._before = _count_held_back(database)
         database.wire.block(*Direction)
         if self._noticed:
             await database.say(END_SESSIONS)
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (held := _count_held_back(database) - self._before) > 0:
             self.proof = f"{held} bytes and connections were held back"
         database.wire.unblock()
@@ -148,12 +148,12 @@ class DatabaseRefuses(DatabaseFault):
     name = "PostgreSQL refuses all connections"
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._before = _count_log_lines(database, "not currently accepting connections")
         await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS false", END_SESSIONS, elsewhere=True)
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (refused := _count_log_lines(database, "not currently accepting connections") - self._before) > 0:
             self.proof = f"PostgreSQL refused {refused} connections"
         await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS true", elsewhere=True)
@@ -165,13 +165,13 @@ class DatabaseFull(DatabaseFault):
     name = "PostgreSQL is out of space"
 
     @override
-    def unavailable(self, cluster: Cluster) -> str:
+    def unavailable_reason(self, cluster: Cluster) -> str:
         if cluster.database is None:
-            return super().unavailable(cluster)
+            return super().unavailable_reason(cluster)
         return cluster.database.small_disk().why_not()
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         disk = database.small_disk()
         owner = account_for_server()
         disk.mount()
@@ -183,7 +183,7 @@ class DatabaseFull(DatabaseFault):
         await asyncio.to_thread(disk.fill)
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         disk = database.small_disk()
         if not disk.mounted:
             return
@@ -204,12 +204,12 @@ class UnknownSchema(DatabaseFault):
         self._version = version
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._before = self._count_version_errors(cluster)
         await database.say(*self._version_statements(undo=False), END_SESSIONS)
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (times := self._count_version_errors(cluster) - self._before) > 0:
             self.proof = f"the nodes logged {times} times that the schema has version {self._version}"
         await database.say(*self._version_statements(undo=True))

@@ -16,7 +16,7 @@ class Fault(ABC):
     proof = ""
     """A description of the fault's observed effect, or an empty string if there was none. Final after `heal`."""
 
-    def unavailable(self, cluster: Cluster) -> str:
+    def unavailable_reason(self, cluster: Cluster) -> str:
         """Return the reason why the fault cannot be injected here, or an empty string if it can."""
         del cluster
         return ""
@@ -29,6 +29,6 @@ class Fault(ABC):
         del cluster
 
     @property
-    def cut_off(self) -> tuple[str, ...]:
+    def cut_off_nodes(self) -> tuple[str, ...]:
         """The ids of the nodes that keep running, but cannot reach a majority while the fault lasts."""
         return ()

@@ -65,7 +65,7 @@ class Load(Fault):
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):
             if isinstance(result, Exception):
                 raise result
-        if effect := self.effect():
+        if effect := self.describe_effect():
             self.proof = effect + "".join(f"; {reason}: {count}" for reason, count in self.errors.items())
 
     async def _run_caller(self, number: int) -> None:
@@ -86,7 +86,7 @@ class Load(Fault):
         """
 
     @abstractmethod
-    def effect(self) -> str:
+    def describe_effect(self) -> str:
         """Describe the load that the nodes have handled, or return an empty string if that is not enough yet."""
 
 
@@ -125,7 +125,7 @@ class Batches(Load):
                 await asyncio.sleep(RETRY_S)
 
     @override
-    def effect(self) -> str:
+    def describe_effect(self) -> str:
         required = self._total or self._callers * BATCH
         return f"{self.granted} leases were granted" if self.granted >= required else ""
 
@@ -134,7 +134,7 @@ class MemoryFill(Batches):
     """A load of batches that counts as effective only once a node has refused a lease for lack of memory."""
 
     @override
-    def effect(self) -> str:
+    def describe_effect(self) -> str:
         if self.granted and self.errors["MEMORY_LOW"]:
             return f"{self.granted} leases were granted"
         return ""
@@ -164,7 +164,7 @@ class EmptyLists(Load):
             self._pages[number] += 1
 
     @override
-    def effect(self) -> str:
+    def describe_effect(self) -> str:
         if len(self._pages) == self._callers:
             return f"every caller was served, with {self._pages.total()} pages in total"
         return ""
@@ -190,7 +190,7 @@ class Watchers(Load):
             self._bytes[number] += len(response)
 
     @override
-    def effect(self) -> str:
+    def describe_effect(self) -> str:
         least = min(self._bytes.values()) if self.all_watching else 0
         return f"each watcher received at least {least >> 10} KiB" if least >= self._bytes_min else ""
 
@@ -211,7 +211,7 @@ class SilentConnections(Load):
         self._closed = 0
 
     @override
-    def unavailable(self, cluster: Cluster) -> str:
+    def unavailable_reason(self, cluster: Cluster) -> str:
         needed = self._callers + SPARE_DESCRIPTORS
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         try:
@@ -238,6 +238,6 @@ class SilentConnections(Load):
             await asyncio.sleep(RECONNECT_S)
 
     @override
-    def effect(self) -> str:
+    def describe_effect(self) -> str:
         enough = min(self._opened.values()) >= self._each_port
         return f"{self._opened.total()} connections were opened, and the node closed {self._closed}" if enough else ""

@@ -40,7 +40,7 @@ class Partition(Fault):
 
     @property
     @override
-    def cut_off(self) -> tuple[str, ...]:
+    def cut_off_nodes(self) -> tuple[str, ...]:
         """The nodes that cannot form a majority with the nodes that they can still reach in both directions."""
         blocked = set() if self._above_bytes else set(self._ways)
         alone = []
@@ -51,29 +51,29 @@ class Partition(Fault):
         return tuple(alone)
 
 
-def isolated(node: str) -> Partition:
+def isolate_node(node: str) -> Partition:
     """Return a partition that blocks all traffic between one node and the other nodes."""
     return Partition(f"{node} is cut off", lambda nodes: context(node, nodes))
 
 
-def deaf(node: str) -> Partition:
+def block_inbound(node: str) -> Partition:
     """Return a partition in which the node can send to its peers, but receives nothing from them."""
     return Partition(
         f"{node} receives nothing from the other nodes", lambda nodes: context(node, nodes, outbound=False)
     )
 
 
-def mute(node: str) -> Partition:
+def block_outbound(node: str) -> Partition:
     """Return a partition in which the node receives from its peers, but nothing that it sends arrives."""
     return Partition(f"{node} cannot send to the other nodes", lambda nodes: context(node, nodes, inbound=False))
 
 
-def bridged(node: str) -> Partition:
+def split_with_bridge(node: str) -> Partition:
     """Return a partition that splits the other nodes into two halves, both of which can still reach `node`."""
     return Partition(f"only {node} connects two halves", lambda nodes: all_but(node, nodes))
 
 
-def split(minority: Sequence[str]) -> Partition:
+def split_off_minority(minority: Sequence[str]) -> Partition:
     """Return a partition that separates the `minority` nodes from all other nodes."""
     return Partition(
         f"{', '.join(minority)} and the others cannot reach each other",

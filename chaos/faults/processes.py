@@ -143,6 +143,6 @@ class Wipe(Fault):
 
     @property
     @override
-    def cut_off(self) -> tuple[str, ...]:
+    def cut_off_nodes(self) -> tuple[str, ...]:
         """The nodes that were not wiped, if they are too few to form a majority."""
         return self._others if len(self._others) <= len(self._nodes) else ()

@@ -23,12 +23,12 @@ class RestoredElsewhere(DatabaseFault):
         self.elsewhere: RestoredCluster | None = None
 
     @override
-    async def hurt(self, database: Database, cluster: Cluster) -> None:
+    async def break_database(self, database: Database, cluster: Cluster) -> None:
         self.elsewhere = RestoredCluster(cluster)
         await self.elsewhere.open()
 
     @override
-    async def cure(self, database: Database, cluster: Cluster) -> None:
+    async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if self.elsewhere is None or not self.elsewhere.report:
             return  # The restore did not finish.
         restored = await status_at(self.elsewhere.stubs)

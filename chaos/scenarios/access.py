@@ -13,7 +13,7 @@ import grpc.aio
 from typing_extensions import override
 
 from garbagetruck.base.units import DAY_S
-from garbagetruck.chaos.faults.access import CertificatesReplaced, GrantsUnusable, GrantsWrong, access_of
+from garbagetruck.chaos.faults.access import CertificatesReplaced, GrantsUnusable, GrantsWrong, get_access
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import Attempt, History
 from garbagetruck.chaos.model import Lifetime
@@ -44,7 +44,7 @@ access_scenario = partial(scenario, covers=(28,), enforce=True, settings=CALM)
 async def grants_broken(stage: Stage) -> None:
     """The grants file becomes empty, unreadable, then wrong: no file is deleted, for TTLs from a second to a day."""
     cluster = stage.cluster
-    token = access_of(cluster).service_token
+    token = get_access(cluster).service_token
     nodes = {each: Stubs(cluster.channel(cluster.nodes[each].api, token)) for each in cluster.ids}
     async with _run_holders(stage, "unusable", nodes) as holders:
         for readable in (True, False):
@@ -82,7 +82,7 @@ async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_
 @access_scenario("certificates-replaced", times=6, size=100)
 async def certificates_replaced(stage: Stage) -> None:
     """The certificates of the API and of 100 sessions (--size) are replaced under load: no heartbeat fails."""
-    access = access_of(stage.cluster)
+    access = get_access(stage.cluster)
     # The short certificates expire during the run, so the clients are forced to load their replacements.
     access.issue(SERVICE, 2 * CERTIFICATE_S)
     endpoints = [tls_address(each) for each in stage.cluster.endpoints]
@@ -224,8 +224,8 @@ class _CertificateExpires(Fault):
         self.name = f"the service's certificate expires, with {'new' if reconnects else 'open'} connections"
         self.holders: Sequence[_Holder] = ()
         self._reconnects = reconnects
-        self._end_s = access_of(cluster).issue(SERVICE, CERTIFICATE_S / 2).timestamp()
-        pem = {kind: Path(path).read_bytes() for kind, path in access_of(cluster).files(SERVICE).items()}
+        self._end_s = get_access(cluster).issue(SERVICE, CERTIFICATE_S / 2).timestamp()
+        pem = {kind: Path(path).read_bytes() for kind, path in get_access(cluster).files(SERVICE).items()}
         self._credentials = grpc.ssl_channel_credentials(pem["authority"], pem["key"], pem["certificate"])
         self._channels: list[grpc.aio.Channel] = []
         self.nodes: dict[str, Stubs] = {}

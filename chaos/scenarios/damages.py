@@ -2,7 +2,13 @@
 
 from pathlib import Path
 
-from garbagetruck.chaos.faults.damage import Damage, log_begins_late, newest_segment, newest_snapshot, snapshots
+from garbagetruck.chaos.faults.damage import (
+    Damage,
+    is_first_segment_deleted,
+    newest_segment,
+    newest_snapshot,
+    snapshots,
+)
 from garbagetruck.chaos.faults.operators import Replace
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
@@ -41,7 +47,7 @@ async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
     """Wait until the node has all its snapshots, and has deleted the start of its journal, so that it needs them."""
 
     def depends_on_snapshots() -> bool:
-        return len(snapshots(data_dir)) >= SNAPSHOTS and log_begins_late(data_dir)
+        return len(snapshots(data_dir)) >= SNAPSHOTS and is_first_segment_deleted(data_dir)
 
     await stage.require_within(
         f"{SNAPSHOTS} snapshots are taken, and the start of the journal is deleted,",

@@ -105,9 +105,9 @@ async def until_effect(stage: Stage, load: Batches) -> None:
     """Run the load until it has acquired all its leases, or until it has acquired none for `EFFECT_S_MAX`."""
     async with stage.with_fault(load, recovers=False):
         granted = -1
-        while not load.effect() and load.granted > granted:
+        while not load.describe_effect() and load.granted > granted:
             granted = load.granted
-            await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.effect()))
+            await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.describe_effect()))
 
 
 async def time_a_batch(stage: Stage) -> float:
@@ -152,7 +152,7 @@ class LoadTest:
             end_s = loop.time() + max(stage.plan.duration_s, self.ttl_s)
             yield
             await asyncio.sleep(end_s - loop.time())
-            await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.effect()))
+            await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.describe_effect()))
             seen = await self._check_sessions()
         changes = await stage.term() - term
         stage.add_figures(**asdict(seen), leader_changes=changes)

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from garbagetruck.chaos.faults.network import Cut, Slow, bridged, isolated, split
+from garbagetruck.chaos.faults.network import Cut, Slow, isolate_node, split_off_minority, split_with_bridge
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 
@@ -17,7 +17,7 @@ async def flapping(stage: Stage) -> None:
     clock = asyncio.get_running_loop().time
     until_s = clock() + stage.plan.duration_s
     while clock() < until_s:
-        await stage.run_fault(isolated(await stage.leader()), stage.random.uniform(0.3, 2.0), recovers=False)
+        await stage.run_fault(isolate_node(await stage.leader()), stage.random.uniform(0.3, 2.0), recovers=False)
         await asyncio.sleep(stage.random.uniform(0.2, 1.5))
     await stage.cluster.until_healthy(timeout_s=60.0)
     await stage.run_workload(LOAD_S)
@@ -28,7 +28,7 @@ async def bridge(stage: Stage) -> None:
     """Five nodes split into two halves and one node that reaches both. That node is the leader, then a follower."""
     for _ in range(stage.plan.times):
         for pick_node in (stage.leader, stage.pick_follower):
-            await stage.run_fault(bridged(await pick_node()), stage.plan.outage_s)
+            await stage.run_fault(split_with_bridge(await pick_node()), stage.plan.outage_s)
             await stage.run_workload(LOAD_S)
 
 
@@ -38,7 +38,7 @@ async def halves(stage: Stage) -> None:
     for _ in range(stage.plan.times):
         await stage.run_workload(LOAD_S)
         minority = [await stage.leader(), await stage.pick_follower()]
-        async with stage.with_fault(split(minority)):
+        async with stage.with_fault(split_off_minority(minority)):
             await stage.run_workload(stage.plan.outage_s)
 
 

@@ -1,7 +1,7 @@
 """Scenarios in which one node is suspended or cut off, and then comes back."""
 
 from garbagetruck.chaos.faults.fault import Fault
-from garbagetruck.chaos.faults.network import isolated
+from garbagetruck.chaos.faults.network import isolate_node
 from garbagetruck.chaos.faults.processes import Stop
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.chaos.scenarios.scenario import scenario
@@ -36,7 +36,7 @@ async def cut_node(stage: Stage) -> None:
     """A follower is cut off and comes back: the term changes at most once, and its return deposes no leader."""
     for _ in range(stage.plan.times):
         await stage.run_workload(LOAD_S)
-        await _check_follower_outage(stage, isolated(await stage.pick_follower()))
+        await _check_follower_outage(stage, isolate_node(await stage.pick_follower()))
 
 
 @scenario("minority-leader", covers=(4,), times=3, outage_s=8.0)
@@ -46,7 +46,7 @@ async def minority_leader(stage: Stage) -> None:
         await stage.run_workload(LOAD_S)
         leader = await stage.leader()
         term = await stage.term()
-        async with stage.with_fault(isolated(leader)):
+        async with stage.with_fault(isolate_node(leader)):
             await stage.run_workload(stage.plan.outage_s)
         stage.check(f"the others elected a leader after term {term}", holds=await stage.term() > term)
 

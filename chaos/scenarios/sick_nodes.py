@@ -9,7 +9,7 @@ from itertools import product
 
 from garbagetruck.chaos.faults.disks import DiskFault
 from garbagetruck.chaos.faults.fault import Fault
-from garbagetruck.chaos.faults.network import Partition, deaf, mute
+from garbagetruck.chaos.faults.network import Partition, block_inbound, block_outbound
 from garbagetruck.chaos.faults.processes import Kill, Starve
 from garbagetruck.chaos.processes.copies import gauge
 from garbagetruck.chaos.processes.disk import FULL, HUNG, READ_ONLY, SLOW, SYNC_FAILS
@@ -115,7 +115,12 @@ read_only_disk = _define_scenario(
 )
 fsync_fails = _define_scenario("fsync-fails", "An fsync fails", 18, _disk_sickness(SYNC_FAILS), exits=True)
 one_way = _define_scenario(
-    "one-way", "Links work in one direction", 15, lambda n, _: deaf(n), lambda n, _: mute(n), _link_sickness(None)
+    "one-way",
+    "Links work in one direction",
+    15,
+    lambda n, _: block_inbound(n),
+    lambda n, _: block_outbound(n),
+    _link_sickness(None),
 )
 large_packets = _define_scenario(
     "large-packets", "Links lose large packets", 15, _lose_large_packets, _link_sickness(MTU_BYTES)

@@ -4,7 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.chaos.faults.damage import flip, log_begins_late, newest_segment, newest_snapshot, snapshots
+from garbagetruck.chaos.faults.damage import (
+    flip_middle_byte,
+    is_first_segment_deleted,
+    newest_segment,
+    newest_snapshot,
+    snapshots,
+)
 
 
 @pytest.fixture
@@ -17,7 +23,7 @@ def data_dir(tmp_path: Path) -> Path:
 def test_flip_inverts_middle_byte_of_written_data(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"abcdef" + bytes(100))
-    assert flip(path) == 3
+    assert flip_middle_byte(path) == 3
     assert path.read_bytes() == b"abc" + bytes([ord("d") ^ 0xFF]) + b"ef" + bytes(100)
 
 
@@ -30,6 +36,6 @@ def test_finds_newest_files_and_compacted_log(data_dir: Path) -> None:
     assert newest_segment(data_dir) == [journal / f"{2:010}-{14:020}.seg"]
     assert snapshots(data_dir) == [shots / f"{7:020}.snap", shots / f"{14:020}.snap"]
     assert newest_snapshot(data_dir) == [shots / f"{14:020}.snap"]
-    assert not log_begins_late(data_dir)
+    assert not is_first_segment_deleted(data_dir)
     (journal / f"{1:010}-{7:020}.seg").unlink()
-    assert log_begins_late(data_dir)
+    assert is_first_segment_deleted(data_dir)

@@ -1,6 +1,13 @@
 """Partitions by node: which ways each shape closes, and whom that leaves without a majority."""
 
-from garbagetruck.chaos.faults.network import Partition, bridged, deaf, isolated, mute, split
+from garbagetruck.chaos.faults.network import (
+    Partition,
+    block_inbound,
+    block_outbound,
+    isolate_node,
+    split_off_minority,
+    split_with_bridge,
+)
 from garbagetruck.chaos.processes.node_proxies import ConnectionKind, NodeProxies, all_but, between, context
 from garbagetruck.chaos.processes.proxy import Direction
 
@@ -36,9 +43,9 @@ def test_partition_shapes_block_expected_links() -> None:
 
 
 def test_cut_off_lists_nodes_without_majority() -> None:
-    assert cut_off(isolated("n2"), THREE) == ("n2",)
-    assert cut_off(deaf("n2"), THREE) == ("n2",)
-    assert cut_off(mute("n2"), THREE) == ("n2",)
-    assert cut_off(bridged("n2"), THREE) == ()
-    assert cut_off(bridged("n3"), FIVE) == ()
-    assert cut_off(split(["n1", "n5"]), FIVE) == ("n1", "n5")
+    assert cut_off(isolate_node("n2"), THREE) == ("n2",)
+    assert cut_off(block_inbound("n2"), THREE) == ("n2",)
+    assert cut_off(block_outbound("n2"), THREE) == ("n2",)
+    assert cut_off(split_with_bridge("n2"), THREE) == ()
+    assert cut_off(split_with_bridge("n3"), FIVE) == ()
+    assert cut_off(split_off_minority(["n1", "n5"]), FIVE) == ("n1", "n5")

@@ -26,4 +26,4 @@ async def test_wait_ends_with_the_last_batch_or_without_progress(monkeypatch, co
     await loads.until_effect(stage, load)
 
     assert load.granted == coming * BATCH
-    assert bool(load.effect()) == (coming == 3)
+    assert bool(load.describe_effect()) == (coming == 3)

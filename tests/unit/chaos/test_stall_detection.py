@@ -56,7 +56,7 @@ def test_timing_that_fails_after_a_stall_is_undecided(stalled, holds, violated, 
 async def test_stall_before_the_fault_excuses_nothing():
     history = History([STALL])
     stage = stage_of(history, 2 * STALL.ended_ns)
-    await stage.run_fault(AsyncMock(unavailable=lambda _: "", proof="it bit"), 0, recovers=False)
+    await stage.run_fault(AsyncMock(unavailable_reason=lambda _: "", proof="it bit"), 0, recovers=False)
     stage.check_timing("the leader stays", holds=False)
     assert "not as it should be: the leader stays" in find_violations(history)
 
