@@ -91,7 +91,7 @@ def _sample_usage(node: Node, history: History, now_ns: Callable[[], int]) -> No
     if not node.alive:
         return
     pid = node.pid
-    used = proc.read(pid, "memory_info", "num_fds", "num_threads")
+    used = proc.read_attributes(pid, "memory_info", "num_fds", "num_threads")
     has_memory = "memory_info" in used and used["memory_info"].rss
     if has_memory and used.get("num_fds") and used.get("num_threads"):
         history.add(

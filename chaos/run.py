@@ -174,7 +174,7 @@ def _check_no_node_exited(cluster: Cluster) -> Finding:
 
     No other check would notice such an exit, because the remaining nodes keep serving.
     """
-    gone = [node_id for node_id in cluster.ids if cluster.nodes[node_id].ended_by_itself]
+    gone = [node_id for node_id in cluster.ids if cluster.nodes[node_id].exited_unexpectedly]
     return Finding(
         what=f"no node ended by itself; gone: {', '.join(gone) or 'none'}", holds=not gone, at_ns=boottime_ns()
     )

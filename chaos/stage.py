@@ -249,11 +249,11 @@ class Stage:
 
     async def term(self) -> int:
         """Wait until all nodes serve, and return the current Raft term."""
-        return (await self.cluster.until_healthy(timeout_s=RECOVERY_S_MAX)).term
+        return (await self.cluster.wait_until_healthy(timeout_s=RECOVERY_S_MAX)).term
 
     async def _wait_for_recovery(self, fault: Fault, recovery_s_max: float) -> None:
         try:
-            await self.cluster.until_healthy(timeout_s=recovery_s_max)
+            await self.cluster.wait_until_healthy(timeout_s=recovery_s_max)
         except ClusterFailed as error:
             self.check(f"all nodes serve within {recovery_s_max:g} s after {fault.name}: {error}", holds=False)
             raise

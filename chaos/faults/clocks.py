@@ -36,14 +36,14 @@ class _ClockFault(Fault, ABC):
     async def inject(self, cluster: Cluster) -> None:
         nodes = [cluster.nodes[node_id] for node_id in self._nodes]
         for node in nodes:
-            node.clocks.give(self._order)
+            node.clocks.write_order(self._order)
         for node in nodes:
             if not await poll_until(FOLLOWED_S_MAX, node.clocks.effects):
                 raise ClusterFailed(f"{node.id} did not apply the clock fault within {FOLLOWED_S_MAX:g} s")
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        effects = {node_id: cluster.nodes[node_id].clocks.take_back() for node_id in self._nodes}
+        effects = {node_id: cluster.nodes[node_id].clocks.remove_order() for node_id in self._nodes}
         readings = {node_id: [each for each in own if each != FOLLOWED] for node_id, own in effects.items()}
         if all(readings.values()):
             proofs = (

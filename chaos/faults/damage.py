@@ -49,10 +49,10 @@ class Damage(Fault):
         if not self._refuses:
             return
         try:
-            self.code = await node.ended(REFUSES_S_MAX)
+            self.code = await node.wait_for_exit(REFUSES_S_MAX)
         except ClusterFailed:
             return
-        self.log_line = node.said("storage_refused")
+        self.log_line = node.find_log_line("storage_refused")
 
 
 def flip_middle_byte(path: Path) -> int:
@@ -69,7 +69,7 @@ def newest_segment(data_dir: Path) -> Sequence[Path]:
     return sorted((data_dir / "raft/journal").glob("*.seg"))[-1:]
 
 
-def snapshots(data_dir: Path) -> Sequence[Path]:
+def list_snapshots(data_dir: Path) -> Sequence[Path]:
     """Return the node's snapshot files, from the oldest to the newest."""
     return sorted((data_dir / "raft/snapshots").glob("*.snap"))
 
@@ -80,4 +80,4 @@ def is_first_segment_deleted(data_dir: Path) -> bool:
 
 
 def newest_snapshot(data_dir: Path) -> Sequence[Path]:
-    return snapshots(data_dir)[-1:]
+    return list_snapshots(data_dir)[-1:]

@@ -15,7 +15,7 @@ from typing_extensions import override
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
-from garbagetruck.chaos.processes.database import Database, DatabaseFailed, has_life
+from garbagetruck.chaos.processes.database import Database, DatabaseFailed, is_alive
 from garbagetruck.chaos.processes.proxy import Direction
 from garbagetruck.storage.embedded.server import account_for_server
 from garbagetruck.storage.errors import StorageError
@@ -92,9 +92,9 @@ class DatabaseStopped(DatabaseFault):
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
-        if {proc.state_of(pid) for pid in self._stopped if has_life(pid)} == {proc.STOPPED}:
+        if {proc.state_of(pid) for pid in self._stopped if is_alive(pid)} == {proc.STOPPED}:
             self.proof = f"{len(self._stopped)} processes stayed stopped until the fault was healed"
-        database.go_on()
+        database.resume_processes()
 
 
 class DatabaseSlow(DatabaseFault):
@@ -133,7 +133,7 @@ class DatabaseCutOff(DatabaseFault):
         self._before = _count_held_back(database)
         database.wire.block(*Direction)
         if self._noticed:
-            await database.say(END_SESSIONS)
+            await database.execute_sql(END_SESSIONS)
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
@@ -150,13 +150,13 @@ class DatabaseRefuses(DatabaseFault):
     @override
     async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._before = _count_log_lines(database, "not currently accepting connections")
-        await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS false", END_SESSIONS, elsewhere=True)
+        await database.execute_sql("ALTER DATABASE postgres ALLOW_CONNECTIONS false", END_SESSIONS, elsewhere=True)
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (refused := _count_log_lines(database, "not currently accepting connections") - self._before) > 0:
             self.proof = f"PostgreSQL refused {refused} connections"
-        await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS true", elsewhere=True)
+        await database.execute_sql("ALTER DATABASE postgres ALLOW_CONNECTIONS true", elsewhere=True)
 
 
 class DatabaseFull(DatabaseFault):
@@ -168,7 +168,7 @@ class DatabaseFull(DatabaseFault):
     def unavailable_reason(self, cluster: Cluster) -> str:
         if cluster.database is None:
             return super().unavailable_reason(cluster)
-        return cluster.database.small_disk().why_not()
+        return cluster.database.small_disk().unavailable_reason()
 
     @override
     async def break_database(self, database: Database, cluster: Cluster) -> None:
@@ -178,7 +178,7 @@ class DatabaseFull(DatabaseFault):
         location = disk.path / SPACE
         location.mkdir(mode=0o700)
         owner.give(location)
-        await database.say(f"CREATE TABLESPACE {SPACE} LOCATION '{location}'", *_move_tables_statements(SPACE))
+        await database.execute_sql(f"CREATE TABLESPACE {SPACE} LOCATION '{location}'", *_move_tables_statements(SPACE))
         self._before = _count_log_lines(database, "No space left on device")
         await asyncio.to_thread(disk.fill)
 
@@ -189,8 +189,8 @@ class DatabaseFull(DatabaseFault):
             return
         if (failed := _count_log_lines(database, "No space left on device") - self._before) > 0:
             self.proof = f"{failed} statements failed for lack of disk space"
-        disk.relieve()
-        await database.say(*_move_tables_statements("pg_default"), f"DROP TABLESPACE {SPACE}")
+        disk.free_space()
+        await database.execute_sql(*_move_tables_statements("pg_default"), f"DROP TABLESPACE {SPACE}")
         disk.unmount()
 
 
@@ -206,13 +206,13 @@ class UnknownSchema(DatabaseFault):
     @override
     async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._before = self._count_version_errors(cluster)
-        await database.say(*self._version_statements(undo=False), END_SESSIONS)
+        await database.execute_sql(*self._version_statements(undo=False), END_SESSIONS)
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (times := self._count_version_errors(cluster) - self._before) > 0:
             self.proof = f"the nodes logged {times} times that the schema has version {self._version}"
-        await database.say(*self._version_statements(undo=True))
+        await database.execute_sql(*self._version_statements(undo=True))
 
     def _version_statements(self, *, undo: bool) -> list[str]:
         """Return the SQL that changes the recorded schema version, or that restores it if `undo` is true."""
@@ -245,7 +245,7 @@ def _move_tables_statements(space: str) -> list[str]:
 
 
 def _count_log_lines(database: Database, what: str) -> int:
-    return sum(what in line for line in database.logged())
+    return sum(what in line for line in database.read_log_lines())
 
 
 def _count_delayed_bytes(database: Database) -> int:

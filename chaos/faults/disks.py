@@ -19,13 +19,13 @@ class DiskFault(Fault):
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        cluster.nodes[self._node_id].disk.give(self._order)
+        cluster.nodes[self._node_id].disk.write_order(self._order)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        if effects := node.disk.take_back():
+        if effects := node.disk.remove_order():
             self.proof = f"{len(effects)} disk operations were affected; the first was {effects[0]}"
-        exited_as_expected = not node.alive and not node.ended_by_itself
+        exited_as_expected = not node.alive and not node.exited_unexpectedly
         if exited_as_expected:
             await cluster.start(node.id)

@@ -6,7 +6,7 @@ from typing_extensions import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.processes.node_proxies import StorageLink, all_but, between, context
+from garbagetruck.chaos.processes.node_proxies import NodeLink, links_between, links_between_halves, links_of_node
 
 
 class Partition(Fault):
@@ -16,20 +16,20 @@ class Partition(Fault):
     """
 
     def __init__(
-        self, name: str, shape: Callable[[Sequence[str]], list[StorageLink]], above_bytes: int | None = None
+        self, name: str, shape: Callable[[Sequence[str]], list[NodeLink]], above_bytes: int | None = None
     ) -> None:
         self.name = name
         self._shape = shape
         self._above_bytes = above_bytes
-        self._ways: list[StorageLink] = []
+        self._links: list[NodeLink] = []
         self._nodes: tuple[str, ...] = ()
         self._held_before = 0
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         self._nodes = cluster.ids
-        self._ways = self._shape(cluster.ids)
-        self._held_before = (await cluster.network.block(self._ways, self._above_bytes)).held_bytes
+        self._links = self._shape(cluster.ids)
+        self._held_before = (await cluster.network.block(self._links, self._above_bytes)).held_bytes
 
     @override
     async def heal(self, cluster: Cluster) -> None:
@@ -42,7 +42,7 @@ class Partition(Fault):
     @override
     def cut_off_nodes(self) -> tuple[str, ...]:
         """The nodes that cannot form a majority with the nodes that they can still reach in both directions."""
-        blocked = set() if self._above_bytes else set(self._ways)
+        blocked = set() if self._above_bytes else set(self._links)
         alone = []
         for node in self._nodes:
             reached = [other for other in self._nodes if other == node or not {(node, other), (other, node)} & blocked]
@@ -53,31 +53,31 @@ class Partition(Fault):
 
 def isolate_node(node: str) -> Partition:
     """Return a partition that blocks all traffic between one node and the other nodes."""
-    return Partition(f"{node} is cut off", lambda nodes: context(node, nodes))
+    return Partition(f"{node} is cut off", lambda nodes: links_of_node(node, nodes))
 
 
 def block_inbound(node: str) -> Partition:
     """Return a partition in which the node can send to its peers, but receives nothing from them."""
     return Partition(
-        f"{node} receives nothing from the other nodes", lambda nodes: context(node, nodes, outbound=False)
+        f"{node} receives nothing from the other nodes", lambda nodes: links_of_node(node, nodes, outbound=False)
     )
 
 
 def block_outbound(node: str) -> Partition:
     """Return a partition in which the node receives from its peers, but nothing that it sends arrives."""
-    return Partition(f"{node} cannot send to the other nodes", lambda nodes: context(node, nodes, inbound=False))
+    return Partition(f"{node} cannot send to the other nodes", lambda nodes: links_of_node(node, nodes, inbound=False))
 
 
 def split_with_bridge(node: str) -> Partition:
     """Return a partition that splits the other nodes into two halves, both of which can still reach `node`."""
-    return Partition(f"only {node} connects two halves", lambda nodes: all_but(node, nodes))
+    return Partition(f"only {node} connects two halves", lambda nodes: links_between_halves(node, nodes))
 
 
 def split_off_minority(minority: Sequence[str]) -> Partition:
     """Return a partition that separates the `minority` nodes from all other nodes."""
     return Partition(
         f"{', '.join(minority)} and the others cannot reach each other",
-        lambda nodes: between(minority, [node for node in nodes if node not in minority]),
+        lambda nodes: links_between(minority, [node for node in nodes if node not in minority]),
     )
 
 

@@ -23,14 +23,14 @@ class AddNode(Fault):
     @override
     async def inject(self, cluster: Cluster) -> None:
         await operating.add_member(cluster, self._node_id)
-        cluster.introduce(self._node_id)
+        cluster.configure_for_join(self._node_id)
         await cluster.start(self._node_id, "--join")
-        voter = await operating.until_member(
+        voter = await operating.wait_for_member(
             cluster, self._node_id, "did not become a voter", lambda it: it.role == MEMBER_ROLE_VOTER
         )
         if voter.disk_id:
             self.proof = f"{self._node_id} votes, with disk {voter.disk_id}"
-        cluster.admit(self._node_id)
+        cluster.add_to_members(self._node_id)
 
 
 class Remove(Fault):
@@ -44,9 +44,9 @@ class Remove(Fault):
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         await operating.remove_member(cluster, self._node_id)
-        if await node.ended() == EXIT_REMOVED and node.said("removed"):
+        if await node.wait_for_exit() == EXIT_REMOVED and node.find_log_line("removed"):
             self.proof = f"{self._node_id} ended with {EXIT_REMOVED}, and logged that it was removed"
-        cluster.dismiss(self._node_id)
+        cluster.remove_from_members(self._node_id)
 
 
 class Replace(Fault):
@@ -62,16 +62,16 @@ class Replace(Fault):
     @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        record = await operating.member(cluster, self._node_id)
+        record = await operating.fetch_member(cluster, self._node_id)
         before = record.disk_id if record is not None else ""
         if node.alive:
             await cluster.kill([self._node_id])
-        cluster.dismiss(self._node_id)
+        cluster.remove_from_members(self._node_id)
         await operating.remove_member(cluster, self._node_id)
         await node.wipe()
         add_node = AddNode(self._node_id)
         await add_node.inject(cluster)
-        record = await operating.member(cluster, self._node_id)
+        record = await operating.fetch_member(cluster, self._node_id)
         after = record.disk_id if record is not None else ""
         if before and after and before != after:
             self.proof = f"{self._node_id} had disk {before}, and votes with {after}"
@@ -90,7 +90,7 @@ class Upgrade(Drain):
         cluster.nodes[self._node_id].feature_level = self._level
         await super().heal(cluster)
         timeout_message = f"did not report feature level {self._level}"
-        await operating.until_member(
+        await operating.wait_for_member(
             cluster, self._node_id, timeout_message, lambda it: it.feature_level == self._level
         )
         if self.proof:

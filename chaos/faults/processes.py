@@ -32,7 +32,7 @@ class Kill(Fault):
                 await asyncio.sleep(self._stagger_s)
         else:
             await cluster.kill(self._nodes)
-        codes = {await cluster.nodes[node_id].ended() for node_id in self._nodes}
+        codes = {await cluster.nodes[node_id].wait_for_exit() for node_id in self._nodes}
         if codes == {-signal.SIGKILL}:
             self.proof = f"{', '.join(self._nodes)} ended by SIGKILL"
 
@@ -103,7 +103,7 @@ class Drain(Fault):
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         node.signal(signal.SIGTERM)
-        if await node.ended() == 0 and node.said("stopped"):
+        if await node.wait_for_exit() == 0 and node.find_log_line("stopped"):
             self.proof = f"{self._node_id} stopped by itself, with exit code 0"
 
     @override
@@ -135,7 +135,7 @@ class Wipe(Fault):
             await cluster.start(node_id)
         for node_id in self._nodes:
             try:
-                self.codes[node_id] = await cluster.nodes[node_id].ended(REFUSED_TIMEOUT_S)
+                self.codes[node_id] = await cluster.nodes[node_id].wait_for_exit(REFUSED_TIMEOUT_S)
             except ClusterFailed:
                 self.codes[node_id] = None
         ends = ", ".join(f"{node_id} ended with {code}" for node_id, code in self.codes.items())

@@ -6,7 +6,7 @@ The old cluster is not touched. `heal` stops only the restored cluster.
 from typing_extensions import override
 
 from garbagetruck.chaos.faults.databases import DatabaseFault
-from garbagetruck.chaos.processes.cluster import Cluster, status_at
+from garbagetruck.chaos.processes.cluster import Cluster, fetch_status
 from garbagetruck.chaos.processes.database import Database
 from garbagetruck.chaos.processes.restored_node import RestoredCluster
 
@@ -31,7 +31,7 @@ class RestoredElsewhere(DatabaseFault):
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if self.elsewhere is None or not self.elsewhere.report:
             return  # The restore did not finish.
-        restored = await status_at(self.elsewhere.stubs)
+        restored = await fetch_status(self.elsewhere.stubs)
         await self.elsewhere.close()
         old = await cluster.status(await cluster.leader())
         reason = old.cleanup.pause_reason if old is not None else ""

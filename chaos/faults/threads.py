@@ -22,13 +22,13 @@ class Stall(Fault):
     @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        node.threads.give(self._thread)
+        node.threads.write_order(self._thread)
         await self._wait_for_effects(node, 1)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        if node.threads.take_back():
+        if node.threads.remove_order():
             await self._wait_for_effects(node, 2)
         self.proof = "; ".join(each for each in node.threads.effects() if each != HELD)
 

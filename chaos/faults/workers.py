@@ -68,11 +68,11 @@ class HitWorkers(Fault):
     async def _hit_worker(self, victim: Victim) -> None:
         worker = victim.worker
         is_idle = self._step is Step.IDLE
-        worker.orders.give(self._step if is_idle else f"{self._step} {victim.path}")
+        worker.orders.write_order(self._step if is_idle else f"{self._step} {victim.path}")
         if not is_idle:
             await victim.release()
         await poll_until(REACHED_S_MAX, lambda: worker.is_stopped)
-        victim.has_reached = worker.orders.take_back() == [self._step]
+        victim.has_reached = worker.orders.remove_order() == [self._step]
         match victim.mishap:
             case Mishap.KILLED:
                 await worker.kill()

@@ -23,7 +23,7 @@ RATE = "rate"
 FOLLOWED = "followed"
 """The first effect that a node records, as soon as it has read a new order."""
 PPM = 1_000_000
-LOOK_NS = 20 * NS_PER_MS
+ORDER_POLL_NS = 20 * NS_PER_MS
 """The minimum interval between reads of the order file. Reading it on every clock access would be too slow."""
 
 
@@ -59,7 +59,7 @@ class UnreliableClocks:
         self._monotonic = Oscillator(system.monotonic_ns)
         self._boottime = Oscillator(system.boottime_ns)
         self._lock = threading.Lock()
-        self._order_read_ns = system.monotonic_ns() - LOOK_NS
+        self._order_read_ns = system.monotonic_ns() - ORDER_POLL_NS
         self._off_ppm = 0
         self._off_ns = 0
 
@@ -95,17 +95,17 @@ class UnreliableClocks:
         with self._lock:
             self._apply_current_order()
             if self._off_ns:
-                self._orders.bit(f"{WALL}: it was read {self._off_ns / NS_PER_S:g} s off")
+                self._orders.record_effect(f"{WALL}: it was read {self._off_ns / NS_PER_S:g} s off")
             return self._system.wall_ns() + self._off_ns
 
     def _apply_current_order(self) -> None:
         """Read the order file, unless it was read very recently, and apply the ordered offset or drift."""
         now_ns = self._system.monotonic_ns()
-        if now_ns - self._order_read_ns < LOOK_NS:
+        if now_ns - self._order_read_ns < ORDER_POLL_NS:
             return
         self._order_read_ns = now_ns
         off_ppm = off_ns = 0
-        match self._orders.words():
+        match self._orders.read_words():
             case [order, seconds] if order == WALL:
                 off_ns = round(float(seconds) * NS_PER_S)
             case [order, ppm] if order == RATE:
@@ -114,9 +114,9 @@ class UnreliableClocks:
                 pass
         has_changed = (off_ppm, off_ns) != (self._off_ppm, self._off_ns)
         if has_changed and (off_ppm or off_ns):
-            self._orders.bit(FOLLOWED)
+            self._orders.record_effect(FOLLOWED)
         elif off_ppm:
-            self._orders.bit(f"{RATE}: {self._monotonic.gained_ns() / NS_PER_MS:+.3f} ms")
+            self._orders.record_effect(f"{RATE}: {self._monotonic.gained_ns() / NS_PER_MS:+.3f} ms")
         if off_ppm != self._off_ppm:
             self._monotonic.set_drift(off_ppm)
             self._boottime.set_drift(off_ppm)

@@ -25,8 +25,8 @@ from garbagetruck.chaos.processes.cgroup import remove_cgroup
 from garbagetruck.chaos.processes.database import Database, DatabaseFailed
 from garbagetruck.chaos.processes.network import Network
 from garbagetruck.chaos.processes.node_proxies import ConnectionKind
-from garbagetruck.chaos.processes.orders import Orders, command_of, orders_of
-from garbagetruck.chaos.processes.proc import tail_of
+from garbagetruck.chaos.processes.orders import Orders, build_node_command, order_file_paths
+from garbagetruck.chaos.processes.proc import read_log_tail
 from garbagetruck.chaos.processes.settings import Settings, reconfigure
 from garbagetruck.chaos.processes.vault import Vault
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
@@ -53,7 +53,7 @@ class ClusterFailed(Exception):
 
 
 @contextlib.asynccontextmanager
-async def in_time(timeout_message: str, timeout_s: float) -> AsyncIterator[None]:
+async def fail_after(timeout_message: str, timeout_s: float) -> AsyncIterator[None]:
     """Limit the block to `timeout_s`. On timeout, raise `ClusterFailed` with the given message."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -62,7 +62,7 @@ async def in_time(timeout_message: str, timeout_s: float) -> AsyncIterator[None]
         raise ClusterFailed(f"{timeout_message} within {timeout_s:g} s") from error
 
 
-async def status_at(stubs: Stubs, timeout_s: float = STATUS_TIMEOUT_S) -> cluster_pb2.ClusterStatus | None:
+async def fetch_status(stubs: Stubs, timeout_s: float = STATUS_TIMEOUT_S) -> cluster_pb2.ClusterStatus | None:
     """Return the cluster status as reported by one node, or None if that node does not respond."""
     try:
         return (await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=timeout_s)).status
@@ -106,7 +106,7 @@ class Node:
         return self.process is not None and self.process.returncode is None
 
     @property
-    def ended_by_itself(self) -> bool:
+    def exited_unexpectedly(self) -> bool:
         """True if the node's process has exited unexpectedly."""
         return not self.alive and self.process is not self.awaited_process
 
@@ -118,24 +118,24 @@ class Node:
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the node's process, unless it has exited."""
         if self.alive:
-            proc.send(self.pid, number)
+            proc.send_signal(self.pid, number)
 
-    def said(self, event: str) -> str:
+    def find_log_line(self, event: str) -> str:
         """Return the latest of the last `LOG_LINES` log lines that has this event, or an empty string if none has."""
-        return next((line for line in reversed(tail_of(self.log, LOG_LINES)) if f'"{event}"' in line), "")
+        return next((line for line in reversed(read_log_tail(self.log, LOG_LINES)) if f'"{event}"' in line), "")
 
     async def wipe(self) -> None:
         """Delete the node's data folder. The node's process must have exited."""
         assert not self.alive, f"{self.id} is still running"
         await asyncio.to_thread(shutil.rmtree, self.data_dir)
 
-    async def ended(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
+    async def wait_for_exit(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
         """Wait for the node's process to exit, and return its exit code, which is negative after a signal.
 
         Raises `ClusterFailed` on timeout.
         """
         assert self.process is not None, "never started"
-        async with in_time(f"{self.id} has not ended", timeout_s):
+        async with fail_after(f"{self.id} has not ended", timeout_s):
             code = await self.process.wait()
         self.awaited_process = self.process
         return code
@@ -224,7 +224,7 @@ class Cluster:
         planned = layout.plan(options, new_cluster_id=CLUSTER_ID)
         layout.prepare(planned, options)
         vault_handler.install(self.plug_ins)
-        Vault(self.vault).make()
+        Vault(self.vault).create_folder()
         await self.network.open(
             {(node.id, kind): getattr(node, kind.value) for node in planned.nodes for kind in ConnectionKind}
         )
@@ -241,7 +241,7 @@ class Cluster:
             reconfigure(node, self.network, others=others, founders=self._size, vault=self.vault, settings=own)
             self.nodes[node.id] = self._build_node(node)
         for node_id in list(self.nodes)[: self._size]:
-            self.admit(node_id)
+            self.add_to_members(node_id)
             await self.start(node_id, "--bootstrap")
         await self._wait_for_status(
             self._is_bootstrapped, f"the cluster was not healthy within {READY_TIMEOUT_S:g} s", READY_TIMEOUT_S
@@ -265,7 +265,7 @@ class Cluster:
         return channel if self.access is None else with_token(channel, token or self.access.admin_token)
 
     def _build_node(self, node: layout.LocalNode) -> Node:
-        disk, clocks, threads = orders_of(self.folder, node.id)
+        disk, clocks, threads = order_file_paths(self.folder, node.id)
         return Node(
             id=node.id,
             api=node.api,
@@ -280,11 +280,11 @@ class Cluster:
             feature_level=self._feature_level,
         )
 
-    def admit(self, node_id: str) -> None:
+    def add_to_members(self, node_id: str) -> None:
         """Add the node to the members that clients may call. This does not change the Raft membership."""
         self.apis[node_id] = self.nodes[node_id].stubs
 
-    def introduce(self, node_id: str) -> None:
+    def configure_for_join(self, node_id: str) -> None:
         """Write the current members and the node itself into the node's configuration file, so that it can join."""
         node = self.nodes[node_id]
         content = tomlkit.parse(node.config.read_text(encoding="utf-8")).unwrap()
@@ -294,7 +294,7 @@ class Cluster:
         ]
         node.config.write_text(tomlkit.dumps(content), encoding="utf-8")
 
-    def dismiss(self, node_id: str) -> None:
+    def remove_from_members(self, node_id: str) -> None:
         """Remove the node from the members that clients may call. This does not change the Raft membership."""
         del self.apis[node_id]
 
@@ -323,7 +323,7 @@ class Cluster:
         assert not node.alive, f"{node_id} is already running"
         level = {} if node.feature_level is None else {LEVEL_VARIABLE: str(node.feature_level)}
         shell = ("sh", "-c", f'{node.prelude} && exec "$@"', "sh") if node.prelude else ()
-        command = (*shell, *command_of(self.folder, node_id, self.plug_ins, node.config), *flags)
+        command = (*shell, *build_node_command(self.folder, node_id, self.plug_ins, node.config), *flags)
         node.process = await start_logged(command, node.log, node_environment(os.environ) | level)
 
     async def kill(self, node_ids: Iterable[str]) -> None:
@@ -332,22 +332,22 @@ class Cluster:
         for node in nodes:
             node.signal(signal.SIGKILL)
         for node in nodes:
-            await node.ended()
+            await node.wait_for_exit()
 
-    def node_of(self, pid: int) -> str:
+    def find_node_by_pid(self, pid: int) -> str:
         """Return the id of the node whose process has this pid."""
         return next(node.id for node in self.nodes.values() if node.alive and node.pid == pid)
 
     # -- status --------------------------------------------------------------------------------------------------------
 
     async def status(self, node_id: str, timeout_s: float = STATUS_TIMEOUT_S) -> cluster_pb2.ClusterStatus | None:
-        return await status_at(self.nodes[node_id].stubs, timeout_s)
+        return await fetch_status(self.nodes[node_id].stubs, timeout_s)
 
     async def leader(self, *, timeout_s: float = READY_TIMEOUT_S) -> str:
         """Wait until some node reports a reachable leader, and return the leader's id. Raises `ClusterFailed`."""
         return (await self._wait_for_status(_has_reachable_leader, "no node knows a leader", timeout_s)).leader_id
 
-    async def until_healthy(self, *, timeout_s: float) -> cluster_pb2.ClusterStatus:
+    async def wait_until_healthy(self, *, timeout_s: float) -> cluster_pb2.ClusterStatus:
         """Wait until all nodes serve, and return the status. Raises `ClusterFailed` on timeout.
 
         A node may still have a few hundred log entries to apply.
@@ -356,12 +356,12 @@ class Cluster:
             self._are_all_serving, f"the cluster was not healthy within {timeout_s:g} s", timeout_s
         )
 
-    async def until_caught_up(self, *, timeout_s: float) -> None:
+    async def wait_until_caught_up(self, *, timeout_s: float) -> None:
         """Wait until all nodes serve, and have caught up with the highest applied index at that time.
 
         Raises `ClusterFailed` on timeout.
         """
-        index = max(each.applied_index for each in (await self.until_healthy(timeout_s=timeout_s)).nodes)
+        index = max(each.applied_index for each in (await self.wait_until_healthy(timeout_s=timeout_s)).nodes)
 
         def have_all_applied(status: cluster_pb2.ClusterStatus) -> bool:
             return self._are_all_serving(status) and all(each.applied_index >= index for each in status.nodes)
@@ -393,16 +393,18 @@ class Cluster:
                             last = status
                             if holds(status):
                                 return status
-                    if all(self.nodes[each].ended_by_itself for each in self.ids):
-                        raise ClusterFailed(f"every node has exited\n{self.tails()}")
+                    if all(self.nodes[each].exited_unexpectedly for each in self.ids):
+                        raise ClusterFailed(f"every node has exited\n{self.format_log_tails()}")
                     await asyncio.sleep(POLL_S)
         except TimeoutError as error:
             warnings = "; ".join(last.warnings) or "nothing answers"
-            raise ClusterFailed(f"{timeout_message}: {warnings}\n{self.tails()}") from error
+            raise ClusterFailed(f"{timeout_message}: {warnings}\n{self.format_log_tails()}") from error
 
-    def tails(self, lines: int = LOG_LINES) -> str:
+    def format_log_tails(self, lines: int = LOG_LINES) -> str:
         """Return the last lines of every node's log, for error messages."""
-        return "\n".join(f"{node.id}: {line}" for node in self.nodes.values() for line in tail_of(node.log, lines))
+        return "\n".join(
+            f"{node.id}: {line}" for node in self.nodes.values() for line in read_log_tail(node.log, lines)
+        )
 
 
 def _has_reachable_leader(status: cluster_pb2.ClusterStatus) -> bool:

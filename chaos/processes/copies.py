@@ -36,7 +36,7 @@ class Copies:
         return max((last for _, last in self.spans), default=0)
 
     @property
-    def in_one_piece(self) -> bool:
+    def is_contiguous(self) -> bool:
         """True if the archive has no gap from the oldest snapshot onwards. Earlier entries may have been trimmed."""
         return len(self.spans) == 1 and self.spans[0][0] <= self.oldest_index + 1
 
@@ -49,7 +49,7 @@ class Lag:
     warning: str = ""
 
 
-async def copies_in(storage: Storage) -> Copies:
+async def list_copies(storage: Storage) -> Copies:
     """List the archived ranges and the snapshots without reading their contents. Raises `StorageError`."""
     spans = tuple((each.first_index, each.last_index) for each in await storage.archive.spans(FIRST_INCARNATION))
     whole = await storage.snapshots.whole()
@@ -58,7 +58,7 @@ async def copies_in(storage: Storage) -> Copies:
     return Copies(spans, snapshot_index=whole[0].header.index, oldest_index=whole[-1].header.index)
 
 
-async def read_all(storage: Storage) -> int:
+async def verify_copies(storage: Storage) -> int:
     """Verify the whole archive and the latest snapshot, and return the number of entries. Raises StorageError."""
     entries = 0
     for span in await storage.archive.spans(FIRST_INCARNATION):
@@ -69,14 +69,14 @@ async def read_all(storage: Storage) -> int:
     return entries
 
 
-async def lag_within(cluster: Cluster, seconds: float) -> Lag:
+async def measure_worst_lag(cluster: Cluster, seconds: float) -> Lag:
     """Poll the leader for `seconds`, and return the highest archive lag that it reported."""
     worst = Lag()
     loop = asyncio.get_running_loop()
     until_s = loop.time() + seconds
     while loop.time() < until_s:
         leader = await cluster.leader()
-        worst.lag_s = max(worst.lag_s, await gauge(cluster, leader, LAG) or 0.0)
+        worst.lag_s = max(worst.lag_s, await fetch_gauge(cluster, leader, LAG) or 0.0)
         status = await cluster.status(leader)
         warnings = [each for each in status.warnings if WARNING in each] if status is not None else []
         if warnings:
@@ -85,16 +85,16 @@ async def lag_within(cluster: Cluster, seconds: float) -> Lag:
     return worst
 
 
-async def gauge(cluster: Cluster, node_id: str, name: str) -> float | None:
+async def fetch_gauge(cluster: Cluster, node_id: str, name: str) -> float | None:
     """Return the value of a metric without labels, or None if the node does not report it."""
-    for line in (await page(cluster, node_id, "/metrics")).splitlines():
+    for line in (await fetch_page(cluster, node_id, "/metrics")).splitlines():
         found, _, value = line.partition(" ")
         if found == name:
             return float(value)
     return None
 
 
-async def page(cluster: Cluster, node_id: str, path: str) -> str:
+async def fetch_page(cluster: Cluster, node_id: str, path: str) -> str:
     """Return the body that a node serves at an HTTP path, or an empty string if the node does not respond."""
     url = f"http://{cluster.nodes[node_id].places.http}{path}"
     try:

@@ -154,7 +154,7 @@ class Database:
         )
         return PostgresStorage(settings, self._cluster_id)
 
-    async def say(self, *statements: str, elsewhere: bool = False) -> None:
+    async def execute_sql(self, *statements: str, elsewhere: bool = False) -> None:
         """Run SQL statements as the superuser. Raises `StorageUnreachable`.
 
         If `elsewhere` is true, connect to `template1` instead of the nodes' database.
@@ -165,7 +165,7 @@ class Database:
         password = self.password_file.read_text(encoding="utf-8").strip()
         await console.execute(dsn, password, statements)
 
-    def logged(self) -> Sequence[str]:
+    def read_log_lines(self) -> Sequence[str]:
         """Return the lines of the server's log."""
         return self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()
 
@@ -197,15 +197,15 @@ class Database:
             pid = int(lines[0])
         except (OSError, ValueError, IndexError):
             return []
-        return [pid, *proc.children(pid)] if has_life(pid) else []
+        return [pid, *proc.children(pid)] if is_alive(pid) else []
 
     async def kill(self) -> list[int]:
         """Send SIGKILL to all server processes, and return the pids of those that have exited."""
         pids = self.processes()
         for pid in pids:
-            proc.send(pid, signal.SIGKILL)
-        await poll_until(ENDED_TIMEOUT_S, lambda: not any(map(has_life, pids)))
-        return [pid for pid in pids if not has_life(pid)]
+            proc.send_signal(pid, signal.SIGKILL)
+        await poll_until(ENDED_TIMEOUT_S, lambda: not any(map(is_alive, pids)))
+        return [pid for pid in pids if not is_alive(pid)]
 
     async def stop(self) -> list[int]:
         """Suspend all server processes with SIGSTOP, and return their pids once they are suspended."""
@@ -214,18 +214,18 @@ class Database:
         while fresh := [pid for pid in self.processes() if pid not in stopped]:
             to_stop = fresh if stopped else fresh[:1]
             for pid in to_stop:
-                proc.send(pid, signal.SIGSTOP)
+                proc.send_signal(pid, signal.SIGSTOP)
                 stopped.append(pid)
             await poll_until(
-                ENDED_TIMEOUT_S, lambda: all(proc.state_of(pid) == proc.STOPPED for pid in filter(has_life, stopped))
+                ENDED_TIMEOUT_S, lambda: all(proc.state_of(pid) == proc.STOPPED for pid in filter(is_alive, stopped))
             )
         return stopped
 
-    def go_on(self) -> None:
+    def resume_processes(self) -> None:
         """Resume the server's processes after `stop`."""
         resume(next(iter(self.processes()), None))
 
 
-def has_life(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Return True if the process is running or suspended, and False if it has exited."""
     return proc.state_of(pid) not in {"", proc.ENDED}

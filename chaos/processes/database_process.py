@@ -41,7 +41,7 @@ def main() -> int:
             server_info = {"folder": str(folder), "dsn": server.dsn, "password_file": str(server.password_file)}
             print(json.dumps(server_info), flush=True)
     finally:
-        SmallDisk(folder).relieve()
+        SmallDisk(folder).free_space()
         if server is not None:
             resume(server.pid)
             server.stop()
@@ -55,7 +55,7 @@ def resume(pid: int | None) -> None:
     if pid is None:
         return
     for each in (pid, *proc.children(pid)):
-        proc.send(each, signal.SIGCONT)
+        proc.send_signal(each, signal.SIGCONT)
 
 
 if __name__ == "__main__":

@@ -33,24 +33,24 @@ class DiskOrders:
     def raise_if_full(self, path: Path) -> None:
         """Raise `OSError` (ENOSPC) if the disk is set to be full. Call this before an operation that needs space."""
         if self.is_full():
-            self._orders.bit(f"{FULL}: {path}")
+            self._orders.record_effect(f"{FULL}: {path}")
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
     def is_full(self) -> bool:
-        return self._orders.words()[:1] == [FULL]
+        return self._orders.read_words()[:1] == [FULL]
 
     def apply_sync_fault(self, path: Path) -> None:
         """Block, sleep or raise `OSError` if the current disk fault affects syncs. Call this before every sync."""
-        match self._orders.words():
+        match self._orders.read_words():
             case [order] if order in SYNC_ERRORS:
-                self._orders.bit(f"{order}: {path}")
+                self._orders.record_effect(f"{order}: {path}")
                 raise OSError(SYNC_ERRORS[order], os.strerror(SYNC_ERRORS[order]), path)
             case [order] if order == HUNG:
-                self._orders.bit(f"{HUNG}: {path}")
-                while self._orders.words() == [HUNG]:
+                self._orders.record_effect(f"{HUNG}: {path}")
+                while self._orders.read_words() == [HUNG]:
                     time.sleep(0.05)
             case [order, seconds] if order == SLOW:
-                self._orders.bit(f"{SLOW}: {path}")
+                self._orders.record_effect(f"{SLOW}: {path}")
                 time.sleep(float(seconds))
             case _:
                 pass

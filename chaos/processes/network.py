@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from garbagetruck.base.children import python
-from garbagetruck.chaos.processes.node_proxies import ConnectionKind, StorageLink
+from garbagetruck.chaos.processes.node_proxies import ConnectionKind, NodeLink
 
 PROXY_PROCESS = ("-m", "garbagetruck.chaos.processes.proxy_process")
 
@@ -77,7 +77,7 @@ class Network:
 
     # -- faults -------------------------------------------------------------------------------------------------
 
-    async def block(self, links: Iterable[StorageLink], above_bytes: int | None = None) -> ProxyReply:
+    async def block(self, links: Iterable[NodeLink], above_bytes: int | None = None) -> ProxyReply:
         """Block the given (source, destination) links. With `above_bytes`, block only packets larger than that."""
         return await self._send_command("block", [*links], above_bytes)
 

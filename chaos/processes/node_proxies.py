@@ -13,7 +13,7 @@ from garbagetruck.chaos.processes.proxy import Direction, Wire
 
 HOST = "127.0.0.1"
 
-StorageLink = tuple[str, str]
+NodeLink = tuple[str, str]
 """A directed link between two nodes, as (source id, destination id)."""
 
 
@@ -46,7 +46,7 @@ class NodeProxies:
 
     # -- faults -------------------------------------------------------------------------------------------------
 
-    def block(self, links: Iterable[StorageLink], above_bytes: int | None = None) -> None:
+    def block(self, links: Iterable[NodeLink], above_bytes: int | None = None) -> None:
         """Block the given (source, destination) links. With `above_bytes`, block only packets larger than that."""
         for source, target in links:
             for kind in ConnectionKind:
@@ -78,13 +78,13 @@ class NodeProxies:
         return sum(conditions.delayed_bytes for wire in self._wires.values() for conditions in wire.conditions.values())
 
 
-def between(group: Iterable[str], others: Iterable[str]) -> list[StorageLink]:
+def links_between(group: Iterable[str], others: Iterable[str]) -> list[NodeLink]:
     """Return all links between two groups of nodes, in both directions."""
     pairs = list(product(group, others))
     return [*pairs, *((other, one) for one, other in pairs)]
 
 
-def context(node: str, nodes: Sequence[str], *, inbound: bool = True, outbound: bool = True) -> list[StorageLink]:
+def links_of_node(node: str, nodes: Sequence[str], *, inbound: bool = True, outbound: bool = True) -> list[NodeLink]:
     """Return the links to `node` if `inbound` is true, and the links from `node` if `outbound` is true."""
     others = [other for other in nodes if other != node]
     inbound_links = [(other, node) for other in others] if inbound else []
@@ -92,8 +92,8 @@ def context(node: str, nodes: Sequence[str], *, inbound: bool = True, outbound: 
     return [*inbound_links, *outbound_links]
 
 
-def all_but(bridge: str, nodes: Sequence[str]) -> list[StorageLink]:
+def links_between_halves(bridge: str, nodes: Sequence[str]) -> list[NodeLink]:
     """Split the nodes other than `bridge` into two halves, and return all links between those halves."""
     others = [node for node in nodes if node != bridge]
     half = len(others) // 2
-    return between(others[:half], others[half:])
+    return links_between(others[:half], others[half:])

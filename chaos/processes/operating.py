@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, in_time
+from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, fail_after
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
 
 CALL_TIMEOUT_S = 10.0
@@ -48,13 +48,13 @@ async def resume_cleanups(cluster: Cluster) -> None:
     await _call_with_retries(cluster, lambda stubs: stubs.cleanup.Resume, request)
 
 
-async def dead_letters_ever(cluster: Cluster, namespace: str) -> list[event_pb2.Event]:
+async def list_dead_letter_events(cluster: Cluster, namespace: str) -> list[event_pb2.Event]:
     """Return the first page of the namespace's events about cleanups that became dead letters."""
     request = event_pb2.ListEventsRequest(namespace=namespace, types=[event_pb2.EVENT_TYPE_CLEANUP_DEAD_LETTER])
     return list((await _call_with_retries(cluster, lambda stubs: stubs.event.ListEvents, request)).events)
 
 
-async def member(cluster: Cluster, node_id: str) -> cluster_pb2.Member | None:
+async def fetch_member(cluster: Cluster, node_id: str) -> cluster_pb2.Member | None:
     """Return the cluster's membership record for a node, or None if the node is not a member."""
     answer = await _call_with_retries(
         cluster, lambda stubs: stubs.cluster.ListMembers, cluster_pb2.ListMembersRequest()
@@ -62,13 +62,13 @@ async def member(cluster: Cluster, node_id: str) -> cluster_pb2.Member | None:
     return next((each for each in answer.members if each.id == node_id), None)
 
 
-async def until_member(
+async def wait_for_member(
     cluster: Cluster, node_id: str, timeout_message: str, holds: Callable[[cluster_pb2.Member], bool]
 ) -> cluster_pb2.Member:
     """Wait until the node's membership record satisfies `holds`, and return it. Raises `ClusterFailed` on timeout."""
-    async with in_time(f"{node_id} {timeout_message}", GRANTED_S_MAX):
+    async with fail_after(f"{node_id} {timeout_message}", GRANTED_S_MAX):
         while True:
-            record = await member(cluster, node_id)
+            record = await fetch_member(cluster, node_id)
             if record is not None and holds(record):
                 return record
             await asyncio.sleep(RETRY_S)
@@ -85,7 +85,7 @@ async def _call_with_retries(
     """
     may_have_succeeded = False
     attempts = 0
-    async with in_time(f"{type(request).__name__} did not succeed", GRANTED_S_MAX):
+    async with fail_after(f"{type(request).__name__} did not succeed", GRANTED_S_MAX):
         while True:
             stubs = list(cluster.apis.values())
             attempts += 1

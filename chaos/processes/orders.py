@@ -13,14 +13,14 @@ from garbagetruck.base.children import python
 NODE = "garbagetruck.chaos.processes.node"
 
 
-def orders_of(folder: Path, node_id: str) -> tuple[Path, Path, Path]:
+def order_file_paths(folder: Path, node_id: str) -> tuple[Path, Path, Path]:
     """Return the paths of the order files in `folder` for a node's disk, clocks and threads."""
     return folder / f"{node_id}.disk", folder / f"{node_id}.clocks", folder / f"{node_id}.threads"
 
 
-def command_of(folder: Path, node_id: str, plug_ins: Path, config: Path) -> tuple[str, ...]:
+def build_node_command(folder: Path, node_id: str, plug_ins: Path, config: Path) -> tuple[str, ...]:
     """Return the command that starts a chaos node whose order files are in `folder`."""
-    orders = map(str, orders_of(folder, node_id))
+    orders = map(str, order_file_paths(folder, node_id))
     return (*python(), "-m", NODE, *orders, str(plug_ins), "--config", str(config))
 
 
@@ -33,14 +33,14 @@ class Orders:
 
     # -- the driver's side ---------------------------------------------------------------------------------------------
 
-    def give(self, order: str) -> None:
+    def write_order(self, order: str) -> None:
         """Clear the recorded effects and write a new order. The write is atomic, because the node may be reading."""
         self._effects_path.unlink(missing_ok=True)
         unfinished = self._path.with_name(self._path.name + ".new")
         unfinished.write_text(order, encoding="utf-8")
         unfinished.replace(self._path)
 
-    def take_back(self) -> list[str]:
+    def remove_order(self) -> list[str]:
         """Delete the order to end the fault, and return the effects that it had."""
         self._path.unlink(missing_ok=True)
         return self.effects()
@@ -51,14 +51,14 @@ class Orders:
 
     # -- the node's side -----------------------------------------------------------------------------------------------
 
-    def words(self) -> list[str]:
+    def read_words(self) -> list[str]:
         """Return the words of the current order, or an empty list if there is no order."""
         try:
             return self._path.read_text(encoding="utf-8").split()
         except FileNotFoundError:
             return []
 
-    def bit(self, what: str) -> None:
+    def record_effect(self, what: str) -> None:
         """Record that the current order had an effect."""
         with self._effects_path.open("a", encoding="utf-8") as stream:
             stream.write(what + "\n")

@@ -15,7 +15,7 @@ STOPPED = psutil.STATUS_STOPPED
 ENDED = psutil.STATUS_ZOMBIE
 
 
-def read(pid: int, *names: str) -> dict[str, Any]:
+def read_attributes(pid: int, *names: str) -> dict[str, Any]:
     """Return the results of the named `psutil.Process` methods. Values that cannot be read are left out."""
     with suppress(psutil.Error):
         return {name: value for name, value in psutil.Process(pid).as_dict(names).items() if value is not None}
@@ -24,7 +24,7 @@ def read(pid: int, *names: str) -> dict[str, Any]:
 
 def state_of(pid: int) -> str:
     """Return the psutil status of a process, or an empty string if the process does not exist."""
-    return str(read(pid, "status").get("status", ""))
+    return str(read_attributes(pid, "status").get("status", ""))
 
 
 def children(pid: int, *, recursive: bool = False) -> list[int]:
@@ -33,7 +33,7 @@ def children(pid: int, *, recursive: bool = False) -> list[int]:
     return []
 
 
-def send(pid: int, number: int) -> None:
+def send_signal(pid: int, number: int) -> None:
     """Send a signal to a process, unless the process no longer exists."""
     with suppress(ProcessLookupError):
         os.kill(pid, number)
@@ -49,7 +49,7 @@ def folder_bytes(folder: Path) -> int:
     return total
 
 
-def tail_of(log: Path, lines: int) -> Sequence[str]:
+def read_log_tail(log: Path, lines: int) -> Sequence[str]:
     """Return the last lines of a log file, or an empty list if the file cannot be read."""
     try:
         return log.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:]

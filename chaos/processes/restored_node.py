@@ -13,8 +13,15 @@ from typing import Any
 import tomlkit
 
 from garbagetruck.base.children import python
-from garbagetruck.chaos.processes.cluster import POLL_S, READY_TIMEOUT_S, Cluster, ClusterFailed, in_time, status_at
-from garbagetruck.chaos.processes.orders import command_of
+from garbagetruck.chaos.processes.cluster import (
+    POLL_S,
+    READY_TIMEOUT_S,
+    Cluster,
+    ClusterFailed,
+    fail_after,
+    fetch_status,
+)
+from garbagetruck.chaos.processes.orders import build_node_command
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.cluster.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
 from garbagetruck.cluster.local.supervisor import node_environment, start_logged
@@ -46,12 +53,12 @@ class RestoredCluster:
         addresses = {part: f"127.0.0.1:{base_port + offset + 1}" for part, offset in OFFSETS.items()}
         config = self._write_config(addresses)
         await self._restore(config)
-        command = command_of(self._folder, ID, self._old.plug_ins, config)
+        command = build_node_command(self._folder, ID, self._old.plug_ins, config)
         log = self._folder / f"{ID}.log"
         self._process = await start_logged(command, log, node_environment(os.environ))
         self.stubs = Stubs(self._old.channel(addresses["api"]))
-        async with in_time(f"the restored cluster (see {log}) does not serve", READY_TIMEOUT_S):
-            while not (status := await status_at(self.stubs)) or status.leader_id != ID:  # noqa: ASYNC110
+        async with fail_after(f"the restored cluster (see {log}) does not serve", READY_TIMEOUT_S):
+            while not (status := await fetch_status(self.stubs)) or status.leader_id != ID:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
 
     def _write_config(self, addresses: dict[str, str]) -> Path:

@@ -10,27 +10,30 @@ from pathlib import Path
 
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.processes.copies import page
+from garbagetruck.chaos.processes.copies import fetch_page
 
 PAGES = ("/metrics", "/", "/readyz", "/livez")
 BLOCK_BYTES = 1 << 20
 
 
-async def places_of(cluster: Cluster, secret: str) -> list[str]:
+async def find_secret(cluster: Cluster, secret: str) -> list[str]:
     """Return the locations that contain the secret."""
     sought = secret.encode()
     assert sought, "the secret must not be empty"
-    found = await asyncio.to_thread(lambda: list(files_holding(cluster.folder, sought)))
+    found = await asyncio.to_thread(lambda: list(find_files_containing(cluster.folder, sought)))
     for node in cluster.nodes.values():
         status = await cluster.status(node.id) if node.running else None
-        texts = {"its status": str(status), **{path: await page(cluster, node.id, path) for path in PAGES}}
+        texts = {"its status": str(status), **{path: await fetch_page(cluster, node.id, path) for path in PAGES}}
         if node.alive:
-            texts |= {f"its {name}": str(value) for name, value in proc.read(node.pid, "cmdline", "environ").items()}
+            texts |= {
+                f"its {name}": str(value)
+                for name, value in proc.read_attributes(node.pid, "cmdline", "environ").items()
+            }
         found += [f"{node.id}: {place}" for place, text in texts.items() if secret in text]
     return found
 
 
-def files_holding(folder: Path, sought: bytes) -> Iterator[str]:
+def find_files_containing(folder: Path, sought: bytes) -> Iterator[str]:
     """Yield the relative paths of the files below `folder` that contain the bytes `sought`."""
     for parent, _, names in os.walk(folder):
         for name in names:

@@ -24,7 +24,7 @@ class SmallDisk:
     def mounted(self) -> bool:
         return self.path.is_mount()
 
-    def why_not(self) -> str:
+    def unavailable_reason(self) -> str:
         """Try to mount and unmount the file system.
 
         Return the reason if that is impossible, or else an empty string.
@@ -56,7 +56,7 @@ class SmallDisk:
                 except OSError:
                     continue
 
-    def relieve(self) -> None:
+    def free_space(self) -> None:
         """Free the space that `fill` used up."""
         (self.path / BALLAST).unlink(missing_ok=True)
 

@@ -19,7 +19,7 @@ RAFT_THREAD_PREFIX = "raft-"
 """The prefix of the name that a node gives to its Raft thread."""
 HELD = "held"
 """The effect that a thread records when its stall begins."""
-LOOK_NS = 20 * NS_PER_MS
+ORDER_POLL_NS = 20 * NS_PER_MS
 """The minimum interval between reads of the order file. Reading it on every clock access would be too slow."""
 POLL_S = 0.01
 
@@ -45,15 +45,15 @@ class UnreliableThreads:
         """Block the calling thread for as long as the order file names it."""
         name = _current_thread_name()
         now_ns = time.monotonic_ns()
-        if not name or now_ns - self._order_read_ns[name] < LOOK_NS:
+        if not name or now_ns - self._order_read_ns[name] < ORDER_POLL_NS:
             return
         self._order_read_ns[name] = now_ns
-        if self._orders.words() != [name]:
+        if self._orders.read_words() != [name]:
             return
-        self._orders.bit(HELD)
-        while self._orders.words() == [name]:
+        self._orders.record_effect(HELD)
+        while self._orders.read_words() == [name]:
             time.sleep(POLL_S)
-        self._orders.bit(f"{name} stood still for {(time.monotonic_ns() - now_ns) // NS_PER_MS} ms")
+        self._orders.record_effect(f"{name} stood still for {(time.monotonic_ns() - now_ns) // NS_PER_MS} ms")
 
 
 def _current_thread_name() -> str:

@@ -57,7 +57,7 @@ class Vault:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def make(self) -> None:
+    def create_folder(self) -> None:
         self._folder.mkdir(exist_ok=True)
 
     # -- the store ----------------------------------------------------------------------------------------------
@@ -100,15 +100,15 @@ class Vault:
 
     # -- gates --------------------------------------------------------------------------------------------------
 
-    def shut(self, point: Point, key: str) -> None:
+    def close_gate(self, point: Point, key: str) -> None:
         """Close a gate, so that a handler which reaches this point for this key blocks."""
         self._gate_path(point, key).touch()
 
-    def open(self, point: Point, key: str) -> None:
+    def open_gate(self, point: Point, key: str) -> None:
         """Open a gate, so that a handler which is blocked at this point for this key continues."""
         self._gate_path(point, key).unlink(missing_ok=True)
 
-    def waiting(self, point: Point, key: str) -> int | None:
+    def pid_at_gate(self, point: Point, key: str) -> int | None:
         """Return the pid of the process that last waited at the gate, or None if no process has reached it."""
         try:
             return int(self._waiter_path(point, key).read_text(encoding="utf-8"))

@@ -53,7 +53,7 @@ class VaultHandler(Handler):
                 return CleanupResult.failed("the object has an equal or higher fencing token")
 
 
-def make(options: Mapping[str, object], name: str) -> VaultHandler:
+def create_handler(options: Mapping[str, object], name: str) -> VaultHandler:
     """Create the handler from its options. This is the plug-in's entry point. Raises `ValueError`."""
     if set(options) != {"folder"}:
         message = f"{name} needs exactly the option folder"
@@ -66,5 +66,5 @@ def install(folder: Path) -> None:
     distribution = folder / DISTRIBUTION
     distribution.mkdir(parents=True)
     (distribution / "METADATA").write_text("Metadata-Version: 2.1\nName: garbagetruck-chaos-vault\nVersion: 1\n")
-    entry = f"[{ENTRY_POINT_GROUP}]\n{KIND} = {__name__}:make\n"
+    entry = f"[{ENTRY_POINT_GROUP}]\n{KIND} = {__name__}:create_handler\n"
     (distribution / "entry_points.txt").write_text(entry)

@@ -46,9 +46,9 @@ class Trap(aio.UnaryUnaryClientInterceptor):
 
     def suspend_if_ordered(self, step: Step, *path: str) -> None:
         """Suspend this process if the current order names this step and path. This happens at most once."""
-        if not self._has_stopped and self._orders.words() == [step, *path]:
+        if not self._has_stopped and self._orders.read_words() == [step, *path]:
             self._has_stopped = True
-            self._orders.bit(step)
+            self._orders.record_effect(step)
             # The signal goes to this thread, because after `os.kill` the thread might keep running for a moment.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
@@ -67,7 +67,7 @@ class Trap(aio.UnaryUnaryClientInterceptor):
                 idling.cancel()
         if isinstance(response, worker_pb2.PollResponse) and not self._is_ready:
             self._is_ready = True
-            self._orders.bit(READY)
+            self._orders.record_effect(READY)
         self._suspend_at_any(self._reader.steps_after_response(request, response))
         return call
 

@@ -61,17 +61,17 @@ class WorkerProcess:
             READY_TIMEOUT_S, lambda: READY in self.orders.effects() or self.exit_code is not None, poll_s=POLL_S
         )
         if READY not in self.orders.effects():
-            raise ClusterFailed(f"the worker {self.name} was not accepted: {self.last_words}")
+            raise ClusterFailed(f"the worker {self.name} was not accepted: {self.log_tail}")
 
     @property
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """The last lines of the worker's log, for error messages."""
-        return " / ".join(proc.tail_of(self._log, LOG_LINES))
+        return " / ".join(proc.read_log_tail(self._log, LOG_LINES))
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the worker's process, unless it has exited."""
         if self.process is not None and self.exit_code is None:
-            proc.send(self.process.pid, number)
+            proc.send_signal(self.process.pid, number)
 
     async def kill(self) -> None:
         self.signal(signal.SIGKILL)

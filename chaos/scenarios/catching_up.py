@@ -2,8 +2,8 @@
 
 import asyncio
 
-from garbagetruck.chaos.processes.copies import copies_in, read_all
-from garbagetruck.chaos.processes.secrecy import places_of
+from garbagetruck.chaos.processes.copies import list_copies, verify_copies
+from garbagetruck.chaos.processes.secrecy import find_secret
 from garbagetruck.chaos.stage import Stage
 from garbagetruck.storage.errors import StorageError
 
@@ -26,18 +26,18 @@ async def caught_up(stage: Stage) -> None:
     index = max((each.applied_index for each in status.nodes), default=0) if status is not None else 0
     try:
         async with asyncio.timeout(CAUGHT_UP_S_MAX), database.storage() as storage:
-            copies = await copies_in(storage)
+            copies = await list_copies(storage)
             while min(copies.last_index, copies.snapshot_index) < index:
                 await asyncio.sleep(POLL_S)
-                copies = await copies_in(storage)
-            entries = await read_all(storage)
+                copies = await list_copies(storage)
+            entries = await verify_copies(storage)
     except (StorageError, TimeoutError) as error:
         stage.fail(f"entry {index} is archived and in a snapshot within {CAUGHT_UP_S_MAX:g} s: {error!r}")
     ranges = ", ".join(f"from {first} to {last}" for first, last in copies.spans)
     stage.check(
         f"the archive runs {ranges}, without a gap after the oldest snapshot at index {copies.oldest_index};"
         f" {entries} entries were read",
-        holds=copies.in_one_piece,
+        holds=copies.is_contiguous,
     )
 
 
@@ -46,5 +46,5 @@ async def keeps_the_password(stage: Stage) -> None:
     database = stage.cluster.database
     assert database is not None, "the scenario must set postgres=True"
     password = database.password_file.read_text(encoding="utf-8").strip()
-    found = await places_of(stage.cluster, password)
+    found = await find_secret(stage.cluster, password)
     stage.check(f"PostgreSQL's password is not leaked: {', '.join(found) or 'it was not found'}", holds=not found)

@@ -5,9 +5,9 @@ from pathlib import Path
 from garbagetruck.chaos.faults.damage import (
     Damage,
     is_first_segment_deleted,
+    list_snapshots,
     newest_segment,
     newest_snapshot,
-    snapshots,
 )
 from garbagetruck.chaos.faults.operators import Replace
 from garbagetruck.chaos.scenarios.scenario import scenario
@@ -39,7 +39,9 @@ async def corrupt_snapshot(stage: Stage) -> None:
         await _wait_for_snapshots(stage, data_dir)
         await stage.run_fault(Damage(node_id, "the newest snapshot", newest_snapshot, refuses=False), 0.0)
         await stage.run_workload(LOAD_S)
-        await _check_refusal_and_replace(stage, node_id, Damage(node_id, "every snapshot", snapshots, refuses=True))
+        await _check_refusal_and_replace(
+            stage, node_id, Damage(node_id, "every snapshot", list_snapshots, refuses=True)
+        )
     await stage.run_workload(LOAD_S)
 
 
@@ -47,7 +49,7 @@ async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
     """Wait until the node has all its snapshots, and has deleted the start of its journal, so that it needs them."""
 
     def depends_on_snapshots() -> bool:
-        return len(snapshots(data_dir)) >= SNAPSHOTS and is_first_segment_deleted(data_dir)
+        return len(list_snapshots(data_dir)) >= SNAPSHOTS and is_first_segment_deleted(data_dir)
 
     await stage.require_within(
         f"{SNAPSHOTS} snapshots are taken, and the start of the journal is deleted,",

@@ -14,7 +14,7 @@ from garbagetruck.chaos.faults.databases import (
 )
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.processes import Kill
-from garbagetruck.chaos.processes.copies import lag_within
+from garbagetruck.chaos.processes.copies import measure_worst_lag
 from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_password
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
@@ -105,7 +105,7 @@ async def _check_clients_unaffected(
     if not before.calm or await stage.term() != term:
         stage.abort_as_undecided(f"the machine is too busy even without a fault ({before.told}), so the fault")
     async with stage.with_fault(fault):
-        during, lag = await asyncio.gather(stage.measure_latency(outage_s), lag_within(stage.cluster, outage_s))
+        during, lag = await asyncio.gather(stage.measure_latency(outage_s), measure_worst_lag(stage.cluster, outage_s))
     await caught_up(stage)
     after = await stage.measure_latency(calm_s)
     least_s = outage_s / 2 if lag_s_min is None else lag_s_min

@@ -36,8 +36,8 @@ async def kill_mid_cleanup(stage: Stage) -> None:
 async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
     """Suspend a leader just before its delete, recreate the object, and check that the late delete is fenced."""
     vault, stale_pid = await _block_cleanup_at(stage, key, Point.CLAIMED)
-    async with stage.with_fault(Stop(stage.cluster.node_of(stale_pid))):
-        vault.open(Point.CLAIMED, key)
+    async with stage.with_fault(Stop(stage.cluster.find_node_by_pid(stale_pid))):
+        vault.open_gate(Point.CLAIMED, key)
         await stage.require_within(f"another leader deletes {key}", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None)
         new_lease = await _acquire_vault_lease(stage, key, LONG_MS)
         vault.put(key, new_lease.token)
@@ -64,8 +64,8 @@ async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> N
     vault, killed_pid = await _block_cleanup_at(stage, key, point)
     again = await stage.caller.acquire(key, f"again-{key}", ttl_ms=SHORT_MS)
     stage.check(f"{key} cannot be leased during its cleanup: {again.outcome} {again.reason}", holds=not again.ok)
-    async with stage.with_fault(Kill([stage.cluster.node_of(killed_pid)])):
-        vault.open(point, key)
+    async with stage.with_fault(Kill([stage.cluster.find_node_by_pid(killed_pid)])):
+        vault.open_gate(point, key)
         await stage.require_within(
             f"another leader ends the cleanup of {key}",
             WAIT_TIMEOUT_S,
@@ -89,13 +89,13 @@ async def _block_cleanup_at(stage: Stage, key: str, point: Point) -> tuple[Vault
     Return the vault, and the pid of the node that runs the handler.
     """
     vault = Vault(stage.cluster.vault)
-    vault.shut(point, key)
+    vault.close_gate(point, key)
     first = await _acquire_vault_lease(stage, key, SHORT_MS)
     vault.put(key, first.token)
     await stage.require_within(
-        f"a handler reaches the gate for {key}", WAIT_TIMEOUT_S, lambda: vault.waiting(point, key) is not None
+        f"a handler reaches the gate for {key}", WAIT_TIMEOUT_S, lambda: vault.pid_at_gate(point, key) is not None
     )
-    pid = vault.waiting(point, key)
+    pid = vault.pid_at_gate(point, key)
     assert pid is not None, "the wait above fails unless a handler is at the gate"
     return vault, pid
 

@@ -186,7 +186,7 @@ class LoadTest:
         for node_id in node_ids:
             await stage.run_fault(Kill([node_id]), 0)
             # A slow host needs a long time to replay a few hundred full batches.
-            await cluster.until_caught_up(timeout_s=EFFECT_S_MAX)
+            await cluster.wait_until_caught_up(timeout_s=EFFECT_S_MAX)
         async with connect(cluster.endpoints, namespace=NAMESPACE, timeout=EFFECT_S_MAX, token="", tls=False) as truck:
             await truck.release_holder(HOLDER)
             left = (await truck.namespaces.get(NAMESPACE)).usage.leases

@@ -19,7 +19,7 @@ async def flapping(stage: Stage) -> None:
     while clock() < until_s:
         await stage.run_fault(isolate_node(await stage.leader()), stage.random.uniform(0.3, 2.0), recovers=False)
         await asyncio.sleep(stage.random.uniform(0.2, 1.5))
-    await stage.cluster.until_healthy(timeout_s=60.0)
+    await stage.cluster.wait_until_healthy(timeout_s=60.0)
     await stage.run_workload(LOAD_S)
 
 
@@ -60,5 +60,5 @@ async def cut_connections(stage: Stage) -> None:
     until_s = clock() + stage.plan.duration_s
     while clock() < until_s:
         await stage.run_fault(Cut(), stage.random.uniform(0.2, 2.0), recovers=False)
-    await stage.cluster.until_healthy(timeout_s=60.0)
+    await stage.cluster.wait_until_healthy(timeout_s=60.0)
     await stage.run_workload(LOAD_S)

@@ -60,4 +60,4 @@ async def leader_transfer(stage: Stage) -> None:
 
 
 async def _fetch_feature_level(stage: Stage) -> int:
-    return (await stage.cluster.until_healthy(timeout_s=RECOVERY_S_MAX)).feature_level
+    return (await stage.cluster.wait_until_healthy(timeout_s=RECOVERY_S_MAX)).feature_level

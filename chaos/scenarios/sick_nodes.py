@@ -11,9 +11,9 @@ from garbagetruck.chaos.faults.disks import DiskFault
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.network import Partition, block_inbound, block_outbound
 from garbagetruck.chaos.faults.processes import Kill, Starve
-from garbagetruck.chaos.processes.copies import gauge
+from garbagetruck.chaos.processes.copies import fetch_gauge
 from garbagetruck.chaos.processes.disk import FULL, HUNG, READ_ONLY, SLOW, SYNC_FAILS
-from garbagetruck.chaos.processes.node_proxies import context
+from garbagetruck.chaos.processes.node_proxies import links_of_node
 from garbagetruck.chaos.scenarios.scenario import Scenario, scenario
 from garbagetruck.chaos.stage import POLL_S, Stage
 from garbagetruck.cluster.node.lifecycle import EXIT_DISK
@@ -36,7 +36,7 @@ def _link_sickness(above_bytes: int | None) -> Sickness:
 
 
 def _lose_large_packets(sick: str, _: str) -> Fault:
-    return Partition(f"{sick} loses all large packets", lambda nodes: context(sick, nodes), MTU_BYTES)
+    return Partition(f"{sick} loses all large packets", lambda nodes: links_of_node(sick, nodes), MTU_BYTES)
 
 
 def _define_scenario(
@@ -91,8 +91,10 @@ async def _check_sick_node_is_reported(
     stage.check("the metrics raise an alert", holds=alerts)
     await stage.run_workload(stage.plan.outage_s)
     if exits:
-        code = await node.ended()
-        stage.check(f"it ended with {code}, and said why", holds=code == EXIT_DISK and bool(node.said("disk_failed")))
+        code = await node.wait_for_exit()
+        stage.check(
+            f"it ended with {code}, and said why", holds=code == EXIT_DISK and bool(node.find_log_line("disk_failed"))
+        )
     if was_safe or any(each.quorum.safe_to_stop for each in (own_status, await cluster.status(witness)) if each):
         leader = await stage.leader()
         async with stage.with_fault(Kill([witness if leader == sick else leader]), recovers=False):
@@ -103,7 +105,7 @@ async def _check_sick_node_is_reported(
 async def _metrics_raise_alert(stage: Stage, node_id: str) -> bool:
     """Return True if a node's metrics meet the condition of the alert NodeSick or DiskAlmostFull."""
     names = "garbagetruck_checks_failing", "garbagetruck_storage_low", "garbagetruck_peers_connected"
-    failing, low, connected = [await gauge(stage.cluster, node_id, name) for name in names]
+    failing, low, connected = [await fetch_gauge(stage.cluster, node_id, name) for name in names]
     return bool(failing or low) or connected in range(len(stage.cluster.ids) - 1)
 
 

@@ -176,7 +176,7 @@ async def _play_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kill
         overtaken = sum(each.was_asked_for_again for each in probes)
     is_cleaned = await stage.poll_until(WAIT_TIMEOUT_S, lambda: all(each.is_cleaned for each in probes))
     if probes[0].caller.namespace == ONE_ATTEMPT:
-        dead = await operating.dead_letters_ever(stage.cluster, ONE_ATTEMPT)
+        dead = await operating.list_dead_letter_events(stage.cluster, ONE_ATTEMPT)
         own = [f"{each.resource}: {each.detail}" for each in dead if each.resource in {probe.key for probe in probes}]
         stage.check(f"a worker that vanishes at the step {step} uses up no attempt; used: {own}", holds=not own)
     if not is_cleaned:
@@ -189,10 +189,10 @@ async def _play_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kill
 async def _stop_worker(stage: Stage, worker: WorkerProcess) -> None:
     """Stop a worker gracefully, so that only its replacement gets the task of the next round."""
     if worker.exit_code is not None:
-        stage.fail(f"the worker {worker.name} is still running after its fault: {worker.last_words}")
+        stage.fail(f"the worker {worker.name} is still running after its fault: {worker.log_tail}")
     worker.signal(signal.SIGTERM)
     if not await stage.poll_until(WAIT_TIMEOUT_S, lambda: worker.exit_code is not None):
-        stage.fail(f"the worker {worker.name} ends within {WAIT_TIMEOUT_S:g} s of SIGTERM: {worker.last_words}")
+        stage.fail(f"the worker {worker.name} ends within {WAIT_TIMEOUT_S:g} s of SIGTERM: {worker.log_tail}")
 
 
 @asynccontextmanager

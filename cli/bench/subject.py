@@ -53,7 +53,7 @@ def resident_mib(pid: int, *, peak: bool = False) -> float | None:
 
 def cpu_time_s(pids: Iterable[int], *, since_s: float | None = None) -> float:
     """Return the total CPU time (user and system) of those processes that still exist, minus `since_s`."""
-    times = (each for pid in pids for each in proc.read(pid, "cpu_times").values())
+    times = (each for pid in pids for each in proc.read_attributes(pid, "cpu_times").values())
     return round(float(sum(each.user + each.system for each in times)) - (since_s or 0), 2)
 
 
@@ -228,7 +228,7 @@ class Throwaway:
                 if self._up.stdout is not None:
                     self._up.stdout.close()
             for node in self.nodes.values():  # if `up` had to be killed, its nodes are still running
-                if str(node.config) in proc.read(node.pid, "cmdline").get("cmdline", ()):
+                if str(node.config) in proc.read_attributes(node.pid, "cmdline").get("cmdline", ()):
                     with contextlib.suppress(OSError):
                         os.kill(node.pid, signal.SIGKILL)
         finally:

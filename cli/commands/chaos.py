@@ -371,7 +371,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
                     )
                 )
                 if output is Shape.TABLE:
-                    print_data("\n".join(reports[-1].lines()))
+                    print_data("\n".join(reports[-1].format_lines()))
     except KeyboardInterrupt:
         if keep is None:
             shutil.rmtree(folder, ignore_errors=True)

@@ -82,14 +82,14 @@ async def test_i1_sabotaged_run_reports_violations(folder: Path, seed: int) -> N
 
 async def test_i4_superseded_cluster_is_not_blamed_for_a_slow_check(folder, seed, monkeypatch):
     """That cluster never cleans again, so no time may pass between the end of the fault and the end of the run."""
-    search, searches = catching_up.places_of, []
+    search, searches = catching_up.find_secret, []
 
     async def search_slowly(cluster, secret):
         await asyncio.sleep(LATENESS_MS_MAX / 1_000 + 5)
         searches.append(await search(cluster, secret))
         return searches[-1]
 
-    monkeypatch.setattr(catching_up, "places_of", search_slowly)
+    monkeypatch.setattr(catching_up, "find_secret", search_slowly)
     plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=4, size=0)
     report = await run_scenario(restores.mistaken_loss, plan, folder=folder, repeat="again", say=print)
     assert searches == [[]]

@@ -15,7 +15,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.processes.node_proxies import between
+from garbagetruck.chaos.processes.node_proxies import links_between
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.access import issuing
@@ -177,7 +177,7 @@ async def test_i15_files_survive_outage_of_six_ttls(cluster, command_of):
         in_doubt = await programs.shown("inDoubt")
         for node_id in cluster.ids:
             await cluster.start(node_id)
-        await cluster.until_healthy(timeout_s=HEALTHY_S)
+        await cluster.wait_until_healthy(timeout_s=HEALTHY_S)
         await programs.until_only_survivors_have_files(*(f"meanwhile-{name}" for name in resuming))
         assert in_doubt == set(resuming)
         for name, driver in resuming.items():
@@ -188,14 +188,14 @@ async def test_i15_files_survive_outage_of_six_ttls(cluster, command_of):
 
 
 async def restart_in_turn(cluster, programs):
-    term = (await cluster.until_healthy(timeout_s=HEALTHY_S)).term
+    term = (await cluster.wait_until_healthy(timeout_s=HEALTHY_S)).term
     for node in cluster.nodes.values():
         node.signal(signal.SIGTERM)
-        assert await node.ended() == 0
+        assert await node.wait_for_exit() == 0
         if node.id == "n2":
             await programs.kill_victims()
         await cluster.start(node.id)
-        status = await cluster.until_healthy(timeout_s=HEALTHY_S)
+        status = await cluster.wait_until_healthy(timeout_s=HEALTHY_S)
     assert status.term > term
 
 
@@ -226,7 +226,7 @@ async def test_i15_files_survive_pinning_to_isolated_node(cluster, balancer, com
         for node_id in others:
             await balancer.order(f"set server api/{node_id} state ready")
         assert [node_id for node_id, count in (await balancer.column("scur")).items() if int(count)] == [pinned]
-        await cluster.network.block(between([pinned], others))
+        await cluster.network.block(links_between([pinned], others))
         await programs.kill_victims()
         await programs.until_only_survivors_have_files()
         await programs.finish()

@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.processes.copies import gauge, page
+from garbagetruck.chaos.processes.copies import fetch_gauge, fetch_page
 from garbagetruck.chaos.processes.disk import FULL, HUNG, SLOW
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.cluster.node.health import ROUTINE_CHECK_S, STUCK_CHECKS_MAX
@@ -31,7 +31,7 @@ async def followers(cluster):
 
 
 async def reasons(cluster, node_id):
-    return json.loads(await page(cluster, node_id, "/readyz"))["reasons"]
+    return json.loads(await fetch_page(cluster, node_id, "/readyz"))["reasons"]
 
 
 @pytest.mark.long
@@ -40,11 +40,11 @@ async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
         await until_safe(cluster)
         leader, (one, other) = await cluster.leader(), await followers(cluster)
 
-        cluster.nodes[one].disk.give(HUNG)
+        cluster.nodes[one].disk.write_order(HUNG)
         for status in await asyncio.gather(*map(cluster.status, cluster.ids)):
             assert (status.healthy, status.quorum.safe_to_stop) == (False, False)
             assert f"{one} has failed to sync a write to its data disk within 0.5 s" in status.warnings
-        assert cluster.nodes[one].disk.take_back()
+        assert cluster.nodes[one].disk.remove_order()
         await until_safe(cluster)
 
         await cluster.network.block([(one, other)], above_bytes=9_000)
@@ -78,10 +78,10 @@ async def test_a_hasty_caller_is_told_of_a_sick_node(tmp_path):
     async with Cluster(tmp_path, settings=CALM) as cluster:
         await until_safe(cluster)
         sick, _ = await followers(cluster)
-        cluster.nodes[sick].disk.give(HUNG)
+        cluster.nodes[sick].disk.write_order(HUNG)
         status = await eventually(lambda: cluster.status(sick, 0.45), 10)
         assert any(each.startswith(f"{sick} has failed to sync") for each in status.warnings)
-        cluster.nodes[sick].disk.take_back()
+        cluster.nodes[sick].disk.remove_order()
 
 
 @pytest.mark.long
@@ -89,7 +89,7 @@ async def test_a_full_disk_is_named_without_the_alarm(tmp_path):
     async with Cluster(tmp_path, settings=CALM | {"raft": CALM["raft"] | {"free_bytes_alarm": 0}}) as cluster:
         await until_safe(cluster)
         sick, _ = await followers(cluster)
-        cluster.nodes[sick].disk.give(FULL)
+        cluster.nodes[sick].disk.write_order(FULL)
         status = await cluster.status(await cluster.leader())
         assert status.quorum.unsafe_because == f"{sick} has failed to find room or a free inode on its data disk"
 
@@ -106,14 +106,14 @@ def test_a_disk_without_inodes_has_no_room(tmp_path, monkeypatch):
 async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path, nodes):
     async with Cluster(tmp_path, nodes=nodes) as cluster:
         sick = (await followers(cluster) or cluster.ids)[0]
-        cluster.nodes[sick].disk.give(HUNG)
+        cluster.nodes[sick].disk.write_order(HUNG)
         assert await eventually(lambda: reasons(cluster, sick), 10, period_s=0.1) == ["writes to the data disk hang"]
-        assert await gauge(cluster, sick, FAILING) == 1
+        assert await fetch_gauge(cluster, sick, FAILING) == 1
         assert not (await cluster.status(sick)).healthy
-        cluster.nodes[sick].disk.take_back()
+        cluster.nodes[sick].disk.remove_order()
 
         async def has_recovered():
-            return not await reasons(cluster, sick) and await gauge(cluster, sick, FAILING) == 0
+            return not await reasons(cluster, sick) and await fetch_gauge(cluster, sick, FAILING) == 0
 
         await eventually(has_recovered, period_s=0.1)
 
@@ -125,7 +125,7 @@ async def test_the_metrics_show_a_link_that_loses_large_packets_unasked(tmp_path
         await cluster.network.block([(one, other)], above_bytes=1_500)
 
         async def shows():
-            return await gauge(cluster, one, FAILING) or await gauge(cluster, other, FAILING)
+            return await fetch_gauge(cluster, one, FAILING) or await fetch_gauge(cluster, other, FAILING)
 
         await eventually(shows, 10, period_s=0.1)
 
@@ -135,23 +135,23 @@ async def test_the_metrics_show_a_link_that_loses_large_packets_unasked(tmp_path
 async def test_nodes_stay_ready_while_all_disks_are_slow(tmp_path, nodes):
     async with Cluster(tmp_path, nodes=nodes, settings=CALM) as cluster:
         for each in cluster.nodes.values():
-            each.disk.give(f"{SLOW} 1.5")
+            each.disk.write_order(f"{SLOW} 1.5")
         now_s = asyncio.get_running_loop().time
         until_s = now_s() + 2 * (STUCK_CHECKS_MAX + 1) * ROUTINE_CHECK_S
         while now_s() < until_s:
             assert not any([await reasons(cluster, each) for each in cluster.ids])
             await asyncio.sleep(0.1)
-        assert all([await gauge(cluster, each, FAILING) for each in cluster.ids])
+        assert all([await fetch_gauge(cluster, each, FAILING) for each in cluster.ids])
 
 
 @pytest.mark.long
 async def test_syncs_of_100_ms_are_healthy_and_many_calls_share_them(tmp_path):
     async with Cluster(tmp_path, settings=CALM) as cluster:
         for each in cluster.nodes.values():
-            each.disk.give(f"{SLOW} 0.1")
+            each.disk.write_order(f"{SLOW} 0.1")
         await until_safe(cluster)
         before = await cluster.status("n1")
         statuses = await asyncio.gather(*(cluster.status("n1") for _ in range(100)))
         assert any(each.quorum.safe_to_stop for each in statuses if each)
         assert (await cluster.status("n1")).nodes[0].commit_index < before.nodes[0].commit_index + 20
-        assert all(0 < len(each.disk.take_back()) < 100 for each in cluster.nodes.values())
+        assert all(0 < len(each.disk.remove_order()) < 100 for each in cluster.nodes.values())

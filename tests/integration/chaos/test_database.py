@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from garbagetruck.chaos.processes import proc
-from garbagetruck.chaos.processes.database import Database, has_life
+from garbagetruck.chaos.processes.database import Database, is_alive
 from garbagetruck.chaos.processes.database_process import PREFIX
 from garbagetruck.storage.errors import StorageFailed
 from tests.programs import postgres
@@ -26,7 +26,7 @@ from garbagetruck.chaos.processes.database import Database
 async def hold():
     async with Database(Path(sys.argv[1]), "tests") as database:
         disk = database.small_disk()
-        if not disk.why_not():
+        if not disk.unavailable_reason():
             disk.mount()
         await database.stop()
         print(database.folder, *database.processes(), flush=True)
@@ -47,20 +47,20 @@ async def test_server_keeps_address_across_faults(tmp_path: Path) -> None:
         folder, address, dsn = database.folder, database.wire.address, database.dsn
         before = database.processes()
         assert before[0] in await database.kill()
-        assert not any(has_life(pid) for pid in before)
+        assert not any(is_alive(pid) for pid in before)
         assert database.processes() == []
         with pytest.raises(StorageFailed):
-            await database.say("SELECT 1")
+            await database.execute_sql("SELECT 1")
         await database.start()
         assert (database.dsn, database.wire.address) == (dsn, address)
         assert not set(before) & set(database.processes())
         stopped = await database.stop()
-        assert {proc.state_of(pid) for pid in stopped if has_life(pid)} == {proc.STOPPED}
-        database.go_on()
-        await database.say("SELECT 1")
+        assert {proc.state_of(pid) for pid in stopped if is_alive(pid)} == {proc.STOPPED}
+        database.resume_processes()
+        await database.execute_sql("SELECT 1")
         assert database.password_file.read_text().strip() not in str(database.settings)
     assert not folder.exists()
-    assert not any(has_life(pid) for pid in stopped)
+    assert not any(is_alive(pid) for pid in stopped)
     assert "database system is ready" in (tmp_path / "postgres.log").read_text()
 
 
@@ -73,7 +73,7 @@ def test_killed_run_leaves_no_frozen_server(tmp_path: Path) -> None:
         assert pids
         run.send_signal(signal.SIGKILL)
     deadline_s = time.monotonic() + GONE_TIMEOUT_S
-    while Path(folder).exists() or any(psutil.pid_exists(int(pid)) and has_life(int(pid)) for pid in pids):
+    while Path(folder).exists() or any(psutil.pid_exists(int(pid)) and is_alive(int(pid)) for pid in pids):
         assert time.monotonic() < deadline_s, f"{folder} or {pids} are left"
         time.sleep(0.05)
 
@@ -82,12 +82,12 @@ def test_killed_run_leaves_no_frozen_server(tmp_path: Path) -> None:
 async def test_small_disk_fills_frees_and_unmounts(tmp_path: Path) -> None:
     async with Database(tmp_path, "tests") as database:
         disk = database.small_disk()
-        if why_not := disk.why_not():
-            pytest.skip(why_not)
+        if unavailable_reason := disk.unavailable_reason():
+            pytest.skip(unavailable_reason)
         disk.mount()
         await asyncio.to_thread(disk.fill)
         assert shutil.disk_usage(disk.path).free == 0
-        disk.relieve()
+        disk.free_space()
         assert shutil.disk_usage(disk.path).free > 1 << 20
         disk.unmount()
         assert not disk.mounted

@@ -336,7 +336,7 @@ async def test_only_a_floor_keeps_a_fake_disk_from_filling(tmp_path, disk, has_f
 @pytest.fixture
 def small(tmp_path):
     disk = SmallDisk(tmp_path)
-    if reason := disk.why_not():
+    if reason := disk.unavailable_reason():
         pytest.skip(reason)
     disk.mount()
     yield disk

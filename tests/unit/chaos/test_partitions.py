@@ -8,7 +8,13 @@ from garbagetruck.chaos.faults.network import (
     split_off_minority,
     split_with_bridge,
 )
-from garbagetruck.chaos.processes.node_proxies import ConnectionKind, NodeProxies, all_but, between, context
+from garbagetruck.chaos.processes.node_proxies import (
+    ConnectionKind,
+    NodeProxies,
+    links_between,
+    links_between_halves,
+    links_of_node,
+)
 from garbagetruck.chaos.processes.proxy import Direction
 
 THREE = ("n1", "n2", "n3")
@@ -16,8 +22,8 @@ FIVE = ("n1", "n2", "n3", "n4", "n5")
 
 
 def cut_off(partition: Partition, nodes: tuple[str, ...]) -> tuple[str, ...]:
-    partition._nodes, partition._ways = nodes, partition._shape(nodes)
-    return partition.cut_off
+    partition._nodes, partition._links = nodes, partition._shape(nodes)
+    return partition.cut_off_nodes
 
 
 def test_block_covers_every_connection_of_direction() -> None:
@@ -34,12 +40,12 @@ def test_block_covers_every_connection_of_direction() -> None:
 
 
 def test_partition_shapes_block_expected_links() -> None:
-    assert set(context("n1", THREE)) == {("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")}
-    assert set(context("n1", THREE, outbound=False)) == {("n2", "n1"), ("n3", "n1")}
-    assert set(between(["n1"], ["n2"])) == {("n1", "n2"), ("n2", "n1")}
-    assert set(all_but("n2", THREE)) == {("n1", "n3"), ("n3", "n1")}
-    assert ("n3", "n1") not in all_but("n3", FIVE)
-    assert ("n1", "n4") in all_but("n3", FIVE)
+    assert set(links_of_node("n1", THREE)) == {("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")}
+    assert set(links_of_node("n1", THREE, outbound=False)) == {("n2", "n1"), ("n3", "n1")}
+    assert set(links_between(["n1"], ["n2"])) == {("n1", "n2"), ("n2", "n1")}
+    assert set(links_between_halves("n2", THREE)) == {("n1", "n3"), ("n3", "n1")}
+    assert ("n3", "n1") not in links_between_halves("n3", FIVE)
+    assert ("n1", "n4") in links_between_halves("n3", FIVE)
 
 
 def test_cut_off_lists_nodes_without_majority() -> None:

@@ -36,7 +36,7 @@ class ClusterOfOne:
 
     async def kill(self, _: object) -> None:
         self.node.signal(signal.SIGKILL)
-        await self.node.ended()
+        await self.node.wait_for_exit()
 
 
 @pytest.fixture
@@ -48,17 +48,17 @@ async def one() -> AsyncIterator[ClusterOfOne]:
 
 
 async def test_unexpected_node_exit_is_noticed(one: ClusterOfOne) -> None:
-    seen = [one.node.ended_by_itself]
+    seen = [one.node.exited_unexpectedly]
     one.node.signal(signal.SIGKILL)
     assert one.node.process is not None
     await one.node.process.wait()
-    seen.append(one.node.ended_by_itself)
-    await one.node.ended()
-    assert [*seen, one.node.ended_by_itself] == [False, True, False]
+    seen.append(one.node.exited_unexpectedly)
+    await one.node.wait_for_exit()
+    assert [*seen, one.node.exited_unexpectedly] == [False, True, False]
 
 
 async def test_node_ignoring_drain_fails_then_restarts(one: ClusterOfOne, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Node.ended, "__defaults__", (0.2,))
+    monkeypatch.setattr(Node.wait_for_exit, "__defaults__", (0.2,))
     drain, cluster, former = Drain("n1"), cast("Cluster", one), one.node.pid
     with pytest.raises(ClusterFailed, match=r"n1 has not ended within 0.2 s"):
         await drain.inject(cluster)
@@ -84,10 +84,10 @@ class Anything(Fault):
 async def test_cancelled_run_skips_recovery_wait() -> None:
     cluster, history = SimpleNamespace(waits=0), History()
 
-    async def until_healthy(**_: object) -> None:
+    async def wait_until_healthy(**_: object) -> None:
         cluster.waits += 1
 
-    cluster.until_healthy = until_healthy
+    cluster.wait_until_healthy = wait_until_healthy
     plan = Plan(seed=1, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=1, size=0)
     context = RunContext(nodes={}, history=history, now_ns=lambda: 0)
     stage = Stage(

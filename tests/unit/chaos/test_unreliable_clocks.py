@@ -12,7 +12,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.chaos.processes.clocks import FOLLOWED, LOOK_NS, UnreliableClocks
+from garbagetruck.chaos.processes.clocks import FOLLOWED, ORDER_POLL_NS, UnreliableClocks
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.node.__main__ import main
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks
@@ -62,12 +62,12 @@ def test_clocks_match_system_without_fault(clocks: Clocks, machine: Machine, ord
 
 
 def test_wall_jump_leaves_other_clocks_unchanged(clocks: Clocks, machine: Machine, orders: Orders) -> None:
-    orders.give("wall -86400")
+    orders.write_order("wall -86400")
     monotonic_ns, boottime_ns, wall_ns = all_of(clocks)
     assert (monotonic_ns, boottime_ns) == all_of(machine.clocks)[:2]
     assert wall_ns == machine.clocks.wall_ns() - 86_400 * NS_PER_S
-    assert orders.take_back() == [FOLLOWED, "wall: it was read -86400 s off"]
-    machine.later(LOOK_NS // NS_PER_MS)
+    assert orders.remove_order() == [FOLLOWED, "wall: it was read -86400 s off"]
+    machine.later(ORDER_POLL_NS // NS_PER_MS)
     assert all_of(clocks) == all_of(machine.clocks)
 
 
@@ -75,14 +75,14 @@ def test_wall_jump_leaves_other_clocks_unchanged(clocks: Clocks, machine: Machin
 def test_clock_drift_accumulates_without_jumps(
     clocks: Clocks, machine: Machine, orders: Orders, ppm: int, ms: int
 ) -> None:
-    orders.give(f"rate {ppm}")
+    orders.write_order(f"rate {ppm}")
     before = all_of(clocks)
     assert before == all_of(machine.clocks), "it did not jump"
     machine.later(1_000)
     assert clocks.monotonic_ns() - before[0] == clocks.boottime_ns() - before[1] == ms * NS_PER_MS
     assert clocks.wall_ns() - before[2] == 1_000 * NS_PER_MS
-    assert orders.take_back() == [FOLLOWED, f"rate: {ms - 1_000:+.3f} ms"]
-    machine.later(LOOK_NS // NS_PER_MS)
+    assert orders.remove_order() == [FOLLOWED, f"rate: {ms - 1_000:+.3f} ms"]
+    machine.later(ORDER_POLL_NS // NS_PER_MS)
     right_again_ns = clocks.monotonic_ns()
     machine.later(1_000)
     assert clocks.monotonic_ns() - right_again_ns == 1_000 * NS_PER_MS
@@ -107,7 +107,7 @@ def test_clock_is_monotonic_across_threads(tmp_path: Path) -> None:
     for thread in threads:
         thread.start()
     for ppm in (90_000, -90_000, 50_000):
-        orders.give(f"rate {ppm}")
+        orders.write_order(f"rate {ppm}")
     for thread in threads:
         thread.join()
     assert backward == 0
@@ -138,7 +138,7 @@ async def main():
 
 left_s = []
 orders = Orders(Path(sys.argv[1]))
-orders.give("wall 86400")
+orders.write_order("wall 86400")
 UnreliableClocks(orders).install()
 import time as imported_later
 from garbagetruck.cluster.node.world import time  # as in a module of ours that was imported before

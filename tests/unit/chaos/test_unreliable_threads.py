@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.chaos.processes.orders import Orders
-from garbagetruck.chaos.processes.threads import HELD, LOOK_NS, RAFT_THREAD, UnreliableThreads
+from garbagetruck.chaos.processes.threads import HELD, ORDER_POLL_NS, RAFT_THREAD, UnreliableThreads
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks
 
 PATIENCE_S = 10.0
@@ -55,7 +55,7 @@ def test_only_chosen_thread_stalls(orders: Orders, clocks: Clocks) -> None:
     raft, other = Reader(clocks, "raft-n1"), Reader(clocks, "journal-n1")
     try:
         began_s = time.monotonic()
-        orders.give(RAFT_THREAD)
+        orders.write_order(RAFT_THREAD)
         assert until_told(orders, 1) == [HELD]
         held_at, others = raft.readings, other.readings
         until_s = time.monotonic() + 0.2
@@ -64,19 +64,19 @@ def test_only_chosen_thread_stalls(orders: Orders, clocks: Clocks) -> None:
             clocks.monotonic_ns()  # the main thread goes on
             time.sleep(0.001)
         assert raft.readings == held_at
-        orders.take_back()
+        orders.remove_order()
         _, told = until_told(orders, 2)
         stood_ms = int(told.removeprefix("raft-thread stood still for ").removesuffix(" ms"))
         assert 200 <= stood_ms <= (time.monotonic() - began_s) * 1_000
     finally:
-        orders.take_back()
+        orders.remove_order()
         for reader in (raft, other):
             reader.end()
     assert raft.readings > held_at
 
 
 def test_no_thread_stalls_without_fault(orders: Orders, clocks: Clocks) -> None:
-    until_ns = time.monotonic_ns() + 3 * LOOK_NS
+    until_ns = time.monotonic_ns() + 3 * ORDER_POLL_NS
     while clocks.monotonic_ns() < until_ns:
         pass
     assert orders.effects() == []

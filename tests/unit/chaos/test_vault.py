@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 @pytest.fixture
 def vault(tmp_path: Path) -> Vault:
     made = Vault(tmp_path / "vault")
-    made.make()
+    made.create_folder()
     return made
 
 
@@ -64,12 +64,12 @@ def test_i5_an_object_is_not_replaced_under_a_lower_token(vault: Vault) -> None:
 async def test_gated_cleanup_with_stale_token_is_fenced(vault: Vault) -> None:
     handler = vault_handler.VaultHandler(vault)
     vault.put("a", 1)
-    vault.shut(Point.CLAIMED, "a")
+    vault.close_gate(Point.CLAIMED, "a")
     cleaning = asyncio.create_task(handler.clean(call("a", 2)))
-    await eventually(lambda: vault.waiting(Point.CLAIMED, "a") is not None, 10)
+    await eventually(lambda: vault.pid_at_gate(Point.CLAIMED, "a") is not None, 10)
     assert vault.token_of("a") == 1
     assert vault.put("a", 3), "it was made anew meanwhile"
-    vault.open(Point.CLAIMED, "a")
+    vault.open_gate(Point.CLAIMED, "a")
     assert (await cleaning).verdict is Verdict.FAILED
     assert vault.token_of("a") == 3
 
@@ -94,6 +94,6 @@ def test_plug_in_is_found_only_on_sys_path(tmp_path: Path, monkeypatch: pytest.M
     vault_handler.install(tmp_path / "plug-ins")
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "plug-ins")])
     factory = installed_factory(vault_handler.KIND)
-    assert factory is vault_handler.make
+    assert factory is vault_handler.create_handler
     with pytest.raises(ValueError, match="needs exactly the option folder"):
         factory({}, "vault")

@@ -105,7 +105,7 @@ def test_flags_override_scenario_defaults() -> None:
 def test_failed_cluster_start_is_undecided() -> None:
     shown = build_undecided_report("kill-all", 1, "no ports", "again")
     assert shown.verdict is RunOutcome.UNDECIDED
-    assert any("no ports" in line for line in shown.lines())
+    assert any("no ports" in line for line in shown.format_lines())
 
 
 @pytest.mark.long
