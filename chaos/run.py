@@ -26,10 +26,10 @@ from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.stage import GRACE_MS, FaultUnavailable, Plan, Stage, set_up_namespace
 from garbagetruck.chaos.workload.caller import NAMESPACES, RunContext
 from garbagetruck.chaos.workload.clients import TTLS_MS, Client
-from garbagetruck.chaos.workload.holders import Holder, working
+from garbagetruck.chaos.workload.holders import Holder, run_clients
 from garbagetruck.chaos.workload.long_holder import LongHolder
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
-from garbagetruck.chaos.workload.survey import survey
+from garbagetruck.chaos.workload.survey import check_final_leases
 from garbagetruck.client.world import boottime_ns
 
 FOREIGN = ("foreign-1", "foreign-2", "foreign-3")
@@ -70,7 +70,7 @@ async def run_scenario(
                 for number in range(1, plan.clients + 1)
             )
             try:
-                async with working(clients):
+                async with run_clients(clients):
                     await _warm_up(history)
                     await scenario.play(stage)
                 if scenario.ends_serving:
@@ -155,8 +155,8 @@ async def _drain(
     no dead letters.
     """
     await cluster.leader()
-    await survey(context, seed)
-    await asyncio.gather(*(client.let_go() for client in clients))
+    await check_final_leases(context, seed)
+    await asyncio.gather(*(client.release_long_leases() for client in clients))
     # The clients have stopped, so this set cannot grow any more.
     permanent_keys = context.history.foreign | kept_keys(context.history)
     cleanup_timeout_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0

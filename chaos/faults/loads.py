@@ -21,7 +21,7 @@ from typing_extensions import override
 from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.workload.caller import failed
+from garbagetruck.chaos.workload.caller import classify_rpc_error
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.v1 import cleanup_pb2, event_pb2, lease_pb2, resource_pb2
@@ -73,7 +73,7 @@ class Load(Fault):
             try:
                 await self._generate_load(channel, number)
             except grpc.aio.AioRpcError as error:
-                self.errors[failed(error)[1]] += 1
+                self.errors[classify_rpc_error(error)[1]] += 1
                 await asyncio.sleep(RETRY_S)
             else:
                 return

@@ -15,7 +15,7 @@ A node waits up to ten seconds before it retries the storage, and may then have 
 POLL_S = 0.25
 
 
-async def caught_up(stage: Stage) -> None:
+async def check_backup_catches_up(stage: Stage) -> None:
     """Wait until the archive and a snapshot have reached the current applied index.
 
     Then verify both, and check that the archive has no gap.
@@ -41,7 +41,7 @@ async def caught_up(stage: Stage) -> None:
     )
 
 
-async def keeps_the_password(stage: Stage) -> None:
+async def check_password_not_leaked(stage: Stage) -> None:
     """Check that the nodes' PostgreSQL password appears in no file, HTTP page, log or process list."""
     database = stage.cluster.database
     assert database is not None, "the scenario must set postgres=True"

@@ -15,7 +15,7 @@ from garbagetruck.chaos.faults.databases import (
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.processes.copies import measure_worst_lag
-from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_password
+from garbagetruck.chaos.scenarios.catching_up import check_backup_catches_up, check_password_not_leaked
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 
@@ -80,13 +80,13 @@ async def postgres_schema(stage: Stage) -> None:
 async def postgres_killed_with_leader(stage: Stage) -> None:
     """The leader dies while PostgreSQL is down: the next leader continues the archive without a gap."""
     for _ in range(stage.plan.times):
-        await caught_up(stage)
+        await check_backup_catches_up(stage)
         async with stage.with_fault(DatabaseKilled()):
             await stage.run_workload(stage.plan.outage_s)
             async with stage.with_fault(Kill([await stage.leader()]), recovers=False):
                 await stage.wait_for_progress()
             await stage.run_workload(stage.plan.outage_s)
-        await caught_up(stage)
+        await check_backup_catches_up(stage)
 
 
 async def _check_clients_unaffected(
@@ -98,7 +98,7 @@ async def _check_clients_unaffected(
     status must show a warning. By default it must if the outage lasts at least `WARNED_FROM_S`.
     """
     outage_s = stage.plan.outage_s
-    await caught_up(stage)
+    await check_backup_catches_up(stage)
     term = await stage.term()
     calm_s = min(CALM_S, outage_s)
     before = await stage.measure_latency(calm_s)
@@ -106,7 +106,7 @@ async def _check_clients_unaffected(
         stage.abort_as_undecided(f"the machine is too busy even without a fault ({before.told}), so the fault")
     async with stage.with_fault(fault):
         during, lag = await asyncio.gather(stage.measure_latency(outage_s), measure_worst_lag(stage.cluster, outage_s))
-    await caught_up(stage)
+    await check_backup_catches_up(stage)
     after = await stage.measure_latency(calm_s)
     least_s = outage_s / 2 if lag_s_min is None else lag_s_min
     stage.check(f"a lag of {lag.lag_s:.1f} s was in the metrics, at least {least_s:g} s", holds=lag.lag_s >= least_s)
@@ -114,7 +114,7 @@ async def _check_clients_unaffected(
         must_warn = outage_s >= WARNED_FROM_S
     if must_warn:
         stage.check(f"the status warned: {lag.warning}", holds=bool(lag.warning))
-    await keeps_the_password(stage)
+    await check_password_not_leaked(stage)
     if not after.calm:
         stage.abort_as_undecided(f"the machine was too busy afterwards ({after.told}), so the fault")
     stage.check_timing(

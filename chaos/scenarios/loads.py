@@ -56,7 +56,7 @@ async def load_batches(stage: Stage) -> None:
 async def load_lists(stage: Stage) -> None:
     """20 callers list 500,000 resources (--size) with filters that match none: no session is lost, the leader stays."""
     await set_up_namespace(stage.cluster, NAMESPACE)
-    await until_effect(stage, Batches(2, total=stage.plan.size))
+    await run_until_effective(stage, Batches(2, total=stage.plan.size))
     async with with_sessions(stage) as test:
         await test.run(EmptyLists(20))
 
@@ -76,7 +76,7 @@ async def load_memory(stage: Stage) -> None:
     await cap_memory(stage, stage.cluster.ids, stage.plan.size << 20)
     async with with_sessions(stage) as test:
         await test.fill_and_restart(MemoryFill(2), stage.cluster.ids)
-        await until_effect(stage, Batches(1, total=BATCH))
+        await run_until_effective(stage, Batches(1, total=BATCH))
 
 
 @load_scenario("load-connections", size=2_000)
@@ -101,7 +101,7 @@ async def cap_memory(stage: Stage, node_ids: Sequence[str], limit_bytes: int) ->
     await stage.run_fault(Kill(node_ids), 0)
 
 
-async def until_effect(stage: Stage, load: Batches) -> None:
+async def run_until_effective(stage: Stage, load: Batches) -> None:
     """Run the load until it has acquired all its leases, or until it has acquired none for `EFFECT_S_MAX`."""
     async with stage.with_fault(load, recovers=False):
         granted = -1
@@ -113,7 +113,7 @@ async def until_effect(stage: Stage, load: Batches) -> None:
 async def time_a_batch(stage: Stage) -> float:
     """Return the median duration in milliseconds of a batch from a single caller, to gauge the machine's speed."""
     batches = Batches(1, total=TIMED_BATCHES * BATCH)
-    await until_effect(stage, batches)
+    await run_until_effective(stage, batches)
     if not batches.calls_ms:
         stage.fail("a batch from a single caller gets a response")
     return statistics.median(batches.calls_ms)
@@ -172,7 +172,7 @@ class LoadTest:
         watchers = Watchers(count, bytes_min=leases * EVENT_BYTES_MIN)
         async with self.apply_load(watchers):
             await self.stage.poll_until(EFFECT_S_MAX, lambda: watchers.all_watching)
-            await until_effect(self.stage, Batches(1, total=leases))
+            await run_until_effective(self.stage, Batches(1, total=leases))
 
     async def fill_and_restart(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
         """Fill nodes that have a memory limit, restart them one at a time, and check that the leases can be

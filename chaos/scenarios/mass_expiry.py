@@ -49,21 +49,21 @@ async def mass_expiry_leader_dies(stage: Stage) -> None:
     """100,000 leases (--size) expire together while the leader is killed: all of them expire, and none too early."""
     mass = _Mass(stage)
     size = stage.plan.size
-    await mass.take()
-    end_s = await mass.renew_to_one_moment()
-    leases = await mass.left()
+    await mass.acquire_all()
+    end_s = await mass.renew_to_common_deadline()
+    leases = await mass.count_remaining()
     if _now_s() < end_s:
         stage.check(f"I7: all leases still exist before their deadline; found {leases}", holds=leases == size)
     else:
         stage.mark_undecided("the check for early expiries came after the deadline, so it")
-    left = await mass.until(lambda left: left < size)
+    left = await mass.wait_for_count(lambda left: left < size)
     if left:
         stage.check(f"the leader dies while {left} leases are left", holds=True)
     else:
         stage.mark_undecided("all leases had already expired, so killing the leader")
     async with stage.with_fault(Kill([await stage.leader()]), recovery_s_max=RECOVERY_S_MAX + size / LEASES_PER_S_MIN):
         await stage.wait_for_progress()
-        await mass.until(lambda left: left == 0)
+        await mass.wait_for_count(lambda left: left == 0)
     await stage.run_workload(LOAD_S)
 
 
@@ -77,7 +77,7 @@ class _Mass:
     _took_s: float = 0.0
     _end_s: float = 0.0
 
-    async def take(self) -> None:
+    async def acquire_all(self) -> None:
         """Acquire all leases with a long TTL."""
         request = namespace_pb2.NamespaceServiceSetRequest(
             namespace=NAMESPACE, request_id="mass", brake=namespace_pb2.Brake(enabled=False)
@@ -108,7 +108,7 @@ class _Mass:
             self.stage.fail(f"every lease in a batch is granted: {refused.message}")
         self._ids.extend(result.lease.id for result in answer.results)
 
-    async def renew_to_one_moment(self) -> float:
+    async def renew_to_common_deadline(self) -> float:
         """Renew all leases so that they expire together, and return that deadline in event loop time."""
         self._end_s = _now_s() + SHORT_MS_MIN / 1_000 + RENEWING_SHARE * self._took_s
         await self._for_each_batch(self._renew_batch)
@@ -123,16 +123,16 @@ class _Mass:
         if answer.errors:
             self.stage.check(f"I7: lease {first + answer.errors[0].index} is renewed", holds=False)
 
-    async def left(self) -> int:
+    async def count_remaining(self) -> int:
         """Return the number of leases that have not ended, from a linearizable read."""
         request = namespace_pb2.NamespaceServiceGetRequest(namespace=NAMESPACE)
         answer = await self._call_with_retries(lambda stubs: stubs.namespace.Get(request, timeout=CALL_S))
         return int(answer.namespace.usage.leases)
 
-    async def until(self, holds: Callable[[int], bool]) -> int:
+    async def wait_for_count(self, holds: Callable[[int], bool]) -> int:
         """Wait until the number of remaining leases satisfies `holds`, and return that number."""
         async with self.stage.time_limit("the leases expire", ENDED_S_MAX + self.stage.plan.size / LEASES_PER_S_MIN):
-            while not holds(left := await self.left()):  # noqa: ASYNC110 - the count is in another process
+            while not holds(left := await self.count_remaining()):  # noqa: ASYNC110 - the count is in another process
                 await asyncio.sleep(POLL_S)
             return left
 

@@ -12,7 +12,7 @@ from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.faults.restores import RESTORED_PAUSE_REASON, RestoredElsewhere
 from garbagetruck.chaos.history import Attempt
 from garbagetruck.chaos.processes import operating, restored_node
-from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_password
+from garbagetruck.chaos.scenarios.catching_up import check_backup_catches_up, check_password_not_leaked
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 from garbagetruck.chaos.workload.caller import RecordingCaller
@@ -59,7 +59,7 @@ async def _check_mistaken_restore(stage: Stage, ttl_ms: int, *, cut_off: bool) -
     )
     holders = _Holders([await _lease_and_write(stage, f"moves-{number}", ttl_ms) for number in range(FILES)])
     left = [await _lease_and_write(stage, f"left-{number}", ttl_ms) for number in range(FILES)]
-    await caught_up(stage)
+    await check_backup_catches_up(stage)
     keys = [each.key for each in (*holders.leases, *left)]
     restored = RestoredElsewhere()
     async with AsyncExitStack() as away:
@@ -73,7 +73,7 @@ async def _check_mistaken_restore(stage: Stage, ttl_ms: int, *, cut_off: bool) -
             await _check_old_cluster_deletes_nothing(stage, keys)
             # This slow check runs during the fault. Afterwards, its duration would count as a delay of the cleanups,
             # which the old cluster never resumes.
-            await keeps_the_password(stage)
+            await check_password_not_leaked(stage)
             holding.cancel()
     all_renewed = holders.renewed >= len(holders.leases) and not holders.refused
     stage.check(

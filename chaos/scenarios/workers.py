@@ -28,7 +28,7 @@ from garbagetruck.chaos.stage import Stage, set_up_namespace
 from garbagetruck.chaos.worker_steps import BEFORE_BEGIN, Mishap, Step
 from garbagetruck.chaos.workload.caller import RecordingCaller
 from garbagetruck.chaos.workload.clients import LONG_TTL_MS, Client
-from garbagetruck.chaos.workload.holders import working
+from garbagetruck.chaos.workload.holders import run_clients
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2
 
@@ -209,9 +209,9 @@ async def _run_sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
             make(f"{site.mishap}{n}", object_folder=site.objects, prefix=f"{site.mishap}-", cleanup_of=site.cleanup_of)
             for site, n in itertools.product(sites, range(HOLDERS))
         ]
-        async with working(holders):
+        async with run_clients(holders):
             yield sites
-        await asyncio.gather(*(each.let_go() for each in holders))
+        await asyncio.gather(*(each.release_long_leases() for each in holders))
         kept = kept_keys(context.history)
         await stage.poll_until(WAIT_TIMEOUT_S, lambda: all(kept.issuperset(site.objects.keys) for site in sites))
         await stage.poll_until(WAIT_TIMEOUT_S, lambda: not _find_half_deleted_files(sites))

@@ -13,7 +13,7 @@ from typing import Any
 import grpc.aio
 
 from garbagetruck.chaos.history import Attempt, Outcome, Verb
-from garbagetruck.chaos.workload.caller import ATTEMPT_TIMEOUT_S, RecordingCaller, failed, outcome_of
+from garbagetruck.chaos.workload.caller import ATTEMPT_TIMEOUT_S, RecordingCaller, classify_error, classify_rpc_error
 from garbagetruck.client.connection.failures import error_from_status
 from garbagetruck.v1 import lease_pb2
 
@@ -30,7 +30,7 @@ class Renewed:
 
 async def renew_batch(caller: RecordingCaller, leases: Sequence[Renewed]) -> list[Attempt]:
     """Renew the leases with one `BatchRenew` call to a random node. Return one attempt for each lease, in order."""
-    pending = _begin_attempts(caller, leases, caller.any_node())
+    pending = _begin_attempts(caller, leases, caller.pick_random_node())
     request = lease_pb2.BatchRenewRequest(namespace=caller.namespace, lease_ids=[each.lease_id for each in leases])
     stubs = caller.context.nodes[pending[0].node]
     return await _await_and_record(caller, pending, stubs.lease.BatchRenew(request, timeout=ATTEMPT_TIMEOUT_S))
@@ -66,9 +66,9 @@ class Stream:
 
 
 @asynccontextmanager
-async def stream(caller: RecordingCaller) -> AsyncIterator[Stream]:
+async def open_stream(caller: RecordingCaller) -> AsyncIterator[Stream]:
     """Open a keep-alive stream to a random node for the duration of the block."""
-    node = caller.any_node()
+    node = caller.pick_random_node()
     call = caller.context.nodes[node].lease.KeepAlive(timeout=STREAM_TIMEOUT_S)
     try:
         yield Stream(caller, node, call)
@@ -96,7 +96,7 @@ async def _await_and_record(caller: RecordingCaller, pending: list[Attempt], res
     except asyncio.InvalidStateError:  # The stream had already ended, so the request was not sent.
         done = [replace(each, outcome=Outcome.NOT_APPLIED, reason="STREAM_ENDED") for each in pending]
     except grpc.aio.AioRpcError as failure:
-        outcome, reason = failed(failure)
+        outcome, reason = classify_rpc_error(failure)
         done = [replace(each, outcome=outcome, reason=reason) for each in pending]
     finally:
         ended_ns = caller.context.now_ns()
@@ -114,7 +114,7 @@ def _apply_response(pending: list[Attempt], answer: Any) -> list[Attempt]:
     done = []
     for index, (each, remaining_ms) in enumerate(zip(pending, answer.remaining_ms, strict=True)):
         if index in refused:
-            outcome = outcome_of(refused[index], sent=True)
+            outcome = classify_error(refused[index], sent=True)
             done.append(replace(each, outcome=outcome, reason=refused[index].reason))
         else:
             done.append(replace(each, outcome=Outcome.OK, remaining_ms=remaining_ms, term=answer.header.term))

@@ -63,7 +63,7 @@ class RecordingCaller:
         self._serial += 1
         return f"{self.name}-{self._run}-{self._serial}"
 
-    def any_node(self) -> str:
+    def pick_random_node(self) -> str:
         return self.random.choice(sorted(self.context.nodes))
 
     async def acquire(
@@ -123,7 +123,7 @@ class RecordingCaller:
             lease_pb2.GetLeaseRequest(namespace=self.namespace, lease_id=lease_id),
         )
 
-    async def look(self, key: str) -> Attempt:
+    async def read_resource(self, key: str) -> Attempt:
         """Read a resource and its leases linearizably."""
         pending = replace(self.begin_attempt(Verb.LOOK), key=key)
         request = resource_pb2.GetResourceRequest(namespace=self.namespace, resource=key)
@@ -153,7 +153,7 @@ class RecordingCaller:
         return Attempt(
             client=self.name,
             verb=verb,
-            node=node or self.any_node(),
+            node=node or self.pick_random_node(),
             sent_ns=self.context.now_ns(),
             ended_ns=0,
             outcome=Outcome.UNKNOWN,
@@ -165,7 +165,7 @@ class RecordingCaller:
             answer = await method(self.context.nodes[pending.node])(request, timeout=ATTEMPT_TIMEOUT_S)
             done = _apply_response(pending, answer)
         except grpc.aio.AioRpcError as failure:
-            outcome, reason = failed(failure)
+            outcome, reason = classify_rpc_error(failure)
             done = replace(pending, outcome=outcome, reason=reason)
         finally:
             done = replace(done, ended_ns=self.context.now_ns())
@@ -193,13 +193,13 @@ def _apply_response(pending: Attempt, answer: Any) -> Attempt:
             return done
 
 
-def failed(failure: grpc.aio.AioRpcError) -> tuple[Outcome, str]:
+def classify_rpc_error(failure: grpc.aio.AioRpcError) -> tuple[Outcome, str]:
     """Return the outcome of a failed call, and the API's error reason or else the gRPC status name."""
     error = error_from_rpc(failure)
-    return outcome_of(error, sent=not was_never_sent(failure)), error.reason or failure.code().name
+    return classify_error(error, sent=not was_never_sent(failure)), error.reason or failure.code().name
 
 
-def outcome_of(error: GarbageTruckError, *, sent: bool) -> Outcome:
+def classify_error(error: GarbageTruckError, *, sent: bool) -> Outcome:
     """Classify an error as refused, not applied or unknown. It is unknown unless the call provably had no effect."""
     if isinstance(error, Refused):
         return Outcome.REFUSED

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.history import Attempt, Outcome
-from garbagetruck.chaos.workload.batch_renewals import Renewed, renew_batch, stream
+from garbagetruck.chaos.workload.batch_renewals import Renewed, open_stream, renew_batch
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2
@@ -97,7 +97,7 @@ class Client:
             await pattern()
             await self._sleep_unless_stopped(self._random.uniform(0.0, 0.3))
 
-    async def let_go(self) -> None:
+    async def release_long_leases(self) -> None:
         """Release the long-lived leases, so that their files are cleaned before the run ends."""
         for held in self.long_lived:
             for _ in range(TRIES_MAX):
@@ -114,7 +114,7 @@ class Client:
         if held is None:
             return
         self._write_object(held)
-        await self._call.look(self._random_shared_key())
+        await self._call.read_resource(self._random_shared_key())
         for _ in range(self._random.randrange(6)):
             await self._sleep_unless_stopped(held.ttl_ms / 1_000 * self._random.uniform(0.2, 0.5))
             if self._stopping.is_set() or not await self._renew(held):
@@ -122,7 +122,7 @@ class Client:
             if self._with_probability(0.3):
                 await self._call.read(held.id)
             if self._with_probability(0.3):
-                await self._call.look(key)
+                await self._call.read_resource(key)
         if self._with_probability(0.5):  # Otherwise the lease is abandoned, as if its holder had crashed.
             await self._call.release(held.id)
 
@@ -160,7 +160,7 @@ class Client:
         if self._with_probability(0.5):
             await self._renew_several(held, lambda leases: renew_batch(self._call, leases))
         else:
-            async with stream(self._call) as opened:
+            async with open_stream(self._call) as opened:
                 await self._renew_several(held, opened.renew)
         if self._with_probability(0.5):
             for each in held:

@@ -11,7 +11,7 @@ Holder = Client | LongHolder
 
 
 @asynccontextmanager
-async def working(clients: Sequence[Holder]) -> AsyncIterator[None]:
+async def run_clients(clients: Sequence[Holder]) -> AsyncIterator[None]:
     """Run the clients in the background during the block. Afterwards, stop them and wait until they have finished."""
     async with asyncio.TaskGroup() as group:
         for client in clients:

@@ -43,5 +43,5 @@ class LongHolder:
                 await self._call.release(self._held.popleft())
             await asyncio.sleep(PAUSE_S)
 
-    async def let_go(self) -> None:
+    async def release_long_leases(self) -> None:
         """Do nothing. This holder's leases have no files to clean, so they can stay until the cluster is stopped."""

@@ -73,7 +73,7 @@ class ObjectFolder:
             (self._folder / key).unlink(missing_ok=True)
             return ""
         if key in self._objects:
-            self.look()  # The key's previous object is gone, but no scan has recorded that yet.
+            self.scan()  # The key's previous object is gone, but no scan has recorded that yet.
         self._objects[key] = _Object(object_id, (status.st_ino, status.st_mtime_ns), before_ns)
         self._history.add(Written(client=client, key=key, object_id=object_id, lease_id=lease_id, at_ns=self._now_ns()))
         return object_id
@@ -83,7 +83,7 @@ class ObjectFolder:
         self._history.foreign.add(key)
         self.put(key, client="", lease_id="", token=0, until_ns=NEVER_NS)
 
-    def look(self) -> None:
+    def scan(self) -> None:
         """Scan the folder, and record each object that has disappeared since the previous scan."""
         began_ns = self._now_ns()
         identities: dict[str, tuple[int, int]] = {}
@@ -102,12 +102,12 @@ class ObjectFolder:
 
     def close(self) -> None:
         """Scan the folder one last time, and record the objects that still exist."""
-        self.look()
+        self.scan()
         for key, known in self._objects.items():
             self._history.add(Left(key=key, object_id=known.id, at_ns=self._now_ns()))
 
     async def watch(self) -> None:
         """Scan the folder at regular intervals, until cancelled."""
         while True:
-            self.look()
+            self.scan()
             await asyncio.sleep(SCAN_INTERVAL_S)

@@ -19,7 +19,7 @@ PAGE_SIZE = 1_000
 LIST_TIMEOUT_S = 10.0
 
 
-async def survey(context: RunContext, seed: int) -> None:
+async def check_final_leases(context: RunContext, seed: int) -> None:
     """Read every lease that should still be valid, list all leases, and record the results in the history."""
     callers = {
         each: RecordingCaller(f"survey{each}", context, random.Random(f"{seed}/survey{each}"), each)
@@ -58,7 +58,7 @@ async def _check_listed_leases(context: RunContext, caller: RecordingCaller) -> 
     by_request: dict[str, list[str]] = defaultdict(list)
     for _ in range(TRIES_MAX):
         try:
-            for lease in await _list_all_leases(caller, caller.any_node()):
+            for lease in await _list_all_leases(caller, caller.pick_random_node()):
                 by_request[lease.labels[REQUEST_LABEL]].append(lease.id)
             break
         except grpc.aio.AioRpcError:

@@ -28,16 +28,16 @@ class Mass:
     def __init__(self, _: Stage) -> None:
         pass
 
-    async def take(self) -> None:
+    async def acquire_all(self) -> None:
         pass
 
-    async def renew_to_one_moment(self) -> float:
+    async def renew_to_common_deadline(self) -> float:
         return asyncio.get_running_loop().time() + self.ends_in_s
 
-    async def left(self) -> int:
+    async def count_remaining(self) -> int:
         return SIZE
 
-    async def until(self, holds: Callable[[int], bool]) -> int:
+    async def wait_for_count(self, holds: Callable[[int], bool]) -> int:
         assert holds(self.left_then)
         return self.left_then
 

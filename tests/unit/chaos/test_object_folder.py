@@ -45,14 +45,14 @@ def test_second_put_leaves_object_unchanged(object_folder: ObjectFolder, history
 
 def test_deletion_time_lies_between_two_scans(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
     put(object_folder, "a")
-    object_folder.look()
+    object_folder.scan()
     (tmp_path / "files/a").unlink()
-    object_folder.look()
+    object_folder.scan()
     (gone,) = history.records_of(Gone)
     assert (gone.key, gone.object_id) == ("a", "a#1")
     (written,) = history.records_of(Written)
     assert written.at_ns < gone.present_ns < gone.absent_ns
-    object_folder.look()
+    object_folder.scan()
     assert len(list(history.records_of(Gone))) == 1
 
 
@@ -75,7 +75,7 @@ def test_scan_ignores_hidden_and_unknown_files(object_folder: ObjectFolder, hist
     object_folder.put_foreign("b")
     (tmp_path / "files/.garbagetruck-x").touch()
     (tmp_path / "files/nobody").touch()
-    object_folder.look()
+    object_folder.scan()
     assert history.foreign == {"b"}
     assert list(history.records_of(Gone)) == []
     assert object_folder.keys == ("b",)
