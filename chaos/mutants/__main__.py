@@ -8,7 +8,7 @@ import json
 import sys
 
 from garbagetruck.chaos.mutants.table import MUTANTS
-from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome, control, simulated_trial
+from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome, run_control, run_simulated_trial
 from garbagetruck.chaos.simulator.worlds import silence_logs
 
 CONTROL = "--control"
@@ -16,13 +16,13 @@ CONTROL = "--control"
 
 def main(arguments: list[str]) -> None:
     silence_logs()
-    trial = _run_control_trial(arguments[1:]) if arguments[0] == CONTROL else simulated_trial(MUTANTS[arguments[0]])
+    trial = _run_control_trial(arguments[1:]) if arguments[0] == CONTROL else run_simulated_trial(MUTANTS[arguments[0]])
     sys.stdout.write(json.dumps({"fate": trial.fate.value, "said": trial.said}) + "\n")
 
 
 def _run_control_trial(names: list[str]) -> Trial:
     """Run the mutants' simulations without any mutant. The outcome is SURVIVED if they pass, and else UNDECIDED."""
-    violated = control(MUTANTS[name].catcher for name in names)
+    violated = run_control(MUTANTS[name].catcher for name in names)
     if violated is None:
         return Trial(TrialOutcome.SURVIVED, "")
     return Trial(TrialOutcome.UNDECIDED, violated)

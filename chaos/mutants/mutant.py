@@ -38,7 +38,7 @@ class Catcher:
     seeds: int = SEEDS_MAX
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         """A description of the simulation, for reports."""
         under = f" under {', '.join(self.faults)}" if self.faults else ""
         return f"{self.world} simulator, up to {self.seeds} seeds{under}"
@@ -60,10 +60,10 @@ class Mutant:
     catcher: Catcher
 
     @property
-    def seams(self) -> tuple[str, ...]:
+    def patched_names(self) -> tuple[str, ...]:
         """The dotted names of the attributes that the mutant patches. Reading this property briefly plants the bug."""
         with self.planted() as patch:
-            return tuple(patch.seams)
+            return tuple(patch.patched_names)
 
     @contextmanager
     def planted(self) -> Iterator[Patch]:
@@ -73,7 +73,7 @@ class Mutant:
             yield patch
 
     @property
-    def repeat(self) -> str:
+    def repeat_command(self) -> str:
         """The command that tests this mutant again."""
         return f"garbagetruck chaos mutants {self.name}"
 
@@ -93,13 +93,13 @@ def mutant(*, guard: str, breaks: str, catcher: Catcher) -> Callable[[Plant], Mu
     return decorate
 
 
-def in_cluster(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
+def cluster_catcher(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
     return Catcher(CLUSTER, faults, names, seeds)
 
 
-def in_programs(*kinds: str, names: str) -> Catcher:
+def programs_catcher(*kinds: str, names: str) -> Catcher:
     return Catcher(PROGRAMS, kinds, names)
 
 
-def in_raft(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
+def raft_catcher(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
     return Catcher(RAFT, faults, names, seeds)

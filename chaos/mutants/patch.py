@@ -13,7 +13,7 @@ class Patch:
 
     def __init__(self) -> None:
         self._former: list[tuple[object, str, object]] = []
-        self.seams: list[str] = []
+        self.patched_names: list[str] = []
         """The dotted names of the replaced attributes, without the `garbagetruck.` prefix."""
 
     def setattr(self, target: object, name: str, value: object) -> None:
@@ -28,7 +28,7 @@ class Patch:
     def add(self, target: object, name: str, value: object) -> None:
         """Set an attribute, whether or not it already exists."""
         self._former.append((target, name, vars(target).get(name, _ABSENT)))
-        self.seams.append(f"{_dotted_name(target)}.{name}")
+        self.patched_names.append(f"{_dotted_name(target)}.{name}")
         setattr(target, name, value)
 
     def undo(self) -> None:

@@ -35,7 +35,7 @@ class ProcessPool:
         self._slots = asyncio.Semaphore(jobs)
         self._jobs = jobs
 
-    async def control(self, mutants: Sequence[Mutant]) -> str | None:
+    async def run_control(self, mutants: Sequence[Mutant]) -> str | None:
         """Run the mutants' simulations without any mutant. Return the first failure, or None if all pass."""
         names = [each.name for each in mutants]
         shares = [names[at :: self._jobs] for at in range(self._jobs)]
@@ -43,7 +43,7 @@ class ProcessPool:
             tasks = [group.create_task(_run_trial_process([CONTROL, *share])) for share in shares if share]
         return next((each.result().said for each in tasks if each.result().fate is not TrialOutcome.SURVIVED), None)
 
-    async def judge(self, mutants: Sequence[Mutant], on_judged: Callable[[Judged], None]) -> list[Judged]:
+    async def run_trials(self, mutants: Sequence[Mutant], on_judged: Callable[[Judged], None]) -> list[Judged]:
         """Run a trial for each mutant, and return the results in the order of `mutants`.
 
         `on_judged` is called with each result as soon as its trial has finished.

@@ -13,7 +13,7 @@ class Patcher(Protocol):
     def setattr(self, target: object, name: str, value: object) -> None: ...
 
 
-def let_proposals_stray(patch: Patcher) -> list[bytes]:
+def plant_stale_proposal_bug(patch: Patcher) -> list[bytes]:
     """Plant the bug in all simulated nodes.
 
     Return a list that collects the payloads of the wrongly appended proposals.

@@ -25,7 +25,7 @@ class Trial:
     said: str
 
 
-def simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
+def run_simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
     """Run the mutant with one seed after another, until a seed shows the expected violation.
 
     The mutant counts as caught only if the same seed passes without it. `passing` lists the seeds that the caller
@@ -52,10 +52,10 @@ def simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
         return Trial(TrialOutcome.CAUGHT, f"seed {seed}: {violations[0]}")
     if unexpected_violation:
         return Trial(TrialOutcome.UNDECIDED, unexpected_violation)
-    return Trial(TrialOutcome.SURVIVED, f"not noticed by the {catcher.told}")
+    return Trial(TrialOutcome.SURVIVED, f"not noticed by the {catcher.description}")
 
 
-def control(catchers: Iterable[Catcher]) -> str | None:
+def run_control(catchers: Iterable[Catcher]) -> str | None:
     """Run seed 1 of each simulation without any mutant. Return the first violation, or None if there is none."""
     for catcher in dict.fromkeys(Catcher(each.world, each.faults) for each in catchers):
         violations = WORLDS[catcher.world](1, catcher.faults).violations

@@ -200,8 +200,8 @@ def _print_mutant_list(chosen: Iterable["Mutant"], output: Shape) -> None:
             "summary": each.summary,
             "guard": each.guard,
             "breaks": each.breaks,
-            "seams": [*each.seams],
-            "caught_by": each.catcher.told,
+            "seams": [*each.patched_names],
+            "caught_by": each.catcher.description,
         }
         for each in chosen
     ]
@@ -226,10 +226,10 @@ async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | Non
 
     bench = ProcessPool(jobs)
     print_note(f"control: first running the checks for {len(chosen)} mutants on the unmodified code")
-    control_failure = await bench.control(chosen)
+    control_failure = await bench.run_control(chosen)
     if control_failure is not None:
         return control_failure, []
-    return None, await bench.judge(chosen, lambda each: print_note(_format_mutant_result(each)))
+    return None, await bench.run_trials(chosen, lambda each: print_note(_format_mutant_result(each)))
 
 
 def _format_mutant_result(judged: "Judged") -> str:
@@ -247,7 +247,7 @@ def _mutant_summary_lines(control_failure: str | None, judged: Sequence["Judged"
     for each in judged:
         if each.trial.fate is not TrialOutcome.CAUGHT:
             lines += [f"{each.trial.fate.value.upper()} {each.mutant.name} ({each.mutant.guard}): {each.trial.said}"]
-            lines += [f"  repeat it: {each.mutant.repeat}"]
+            lines += [f"  repeat it: {each.mutant.repeat_command}"]
     return lines
 
 
@@ -259,10 +259,10 @@ def _mutant_result_to_json(judged: "Judged") -> Mapping[str, Any]:
         "verdict": trial.fate.value,
         "guard": mutant.guard,
         "breaks": mutant.breaks,
-        "caught_by": mutant.catcher.told,
+        "caught_by": mutant.catcher.description,
         "said": trial.said,
         "seconds": round(judged.seconds, 1),
-        "repeat": mutant.repeat,
+        "repeat": mutant.repeat_command,
     }
 
 

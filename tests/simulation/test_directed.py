@@ -4,9 +4,9 @@ import statistics
 
 import pytest
 
-from garbagetruck.chaos.mutants.stale_proposals import let_proposals_stray
+from garbagetruck.chaos.mutants.stale_proposals import plant_stale_proposal_bug
 from garbagetruck.chaos.mutants.table import MUTANTS
-from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
+from garbagetruck.chaos.mutants.trial import TrialOutcome, run_simulated_trial
 from garbagetruck.chaos.simulator import plan, simulation, store
 from garbagetruck.chaos.simulator.simulation import Simulation, simulate
 from tests.simulation.seeds import SEEDS as PASSING
@@ -28,7 +28,7 @@ QUICK_MUTANTS = (
 @pytest.mark.parametrize("name", QUICK_MUTANTS)
 def test_a_mutant_is_caught(name):
     mutant = MUTANTS[name]
-    trial = simulated_trial(mutant, passing=PASSING.get(mutant.catcher.world, ()))
+    trial = run_simulated_trial(mutant, passing=PASSING.get(mutant.catcher.world, ()))
     assert trial.fate is TrialOutcome.CAUGHT, trial.said
 
 
@@ -36,7 +36,7 @@ def test_a_mutant_is_caught(name):
 def test_i3_i7_proposal_from_earlier_term_is_refused(monkeypatch):
     monkeypatch.setattr(plan, "SIZES", [plan.THREE])
     monkeypatch.setattr(simulation, "QUIT_S", 8)
-    strayed = let_proposals_stray(monkeypatch)
+    strayed = plant_stale_proposal_bug(monkeypatch)
     for seed in SEEDS:
         assert simulate(seed, ("stall", "stall_leader", "timer")).violations == (), seed
         if strayed:

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from garbagetruck.chaos.mutants.table import MUTANTS
-from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
+from garbagetruck.chaos.mutants.trial import TrialOutcome, run_simulated_trial
 from garbagetruck.chaos.simulator.simulation import simulate
 from garbagetruck.chaos.worker_steps import Mishap, Step
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
@@ -33,7 +33,7 @@ def test_a_seed_with_workers_repeats():
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name, each in MUTANTS.items() if "workers" in each.catcher.faults])
 def test_a_mutant_of_workers_is_caught(name):
-    trial = simulated_trial(MUTANTS[name])
+    trial = run_simulated_trial(MUTANTS[name])
     assert trial.fate is TrialOutcome.CAUGHT, trial.said
 
 

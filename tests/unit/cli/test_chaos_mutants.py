@@ -26,10 +26,10 @@ class FakeBench:
     def __init__(self, jobs: int) -> None:
         assert jobs >= 1
 
-    async def control(self, mutants: Sequence[Mutant]) -> str | None:
+    async def run_control(self, mutants: Sequence[Mutant]) -> str | None:
         return self.broken
 
-    async def judge(self, mutants: Sequence[Mutant], on_judged: Callable[[Judged], None]) -> list[Judged]:
+    async def run_trials(self, mutants: Sequence[Mutant], on_judged: Callable[[Judged], None]) -> list[Judged]:
         judged = [Judged(each, Trial(fate, "seen"), 1.0) for each, fate in zip(mutants, self.fates, strict=True)]
         for each in judged:
             on_judged(each)
@@ -53,7 +53,7 @@ def test_list_describes_every_mutant() -> None:
     code, told = run("--list")
     assert code == 0
     for each in MUTANTS.values():
-        for part in (f"{each.name}: {each.summary}", each.guard, each.catcher.told, *each.seams):
+        for part in (f"{each.name}: {each.summary}", each.guard, each.catcher.description, *each.patched_names):
             assert part in told
     assert [each["mutant"] for each in json.loads(run("--list", "-o", "json")[1])] == [*MUTANTS]
 
