@@ -32,7 +32,7 @@ CHECKERS: Sequence[Callable[[History], Iterable[str]]] = (
 def find_violations(history: History) -> list[str]:
     """Return the scenario's failed checks and the checkers' violations, up to `VIOLATIONS_MAX` in total."""
     failed_checks = [each for each in history.records_of(Finding) if not each.holds and not each.stalled_ms]
-    found = [f"not as it should be: {each.what}" for each in failed_checks]
+    found = [f"check failed: {each.what}" for each in failed_checks]
     for check in CHECKERS:
         found.extend(check(history))
     return found[:VIOLATIONS_MAX]
@@ -41,7 +41,7 @@ def find_violations(history: History) -> list[str]:
 def find_undecided_reasons(history: History) -> list[str]:
     """Return the reasons why the run is undecided even if it has no violations."""
     faults = list(history.records_of(Disturbance))
-    doubts = [f"{each.fault} did not bite" for each in faults if not each.proof]
+    doubts = [f"{each.fault} had no visible effect" for each in faults if not each.proof]
     doubts.extend(
         f"the host stalled for {each.stalled_ms} ms, which may be why this check failed: {each.what}"
         for each in history.records_of(Finding)

@@ -135,7 +135,7 @@ class Node:
         Raises `ClusterFailed` on timeout.
         """
         assert self.process is not None, "never started"
-        async with fail_after(f"{self.id} has not ended", timeout_s):
+        async with fail_after(f"{self.id} did not exit", timeout_s):
             code = await self.process.wait()
         self.awaited_process = self.process
         return code

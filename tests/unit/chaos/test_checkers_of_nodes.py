@@ -113,7 +113,7 @@ def test_good_history_passes_all_checkers() -> None:
 def test_ineffective_fault_leaves_run_undecided() -> None:
     story = good()
     story.fault(100, 200, 300, proof="")
-    assert find_undecided_reasons(story.history) == ["fault did not bite"]
+    assert find_undecided_reasons(story.history) == ["fault had no visible effect"]
     assert decide_verdict([], find_undecided_reasons(story.history)) is RunOutcome.UNDECIDED
 
 
@@ -126,7 +126,7 @@ def test_scenario_violation_outweighs_undecided() -> None:
     story.found("the term stays", holds=False)
     violations = find_violations(story.history)
     assert len(violations) == 1
-    assert decide_verdict(violations, ["something did not bite"]) is RunOutcome.VIOLATED
+    assert decide_verdict(violations, ["something had no visible effect"]) is RunOutcome.VIOLATED
 
 
 def good() -> Story:

@@ -67,7 +67,7 @@ async def test_late_observation_leaves_run_undecided(
     with pytest.raises(ClusterFailed):
         await mass_expiry.mass_expiry_leader_dies.play(stage)
     assert find_violations(history) == []
-    assert sum("did not bite" in each for each in find_undecided_reasons(history)) == doubts
+    assert sum("had no visible effect" in each for each in find_undecided_reasons(history)) == doubts
 
 
 @pytest.mark.parametrize(("term_after", "ending"), [(2, FaultUnavailable), (1, ClusterFailed)])

@@ -60,7 +60,7 @@ async def test_unexpected_node_exit_is_noticed(one: ClusterOfOne) -> None:
 async def test_node_ignoring_drain_fails_then_restarts(one: ClusterOfOne, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Node.wait_for_exit, "__defaults__", (0.2,))
     drain, cluster, former = Drain("n1"), cast("Cluster", one), one.node.pid
-    with pytest.raises(ClusterFailed, match=r"n1 has not ended within 0.2 s"):
+    with pytest.raises(ClusterFailed, match=r"n1 did not exit within 0.2 s"):
         await drain.inject(cluster)
     monkeypatch.undo()
     await drain.heal(cluster)

@@ -46,7 +46,7 @@ async def test_loop_stall_is_recorded_with_duration() -> None:
 def test_timing_that_fails_after_a_stall_is_undecided(stalled, holds, violated, undecided):
     history = History([STALL] * stalled)
     stage_of(history).check_timing("the leader stays", holds=holds)
-    assert ("not as it should be: the leader stays" in find_violations(history)) == violated
+    assert ("check failed: the leader stays" in find_violations(history)) == violated
     assert (
         any("400 ms" in each and each.endswith("the leader stays") for each in find_undecided_reasons(history))
         == undecided
@@ -58,7 +58,7 @@ async def test_stall_before_the_fault_excuses_nothing():
     stage = stage_of(history, 2 * STALL.ended_ns)
     await stage.run_fault(AsyncMock(unavailable_reason=lambda _: "", proof="it bit"), 0, recovers=False)
     stage.check_timing("the leader stays", holds=False)
-    assert "not as it should be: the leader stays" in find_violations(history)
+    assert "check failed: the leader stays" in find_violations(history)
 
 
 def test_stall_counts_before_its_observer_has_woken():
@@ -70,4 +70,4 @@ def test_stall_counts_before_its_observer_has_woken():
 def test_stall_that_another_process_did_not_see_excuses_nothing():
     history = History([STALL])
     stage_of(history).check_timing("no session is lost", holds=False, stalled_ms=0)
-    assert find_violations(history) == ["not as it should be: no session is lost"]
+    assert find_violations(history) == ["check failed: no session is lost"]
