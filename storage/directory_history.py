@@ -349,7 +349,9 @@ def _iter_matching_rows(search: Search, block: bytes, start: int, path: Path) ->
         try:
             line = _LINE.decode(text)
         except (msgspec.MsgspecError, UnicodeError) as error:
-            raise StorageDamaged(f"the line at byte {offset} of {path} is no row: {error}; delete that line") from error
+            raise StorageDamaged(
+                f"the line at byte {offset} of {path} is not a valid history row: {error}; delete that line"
+            ) from error
         # Building a row costs more than decoding its line, so the filters that reject most lines run first.
         if (
             search.is_granted(line.namespace, line.resource)

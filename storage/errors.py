@@ -37,7 +37,9 @@ class IncarnationTaken(StorageRefused):
     """Another caller has already reserved this incarnation or a later one. `highest` is the highest reserved number."""
 
     def __init__(self, number: int, highest: int) -> None:
-        super().__init__(f"incarnation {number} cannot be reserved: {highest} is; take a higher one, or stop")
+        super().__init__(
+            f"incarnation {number} cannot be reserved, because the storage already has incarnation {highest}"
+        )
         self.highest = highest
 
 
@@ -48,8 +50,8 @@ class ArchiveMoved(StorageRefused):
     """
 
     def __init__(self, first_index: int, next_index: int | None) -> None:
-        there = "has no span to follow" if next_index is None else f"goes on at {next_index}"
-        super().__init__(f"entries from {first_index} on do not follow: the archive {there}")
+        reason = "it has no span yet" if next_index is None else f"it expects entry {next_index} next"
+        super().__init__(f"entry {first_index} cannot be appended to the archive: {reason}")
         self.next_index = next_index
 
 
@@ -70,14 +72,14 @@ class SnapshotUnknown(StorageRefused):
     """The snapshot does not exist: it was never finished, or it has been deleted."""
 
     def __init__(self, snapshot_id: str) -> None:
-        super().__init__(f"there is no snapshot {snapshot_id}, or none any more")
+        super().__init__(f"there is no snapshot {snapshot_id}; it may have been deleted")
 
 
 class SnapshotTaken(StorageRefused):
     """The snapshot id is already in use. The caller should generate another random id."""
 
     def __init__(self, snapshot_id: str) -> None:
-        super().__init__(f"snapshot {snapshot_id} was begun before; ids are used once")
+        super().__init__(f"snapshot id {snapshot_id} is already in use; each snapshot needs a new id")
 
 
 class HistoryMoved(StorageRefused):
@@ -87,7 +89,7 @@ class HistoryMoved(StorageRefused):
     """
 
     def __init__(self) -> None:
-        super().__init__("the history is no longer at the position that the writer saw")
+        super().__init__("another write has changed the cleanup history since this node read its position")
 
 
 class StillWriting(StorageRefused):
@@ -146,7 +148,10 @@ class SchemaTooNew(StorageMisconfigured):
     """A newer version of GarbageTruck has migrated the schema, so this version must not write to it."""
 
     def __init__(self, found: int, known: int) -> None:
-        super().__init__(f"the schema has version {found}, and this program knows up to {known}: use a newer program")
+        super().__init__(
+            f"the schema has version {found}, but this program supports only up to {known}; use a newer"
+            " version of GarbageTruck"
+        )
         self.found = found
 
 
@@ -155,7 +160,7 @@ class SchemaTooOld(StorageMisconfigured):
 
     def __init__(self, found: int, known: int) -> None:
         super().__init__(
-            f"the schema has version {found}, and this program needs {known}: let its owner migrate it (garbagetruck"
-            " snapshot migrate)"
+            f"the schema has version {found}, but this program needs {known}; run `garbagetruck snapshot"
+            " migrate` as the schema's owner"
         )
         self.found = found

@@ -250,8 +250,8 @@ async def require_no_writes_since(storage: Storage, seen: Activity) -> None:
     """Raise StillWriting if the cluster has written to the storage since the marker `seen` was read."""
     if (await storage.incarnations.activity()).mark != seen.mark:
         raise StillWriting(
-            f"cluster {storage.cluster_id} wrote while it was watched: it is alive. Stop all of its nodes, or say that"
-            " it is dead if you are sure"
+            f"cluster {storage.cluster_id} is still writing to the storage, so it is alive. Stop all of its nodes, or"
+            " skip this check if you are sure that it is dead"
         )
 
 

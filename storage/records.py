@@ -149,6 +149,9 @@ class Retention:
 
     def __post_init__(self) -> None:
         if not 1 <= self.count_min <= self.count_max:
-            raise ValueError(f"keep at least one snapshot, and {self.count_min} to {self.count_max} is no range")
+            raise ValueError(
+                f"cannot keep {self.count_min} to {self.count_max} snapshots: the minimum must be at least one, and"
+                " must not exceed the maximum"
+            )
         if self.age_ms_max < 0:
-            raise ValueError(f"an age of {self.age_ms_max} ms is negative")
+            raise ValueError(f"the maximum age of snapshots is negative: {self.age_ms_max} ms")

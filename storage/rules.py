@@ -66,7 +66,8 @@ def require_current_incarnation(incarnation: Incarnation, reserved_id: str | Non
         raise Fenced(f"incarnation {incarnation.number} {holder}", incarnation=highest)
     if highest > incarnation.number:
         raise Fenced(
-            f"incarnation {incarnation.number} writes no more: {highest} has been restored from it", incarnation=highest
+            f"incarnation {incarnation.number} may no longer write: the cluster was restored as incarnation {highest}",
+            incarnation=highest,
         )
 
 
@@ -74,7 +75,7 @@ def require_current_term(writer: Writer, latest_term: int) -> None:
     """Raise Fenced if a leader of a later term has written to the archive."""
     if writer.term < latest_term:
         raise Fenced(
-            f"term {writer.term} writes to the archive no more: a leader of term {latest_term} has resumed it",
+            f"the leader of term {writer.term} may no longer write to the archive: term {latest_term} has taken over",
             incarnation=writer.incarnation.number,
             term=latest_term,
         )
@@ -100,10 +101,12 @@ def require_valid_span_start(first_index: int, span: Span | None, furthest_snaps
     """
     assert first_index >= 1
     if span is not None and first_index <= span.next_index:
-        raise SpanUncovered(f"a span at {first_index} would not leave a gap: the archive goes on at {span.next_index}")
+        raise SpanUncovered(f"a new archive span must start after entry {span.next_index}, not at {first_index}")
     if first_index > 1 and (furthest_snapshot is None or furthest_snapshot < first_index - 1):
-        reached = "there is none" if furthest_snapshot is None else f"the furthest reaches {furthest_snapshot}"
-        raise SpanUncovered(f"a span at {first_index} needs a whole snapshot of entry {first_index - 1}: {reached}")
+        reached = "there is none" if furthest_snapshot is None else f"the newest is at entry {furthest_snapshot}"
+        raise SpanUncovered(
+            f"an archive span at {first_index} needs a snapshot up to entry {first_index - 1}: {reached}"
+        )
 
 
 # -- Bounds ------------------------------------------------------------------------------------------------------------
@@ -125,7 +128,7 @@ def find_last_index_to_read(
 def check_header(header: SnapshotHeader) -> None:
     """Assert that the header's ids are valid and its numbers are in range."""
     names = header.snapshot_id, header.incarnation.id, header.node_id, header.digest
-    assert all(is_valid_id(name) for name in names), f"{names} are to be names"
+    assert all(is_valid_id(name) for name in names), f"{names} must all be valid ids"
     numbers = header.index, header.term, header.clock_ms, header.format, header.taken_at_ms
     assert all(0 <= number <= INTEGER_MAX for number in numbers), f"{numbers} are out of bounds"
 
@@ -200,7 +203,7 @@ class ContentDigest:
     def verify_end(self, stored: tuple[int, int, bytes] | None) -> None:
         """Raise SnapshotDamaged unless the chunks that were read match the stored chunk count, size and digest."""
         if stored != (self.chunks, self.size_bytes, self.digest()):
-            raise SnapshotDamaged(self._snapshot_id, "its chunks are not those that were written")
+            raise SnapshotDamaged(self._snapshot_id, "its chunks do not match the recorded count, size or digest")
 
 
 # -- Retention ---------------------------------------------------------------------------------------------------------

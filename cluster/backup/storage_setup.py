@@ -74,12 +74,14 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
         try:
             asyncio.run(check(postgres_settings(section, application_name="garbagetruck config check")))
         except StorageError as error:
-            yield Problem("storage", str(error), f"until then no copies go to {described(section)}")
+            yield Problem("storage", str(error), f"until this is fixed, no backups are written to {described(section)}")
     elif section.is_used and section.folder is not None:
         folder = section.folder.absolute()
         nearest = next(filter(os.path.lexists, (folder, *folder.parents)))
         if not os.access(nearest, os.W_OK | os.X_OK) or not nearest.is_dir():
-            yield Problem("storage.folder", f"{nearest} is no folder that this user can write to", "name one that is")
+            yield Problem(
+                "storage.folder", f"{nearest} is not a folder that this user can write to", "choose a writable folder"
+            )
 
 
 def history_warnings(section: StorageSection) -> Iterator[str]:

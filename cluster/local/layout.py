@@ -142,13 +142,13 @@ def check(options: UpOptions) -> None:
     if options.storage not in STORAGES + ALSO_NONE:
         raise UpUsageError(f"--storage {options.storage} is not known; choose one of {', '.join(STORAGES)}")
     if options.postgres and options.storage != "postgres":
-        raise UpUsageError(f"--postgres {EMBEDDED} or an address goes with --storage postgres")
+        raise UpUsageError(f"--postgres {EMBEDDED} or --postgres ADDRESS needs --storage postgres")
     if options.access not in ("", *ACCESS_MODES):
         raise UpUsageError(f"--access {options.access} is not known; choose one of {', '.join(ACCESS_MODES)}")
     if options.access not in ("", "off") and options.grants is None:
         raise UpUsageError(f"--access {options.access} needs --grants FILE; see `garbagetruck docs security`")
     if not 1 <= options.nodes <= MEMBERS_MAX:
-        raise UpUsageError(f"--nodes {options.nodes} is out of bounds; choose from 1 to {MEMBERS_MAX}, 3 or 5 best")
+        raise UpUsageError(f"--nodes {options.nodes} is out of bounds; choose from 1 to {MEMBERS_MAX}, ideally 3 or 5")
     base_port_max = PORT_MAX - PEER_PORT_OFFSET - options.nodes
     if not 1 <= options.base_port <= base_port_max:
         raise UpUsageError(f"--base-port {options.base_port} is out of bounds; choose from 1 to {base_port_max}")

@@ -100,8 +100,8 @@ class Account:
         """Raise PostgresNotStarted unless this account has permission to enter `folder`."""
         if not self.can_enter(folder):
             raise PostgresNotStarted(
-                f"PostgreSQL does not run as root, and {self.name}, as whom it would, cannot enter {folder}: "
-                "use a folder below one that everybody may pass through, or do not run this as root"
+                f"PostgreSQL does not run as root, and its account {self.name} cannot enter {folder}: "
+                "use a folder whose parents all users may enter, or do not run this as root"
             )
 
     def command(self, *command: str | Path) -> list[str | Path]:

@@ -144,11 +144,11 @@ def _split_uri(dsn: str) -> SplitResult:
         parts = urlsplit(dsn, allow_fragments=False)
     except ValueError:
         # The original exception's message quotes the URI, including the password.
-        raise ValueError("this is no address of a PostgreSQL server") from None
+        raise ValueError("this is not a valid PostgreSQL address") from None
     if _has_unescaped_password(parts):
-        raise ValueError("an @ stands behind the server's part; of a password, write / ? # @ as %2F %3F %23 %40")
+        raise ValueError("the address has an @ after the host; in a password, write / ? # @ as %2F %3F %23 %40")
     if parts.scheme not in SCHEMES:
-        raise ValueError("the address of a PostgreSQL server begins with postgresql://")
+        raise ValueError("the address of a PostgreSQL server must begin with postgresql://")
     return parts
 
 
@@ -194,7 +194,7 @@ def _parse_hosts(written: str, params: Mapping[str, str]) -> tuple[Host, ...]:
 
 def _parse_number(name: str, written: str) -> int:
     if not _NUMBER.fullmatch(written):
-        raise ValueError(f"has a {name} that is no number; write digits")
+        raise ValueError(f"has a {name} that is not a number; use only digits")
     return int(written)
 
 

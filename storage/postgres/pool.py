@@ -195,7 +195,9 @@ class Pool:
             if not conditions:
                 raise
             problem = f"the server is no longer {', or no longer '.join(conditions)}"
-            raise WrongServerError(f"{problem}; see where the address or its pooler leads") from None
+            raise WrongServerError(
+                f"{problem}; check which server the address or its connection pooler points to"
+            ) from None
 
     async def _begin_transaction(
         self, connection: Any, isolation: str = "read_committed", *, readonly: bool = False, then: str = ""
@@ -299,7 +301,7 @@ class Pool:
                 server_settings={**address.at_start, "application_name": settings.application_name},
             )
         except UnicodeError:
-            raise asyncpg.ClientConfigurationError("the address has a host that is no valid name; correct it") from None
+            raise asyncpg.ClientConfigurationError("the address has a host whose name is invalid; correct it") from None
 
     async def _validate_server(self, connection: Any, wanted: str) -> tuple[Any, bool]:
         """Check the server's role, and return (connection, True if it is direct rather than through a pooler).
@@ -342,7 +344,7 @@ class Pool:
             raise asyncpg.ClientConfigurationError(f"{error}; correct this parameter of the address") from None
         except (asyncpg.PostgresConnectionError, asyncpg.InterfaceError) as error:
             remedy = "a pooler in between must run in session or transaction mode"
-            raise ConnectionError(f"no transaction can be begun: {error}; {remedy}") from None
+            raise ConnectionError(f"cannot start a transaction: {error}; {remedy}") from None
 
 
 def _combine_errors(failures: Mapping[Host, Exception]) -> Exception:

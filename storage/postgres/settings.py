@@ -44,7 +44,7 @@ class PostgresSettings:
         if self.password is not None and self.password_file is not None:  # `self.password` also validates the URI
             raise ValueError("give the password in a file or in the address, not in both")
         if _IDENTIFIER.fullmatch(self.schema) is None:
-            raise ValueError(f"{self.schema!r} is no name for a schema: use up to 63 of a-z, 0-9 and _")
+            raise ValueError(f"{self.schema!r} is not a valid schema name: use up to 63 of a-z, 0-9 and _")
         if not 1 <= self.connections_max <= CONNECTIONS_MAX:
             raise ValueError(f"{self.connections_max} connections are out of bounds; use 1 to {CONNECTIONS_MAX}")
         if not 0 < self.lock_timeout_ms <= self.statement_timeout_ms < self.answer_timeout_ms:

@@ -159,7 +159,7 @@ class IncarnationKeeper:
             if not machine.readable_features.incarnation_ids:
                 needed = Features.incarnation_ids.level
                 raise IncarnationNotReady(
-                    f"every member has to read feature level {needed}, and the cluster is at {machine.feature_level}"
+                    f"backups need feature level {needed} on all members, but the cluster is at {machine.feature_level}"
                 )
             naming = NameIncarnation(self.random.randbytes(ID_BYTES).hex())
             await self.queue.submit((naming,), timeout_s=SUBMIT_TIMEOUT_S)
@@ -365,7 +365,9 @@ class SnapshotCopier:
                     await sink.write(piece)
                 return await sink.finish()
             except SnapshotUnknown as error:
-                raise NothingToCopy("others had copied later snapshots before this one was whole; ask again") from error
+                raise NothingToCopy(
+                    "other nodes stored newer snapshots before this one was complete; try again"
+                ) from error
             finally:
                 await sink.abandon()  # this does nothing if the snapshot was finished
         finally:
@@ -624,7 +626,7 @@ class Archiver(LeadershipObserver):
 
     async def _record_failure_and_back_off(self, why: str) -> None:
         if self._epoch and self.keeper.confirmation.is_overdue:
-            why += "; cleanups wait for the storage, as storage.cleanups_pause_after has it"
+            why += "; cleanups wait for the storage, because storage.cleanups_pause_after is set"
         if self.progress.failure != why:
             _log.warning("archive_waits", reason=why, archived_index=self.progress.archived_index)
         self.progress.failure = why

@@ -75,14 +75,14 @@ class SnapshotsOnDemand:
         task = self._under_way.get(name)
         if task is None:
             if len(self._under_way) >= UNDER_WAY_MAX:
-                raise Overloaded(f"{UNDER_WAY_MAX} snapshots are asked for already; ask again later")
+                raise Overloaded(f"{UNDER_WAY_MAX} snapshot requests are already in progress; try again later")
             task = asyncio.get_running_loop().create_task(self._take_and_cache(name), name="snapshot-on-demand")
             self._under_way[name] = task
             task.add_done_callback(lambda ended: self._on_task_done(name, ended))
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
             raise OutcomeUnknown(
-                "the snapshot is not there yet, and the node goes on; the same request_id asks for it again"
+                "the snapshot is still being taken; repeat the request with the same request_id to get the result"
             )
         return task.result()
 
@@ -230,7 +230,7 @@ class StorageService:
         if self.lag_s < LAG_WARNING_S or is_estimate:
             return ""
         why = f": {self.failure}" if self.failure else ""
-        return f"nothing was archived for {self.lag_s:.0f} s, and the loss of every disk would cost as much{why}"
+        return f"nothing was archived for {self.lag_s:.0f} s, so losing all disks would lose those writes{why}"
 
     @property
     def lag_s(self) -> float:
@@ -310,7 +310,9 @@ class SnapshotFiles:
     async def take_and_read(self) -> AsyncGenerator[bytes, None]:
         """Take a new snapshot, and yield its file in chunks. Once the file is open, deleting it does no harm."""
         if self._reading >= SAVED_AT_ONCE_MAX:
-            raise Overloaded(f"this node is sending {SAVED_AT_ONCE_MAX} snapshots already; ask another one, or later")
+            raise Overloaded(
+                f"this node is already sending {SAVED_AT_ONCE_MAX} snapshots; try another node, or try later"
+            )
         self._reading += 1
         try:
             async with asyncio.timeout(TAKE_TIMEOUT_S):
@@ -322,7 +324,7 @@ class SnapshotFiles:
                     yield chunk
         except (OSError, RaftError) as error:
             reason = str(error) or "it took too long"
-            raise errors.SnapshotNotTaken(f"this node cannot send a snapshot: {reason}; ask another one") from error
+            raise errors.SnapshotNotTaken(f"this node cannot send a snapshot: {reason}; try another node") from error
         finally:
             self._reading -= 1
 
@@ -349,8 +351,8 @@ class NodeSnapshots(SnapshotSource):
             return await self.create_own(request_id, timeout_s)
         if not features.for_level(member.feature_level).peer_snapshots:
             raise FeatureNotEnabled(
-                f"{member.id} reads feature level {member.feature_level}, and can be asked by others from level"
-                f" {features.Features.peer_snapshots.level} on: ask that node itself, at {member.api}"
+                f"{member.id} supports feature level {member.feature_level}, but forwarding a snapshot request needs"
+                f" level {features.Features.peer_snapshots.level}: ask that node itself, at {member.api}"
             )
         return await self._peers.create_snapshot(member.id, request_id, timeout_s=timeout_s)
 
@@ -375,7 +377,7 @@ class NodeSnapshots(SnapshotSource):
         service = self._require_service()
         if self._verifying >= VERIFIED_AT_ONCE_MAX:
             raise Overloaded(
-                f"{VERIFIED_AT_ONCE_MAX} snapshots are being read back by this node; ask another one, or later"
+                f"this node is already verifying {VERIFIED_AT_ONCE_MAX} snapshots; try another node, or try later"
             )
         self._verifying += 1
         try:
@@ -394,8 +396,8 @@ class NodeSnapshots(SnapshotSource):
     def _require_service(self) -> StorageService:
         if self._service is None:
             raise errors.StorageAbsent(
-                f"{self._node_id} keeps no copies outside the nodes: its configuration names no storage;"
-                " `garbagetruck snapshot save FILE` needs none, and `up --storage folder` or [storage] sets one up",
+                f"{self._node_id} keeps no backups, because its configuration names no storage; use `garbagetruck"
+                " snapshot save FILE` instead, or set up a storage with `up --storage folder` or [storage]",
                 advice="snapshot save FILE",
             )
         return self._service

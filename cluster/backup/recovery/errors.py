@@ -42,4 +42,4 @@ def to_source_error(error: StorageRefused | DiskFailed) -> SourceDamaged:
         case StorageRefused():
             return build_unreadable_file_error(error.path, error.offset, str(error))
         case _:
-            return build_unreadable_file_error(error.path, None, f"the disk refused: {error}")
+            return build_unreadable_file_error(error.path, None, f"disk error: {error}")

@@ -258,9 +258,11 @@ def choose_incarnation(wanted: int | None, highest: int) -> int:
     """
     chosen = highest + 1 if wanted is None else wanted
     if chosen <= highest:
-        raise RestoreRefused(f"incarnation {chosen} is not above {highest}, the source's highest; name a higher one")
+        raise RestoreRefused(
+            f"incarnation {chosen} is not above {highest}, the highest in the source; choose a higher number"
+        )
     if chosen > INCARNATION_MAX:
-        raise RestoreRefused(f"incarnation {chosen} is above {INCARNATION_MAX}, the highest there is")
+        raise RestoreRefused(f"incarnation {chosen} is above the maximum of {INCARNATION_MAX}")
     return chosen
 
 
@@ -507,5 +509,5 @@ async def _plan_restore(
     reserved = [each for each in await storage.incarnations.reserved() if each.incarnation.number < before]
     if not reserved:
         others = ", ".join(await storage.cluster_ids()) or "no cluster at all"
-        raise NothingToRestore(f"the storage has nothing of cluster {storage.cluster_id}; it has {others}")
+        raise NothingToRestore(f"the storage has no backup of cluster {storage.cluster_id}; it has {others}")
     return reserved, await plan(storage, reserved, point)

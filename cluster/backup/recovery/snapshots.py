@@ -100,7 +100,7 @@ def verify(path: Path) -> LocalSnapshot | None:
         chunks = read_chunks(file, seed)
         state = decode_state(chunks)
         for _ in chunks:
-            raise SnapshotDamaged(path, "more follows behind the end of the state")
+            raise SnapshotDamaged(path, "there is extra data after the end of the state")
     except SnapshotUnfit as error:
         return replace(seen, damage=str(error))
     except StorageRefused as error:

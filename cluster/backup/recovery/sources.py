@@ -101,7 +101,8 @@ def reading(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterato
         return
     if not path.is_dir():
         raise NothingToRestore(
-            f"{path} is no folder or file; name the data folder of a node (node.data_dir), or a file of `snapshot save`"
+            f"{path} is not a folder or file; name the data folder of a node (node.data_dir), or a file that `snapshot"
+            " save` wrote"
         )
     if not any(path.iterdir()):
         raise NothingToRestore(f"{path} is empty: no node ever served from it, or its disk was wiped")
@@ -110,8 +111,8 @@ def reading(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterato
         identity = folder.lock_and_read_identity()
     except FolderServedError as error:
         raise RestoreRefused(
-            f"{error}. A cluster is restored when a majority of its disks is gone: if this node still has one, there is"
-            " nothing to restore"
+            f"{error}. A restore is only needed after a majority of the cluster's disks is lost: if this node is still"
+            " part of a majority, there is nothing to restore"
         ) from error
     except IdentityError as error:
         raise NothingToRestore(str(error)) from error
@@ -149,7 +150,7 @@ def _read_data_folder(folder: DataFolder, identity: NodeIdentity, skips: Skips, 
     path = folder.path
     raft = folder.raft
     if not raft.is_dir():
-        raise NothingToRestore(f"{path} has no log: its node never began, or {raft} is gone")
+        raise NothingToRestore(f"{path} has no log: its node never started, or {raft} was deleted")
     try:
         log = read_log(raft, Owner(identity.cluster_id, identity.disk_id), lambda chunks: decode_state(chunks, level))
         written_s = max(each.stat().st_mtime for each in (raft, *raft.rglob("*")))
@@ -157,11 +158,11 @@ def _read_data_folder(folder: DataFolder, identity: NodeIdentity, skips: Skips, 
         raise to_source_error(error) from error
     state = _replay_log(log, raft, skips, level)
     if not state.cluster_id:
-        raise NothingToRestore(f"{path} has a log without a cluster in it: its node never became part of one")
+        raise NothingToRestore(f"{path} has no cluster state in its log: its node never became part of a cluster")
     if state.cluster_id != identity.cluster_id:
         raise RestoreRefused(
             f"{path} is a folder of cluster {identity.cluster_id} with the log of cluster {state.cluster_id}: files"
-            " were put there that do not belong to it"
+            " of different clusters were mixed up"
         )
     return Source(
         path, identity, state, log.last_index, log.term, log.commit_index, written_s, folder.has_lost_journal(identity)
@@ -269,8 +270,8 @@ async def plan(storage: Storage, reserved: Sequence[Reservation], point: Point) 
         if found:
             return Plan(number, found, spans)
     raise NothingToRestore(
-        f"the storage holds neither a whole snapshot of cluster {storage.cluster_id} nor an archive from its first"
-        " entry on that reaches so far back"
+        f"cluster {storage.cluster_id} cannot be restored to that point: the storage holds neither a complete snapshot"
+        " from before it, nor an archive that starts at the first log entry"
     )
 
 
@@ -357,7 +358,7 @@ async def read(
         except FormatTooNew as error:
             raise SourceDamaged(f"entry {last_index + 1}: {error}; {error.remedy}") from error
     if not has_cluster:
-        raise NothingToRestore("there is no cluster yet at that point")
+        raise NothingToRestore("the cluster did not exist yet at the point to restore to")
     return StoredSource(
         location,
         plan.incarnation,

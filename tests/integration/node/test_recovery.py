@@ -179,7 +179,7 @@ def test_i9_second_restore_passes_the_configured_incarnation(disaster: Disaster,
 def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -> None:
     new, empty = tmp_path / "new", tmp_path / "empty"
     empty.mkdir()
-    with pytest.raises(NothingToRestore, match="is no folder"):
+    with pytest.raises(NothingToRestore, match="is not a folder"):
         disaster.restore(new, source=tmp_path / "absent")
     with pytest.raises(NothingToRestore, match="is empty: no node ever served from it, or its disk was wiped"):
         disaster.restore(new, source=empty)

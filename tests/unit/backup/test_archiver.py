@@ -126,7 +126,7 @@ async def test_new_leader_resumes_archive_and_fences_old(vault: Vault) -> None:
         await new.until_archived()
         old.log.applied = 30  # what it says is nothing that a majority has
         await eventually(lambda: old.progress.failure != "")
-        assert "a leader of term 2 has resumed it" in old.progress.failure
+        assert "term 2 has taken over" in old.progress.failure
     assert [each.term async for each in new.storage.archive.read(1, 1)] == [1] * 5 + [2] * 7
 
 

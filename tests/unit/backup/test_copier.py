@@ -151,7 +151,7 @@ async def test_copy_pruned_by_other_node_can_be_retried(
 
     monkeypatch.setattr(storage.snapshots, "begin", begin_and_lose)
     copier = copier_of(storage, folder, executor)
-    with pytest.raises(NothingToCopy, match="ask again"):
+    with pytest.raises(NothingToCopy, match="try again"):
         await copier.copy(FIRST, fresh=False)
     monkeypatch.undo()
     assert (await copier.copy(FIRST, fresh=False)).header.index == 41

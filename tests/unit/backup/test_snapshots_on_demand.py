@@ -77,7 +77,7 @@ async def test_i11_retry_after_timeout_joins_snapshot() -> None:
     taking = Taking()
     taking.gate.clear()
     on_demand = SnapshotsOnDemand(taking)
-    with pytest.raises(errors.OutcomeUnknown, match="the same request_id asks for it again"):
+    with pytest.raises(errors.OutcomeUnknown, match="repeat the request with the same request_id"):
         await on_demand.snapshot("r", 0.01)
     joined = [asyncio.create_task(on_demand.snapshot("r", SOON_S)) for _ in range(2)]
     gone = asyncio.create_task(on_demand.snapshot("r", SOON_S))
@@ -163,7 +163,7 @@ async def steps(of: NodeSnapshots, snapshot_id: str = "s1") -> list[Verified]:
 async def test_node_without_storage_raises_storage_absent() -> None:
     alone = desk(None)
     for asked in (alone.create(None, "", timeout_s=1), alone.list(), steps(alone)):
-        with pytest.raises(errors.StorageAbsent, match="n1 keeps no copies"):
+        with pytest.raises(errors.StorageAbsent, match="n1 keeps no backups"):
             await asked
 
 

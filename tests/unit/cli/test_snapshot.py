@@ -316,7 +316,7 @@ def test_restore_needs_confirmation(folder: Path, config: Path, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("change", "exits", "reported"),
     [
-        ({"--from": "absent"}, 4, "is no folder"),
+        ({"--from": "absent"}, 4, "is not a folder"),
         ({"--incarnation": "1"}, 5, "incarnation 1 is not above 1"),
         ({"--data-dir": "."}, 5, "is not empty"),
         ({"damage": "yes"}, 1, "damaged: a chunk is not what was written"),

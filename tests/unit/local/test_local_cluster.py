@@ -157,7 +157,7 @@ def test_only_the_storage_folder_makes_copies(tmp_path, storage, kind, has_folde
 @pytest.mark.parametrize(
     ("change", "complaint"),
     [
-        ({"postgres": "embedded"}, "goes with --storage postgres"),
+        ({"postgres": "embedded"}, "needs --storage postgres"),
         ({"storage": "tape"}, "none, folder, postgres"),
         ({"nodes": 0}, "--nodes 0"),
         ({"nodes": 16}, "--nodes 16"),
