@@ -38,7 +38,7 @@ from typing_extensions import override
 
 from garbagetruck.base.files import UNFINISHED, list_folder, path_exists, replace_file, sync_folder
 from garbagetruck.storage import rules
-from garbagetruck.storage.directory_files import locked, make_folder, translate_os_errors, write_all
+from garbagetruck.storage.directory_files import lock_folder, make_folder, translate_os_errors, write_all
 from garbagetruck.storage.directory_history import DirectoryHistory
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
@@ -122,23 +122,23 @@ class ClusterFolder:
         """
 
         def run_job() -> R:
-            folder_lock = locked(self.folder) if lock else nullcontext()
+            folder_lock = lock_folder(self.folder) if lock else nullcontext()
             with translate_os_errors(action, self.folder), folder_lock:
                 return job()
 
         return await asyncio.get_running_loop().run_in_executor(self._executor, run_job)
 
-    def archive(self, incarnation: int) -> Path:
+    def archive_folder(self, incarnation: int) -> Path:
         return self.folder / "archive" / f"{incarnation:020d}"
 
     def read_head(self, incarnation: int) -> "Head":
-        return read_record(self.archive(incarnation) / "head", Head) or Head()
+        return read_record(self.archive_folder(incarnation) / "head", Head) or Head()
 
     def read_all_heads(self) -> dict[int, "Head"]:
         numbers = sorted(int(path.name) for path in list_folder(self.folder / "archive", "[0-9]*"))
         return {number: self.read_head(number) for number in numbers}
 
-    def whole(self) -> Sequence[StoredSnapshot]:
+    def list_complete(self) -> Sequence[StoredSnapshot]:
         """List the complete snapshots, newest first, skipping any whose header or trailer is damaged."""
         found = [_read_snapshot_metadata(path) for path in list_folder(self.snapshots, f"*{COMPLETE_SUFFIX}")]
         return sorted((each for each in found if each is not None), key=lambda each: each.age_key, reverse=True)
@@ -182,7 +182,7 @@ class DirectoryIncarnations(IncarnationStorage):
             write_record(path, Reservation(incarnation, by))
 
     @override
-    async def reserved(self) -> Sequence[Reservation]:
+    async def list_reservations(self) -> Sequence[Reservation]:
         return await self.cluster.run("listing incarnations in", self.cluster.read_reservations)
 
     @override
@@ -300,8 +300,8 @@ class DirectorySnapshots(SnapshotStorage):
                 yield path, _read_header(file)
 
     @override
-    async def whole(self) -> Sequence[StoredSnapshot]:
-        return await self.cluster.run("listing snapshots in", self.cluster.whole)
+    async def list_complete(self) -> Sequence[StoredSnapshot]:
+        return await self.cluster.run("listing snapshots in", self.cluster.list_complete)
 
     @override
     async def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
@@ -334,9 +334,10 @@ class DirectorySnapshots(SnapshotStorage):
     def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> list[str]:
         cluster = self.cluster
         cluster.require_current(incarnation)
-        complete = self.cluster.whole()
+        complete = self.cluster.list_complete()
         to_delete = [
-            cluster.snapshots / f"{each}{COMPLETE_SUFFIX}" for each in rules.superfluous(complete, retention, now_ms)
+            cluster.snapshots / f"{each}{COMPLETE_SUFFIX}"
+            for each in rules.select_snapshots_to_delete(complete, retention, now_ms)
         ]
         below = rules.find_obsolete_cutoff(complete, retention)
         for path, header in self._iter_unfinished():
@@ -524,7 +525,7 @@ class DirectoryArchive(ArchiveStorage):
     @_run_on_executor("resuming the archive in", lock=True)
     def resume(self, writer: Writer) -> Span | None:
         head = self._require_writer(writer)
-        for left_by_a_crash in self.cluster.archive(writer.incarnation.number).glob(f"*{UNFINISHED}"):
+        for left_by_a_crash in self.cluster.archive_folder(writer.incarnation.number).glob(f"*{UNFINISHED}"):
             left_by_a_crash.unlink(missing_ok=True)
         self._save_head(writer, head)
         return head.spans[-1] if head.spans else None
@@ -533,7 +534,7 @@ class DirectoryArchive(ArchiveStorage):
     @_run_on_executor("beginning a span of the archive in", lock=True)
     def begin_span(self, writer: Writer, first_index: int) -> Span:
         head = self._require_writer(writer)
-        complete = self.cluster.whole()
+        complete = self.cluster.list_complete()
         snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
         last_span = head.spans[-1] if head.spans else None
         rules.require_valid_span_start(first_index, last_span, max(snapshot_indexes, default=None))
@@ -550,7 +551,7 @@ class DirectoryArchive(ArchiveStorage):
         head = self._require_writer(writer)
         last_span = head.spans[-1] if head.spans else None
         rules.require_entries_follow_span(writer, last_span, entries)
-        grown = _append_to_segments(self.cluster.archive(number), number, head, entries)
+        grown = _append_to_segments(self.cluster.archive_folder(number), number, head, entries)
         span = Span(head.spans[-1].first_index, last.index, last.term)
         spans = (*head.spans[:-1], span)
         self._save_head(writer, replace(head, spans=spans, segments=grown, written_at_ms=last.archived_at_ms))
@@ -567,7 +568,7 @@ class DirectoryArchive(ArchiveStorage):
     ) -> AsyncIterator[ArchivedEntry]:
         head = await self.cluster.run("reading the archive in", lambda: self.cluster.read_head(incarnation))
         last = rules.find_last_index_to_read(head.spans, incarnation, from_index, to_index)
-        entries = _read_segments(self.cluster.archive(incarnation), incarnation, head.segments, from_index, last)
+        entries = _read_segments(self.cluster.archive_folder(incarnation), incarnation, head.segments, from_index, last)
         while page := await self.cluster.run("reading the archive in", lambda: list(islice(entries, PAGE_ENTRIES_MAX))):
             for entry in page:
                 yield entry
@@ -578,16 +579,16 @@ class DirectoryArchive(ArchiveStorage):
         own = writer.incarnation.number
         self._save_head(writer, self._require_writer(writer))
         spans = {number: head.spans for number, head in self.cluster.read_all_heads().items()}
-        needed = rules.needed_from(spans, self.cluster.whole(), own=own, below_index=below_index)
+        needed = rules.find_first_indexes_to_keep(spans, self.cluster.list_complete(), own=own, below_index=below_index)
         for number, index in needed.items():
             self._delete_below(number, index, keep_last=number == own)
         return list(self.cluster.read_head(own).spans)
 
     def _delete_below(self, number: int, needed_index: int, *, keep_last: bool) -> None:
         """Delete the segment files that lie entirely below `needed_index`, after removing them from the head."""
-        folder = self.cluster.archive(number)
+        folder = self.cluster.archive_folder(number)
         head = self.cluster.read_head(number)
-        spans = rules.trimmed(head.spans, needed_index, keep_last=keep_last)
+        spans = rules.trim_spans(head.spans, needed_index, keep_last=keep_last)
         kept = tuple(each for each in head.segments if any(each.overlaps(span) for span in spans))
         # Only whole files are deleted, so each span starts where its first remaining file starts.
         widened = []
@@ -607,7 +608,7 @@ class DirectoryArchive(ArchiveStorage):
         Raise Fenced if a later incarnation or term has replaced `writer`.
         """
         self.cluster.require_current(writer.incarnation)
-        folder = self.cluster.archive(writer.incarnation.number)
+        folder = self.cluster.archive_folder(writer.incarnation.number)
         make_folder(folder)
         head = self.cluster.read_head(writer.incarnation.number)
         rules.require_current_term(writer, head.term)
@@ -616,7 +617,7 @@ class DirectoryArchive(ArchiveStorage):
     def _save_head(self, writer: Writer, head: Head) -> None:
         """Store `head` with the writer's term, and count the write for `activity`."""
         head = replace(head, term=writer.term, writes=head.writes + 1)
-        write_record(self.cluster.archive(writer.incarnation.number) / "head", head)
+        write_record(self.cluster.archive_folder(writer.incarnation.number) / "head", head)
 
 
 class DirectoryStorage(Storage):

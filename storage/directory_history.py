@@ -35,7 +35,7 @@ from typing_extensions import override
 from garbagetruck.base.files import PRIVATE, replace_file
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.storage import history
-from garbagetruck.storage.directory_files import locked, translate_os_errors, write_all
+from garbagetruck.storage.directory_files import lock_folder, translate_os_errors, write_all
 from garbagetruck.storage.errors import StorageDamaged
 from garbagetruck.storage.history import (
     PAGE_ROWS_MAX,
@@ -219,7 +219,7 @@ class DirectoryHistory(HistoryStorage):
                 from_ms = max(_days_since_epoch(day) * DAY_MS, extent.begins_at_ms)
                 to_ms = min((_days_since_epoch(day) + 1) * DAY_MS - 1, extent.position.at_ms)
                 if from_ms <= to_ms:
-                    extent = history.with_gap(extent, Gap(from_ms, to_ms, FILE_CHANGED))
+                    extent = history.add_gap(extent, Gap(from_ms, to_ms, FILE_CHANGED))
         return Head(extent, sizes)
 
     def _save_head(self, head: Head) -> None:
@@ -231,7 +231,7 @@ class DirectoryHistory(HistoryStorage):
     @contextmanager
     def _lock_for_writing(self, incarnation: Incarnation) -> Iterator[Head]:
         """Lock out other writers, truncate any bytes left by a crash, and yield the head. Raises Fenced."""
-        with locked(self._folder):
+        with lock_folder(self._folder):
             self._require(incarnation)
             stored = self._read_stored_head()
             on_disk = self._read_file_sizes()

@@ -3,7 +3,7 @@
 - `StorageRefused`: the storage refused the call. Nothing changed, and a retry gets the same result.
 - `StorageDamaged`: the stored data is corrupt, and must not be used.
 - `StorageFailed`: the storage was unreachable, or did not respond. **The outcome of a write is unknown** until the
-  caller checks it: `archive.resume` returns the archive's end, and `snapshots.whole` the complete snapshots.
+  caller checks it: `archive.resume` returns the archive's end, and `snapshots.list_complete` the complete snapshots.
 
 No message ever contains a password.
 """

@@ -245,10 +245,10 @@ def extent_after_append(
     else:
         assert reached != seen or not rows, "a repeated append would store these rows twice"
     extent = replace(extent, position=reached)
-    return extent if gap is None else with_gap(extent, gap)
+    return extent if gap is None else add_gap(extent, gap)
 
 
-def with_gap(extent: Extent, gap: Gap) -> Extent:
+def add_gap(extent: Extent, gap: Gap) -> Extent:
     """Return the extent with `gap` added. Overlapping gaps are merged if they have the same reason."""
     ends = clamp_time_ms(gap.from_ms), clamp_time_ms(gap.to_ms)  # a clock that was set back may have swapped them
     gaps: list[Gap] = []

@@ -84,7 +84,7 @@ class KeptCluster:
             incarnation, *rules.look_up_reservation(incarnation, self.incarnations.values())
         )
 
-    def whole(self) -> list[StoredSnapshot]:
+    def list_complete(self) -> list[StoredSnapshot]:
         """List the complete snapshots, newest first."""
         found = [kept.whole[0] for kept in self.snapshots.values() if kept.whole is not None]
         return sorted(found, key=lambda snapshot: snapshot.age_key, reverse=True)
@@ -154,8 +154,8 @@ class MemorySnapshots(SnapshotStorage):
         return MemorySink(cluster, kept)
 
     @override
-    async def whole(self) -> Sequence[StoredSnapshot]:
-        return self._cluster.whole()
+    async def list_complete(self) -> Sequence[StoredSnapshot]:
+        return self._cluster.list_complete()
 
     @override
     async def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
@@ -175,8 +175,8 @@ class MemorySnapshots(SnapshotStorage):
     @override
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
         self._cluster.require_current(incarnation)
-        complete = self._cluster.whole()
-        to_delete = rules.superfluous(complete, retention, now_ms)
+        complete = self._cluster.list_complete()
+        to_delete = rules.select_snapshots_to_delete(complete, retention, now_ms)
         below = rules.find_obsolete_cutoff(complete, retention)
         for snapshot_id, kept in self._cluster.snapshots.items():
             if kept.whole is None and rules.is_obsolete(kept.header, below):
@@ -206,7 +206,7 @@ class MemoryArchive(ArchiveStorage):
     @override
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
         archive = self._require_writer(writer)
-        complete = self._cluster.whole()
+        complete = self._cluster.list_complete()
         snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
         last_span = archive.spans[-1] if archive.spans else None
         rules.require_valid_span_start(first_index, last_span, max(snapshot_indexes, default=None))
@@ -254,10 +254,12 @@ class MemoryArchive(ArchiveStorage):
         own = self._require_writer(writer)
         number = writer.incarnation.number
         spans = {each: archive.spans for each, archive in self._cluster.archives.items()}
-        needed = rules.needed_from(spans, self._cluster.whole(), own=number, below_index=below_index)
+        needed = rules.find_first_indexes_to_keep(
+            spans, self._cluster.list_complete(), own=number, below_index=below_index
+        )
         for each, index in needed.items():
             archive = self._cluster.archives[each]
-            archive.spans = rules.trimmed(archive.spans, index, keep_last=each == number)
+            archive.spans = rules.trim_spans(archive.spans, index, keep_last=each == number)
             archive.entries = {at: entry for at, entry in archive.entries.items() if at >= index}
         self._cluster.writes += 1
         return list(own.spans)
@@ -321,7 +323,7 @@ class MemoryIncarnations(IncarnationStorage):
             self._cluster.incarnations[incarnation.number] = Reservation(incarnation, by)
 
     @override
-    async def reserved(self) -> Sequence[Reservation]:
+    async def list_reservations(self) -> Sequence[Reservation]:
         return [self._cluster.incarnations[number] for number in sorted(self._cluster.incarnations)]
 
     @override

@@ -71,7 +71,7 @@ class SnapshotStorage(Protocol):
         Raises SnapshotTaken if the id is in use, and Fenced if `header.incarnation` is not the highest reserved one.
         """
 
-    async def whole(self) -> Sequence[StoredSnapshot]:
+    async def list_complete(self) -> Sequence[StoredSnapshot]:
         """List the complete snapshots, newest first, ordered by incarnation and then by log index."""
 
     def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
@@ -194,14 +194,14 @@ class IncarnationStorage(Protocol):
         incarnation, including the first, is reserved before it writes. Raises IncarnationTaken.
         """
 
-    async def reserved(self) -> Sequence[Reservation]:
+    async def list_reservations(self) -> Sequence[Reservation]:
         """List all reservations in ascending order.
 
         A cluster that finds a higher incarnation than its own pauses its cleanups (I10).
         """
 
     async def activity(self) -> Activity:
-        """Return a marker that changes with every write, except writes to the history. See `watch`."""
+        """Return a marker that changes with every write, except writes to the history. See `watch_for_writes`."""
 
 
 class Storage(Protocol):
@@ -231,10 +231,10 @@ class Storage(Protocol):
 # idle. This check misses a leader that cannot reach the storage meanwhile, so a restore also pauses cleanups (I9).
 
 POLLS_PER_WATCH = 5
-"""How many times `watch` polls the storage. Polling several times lets it fail early when there is a write."""
+"""How many times `watch_for_writes` polls the storage. Several polls let it fail early when there is a write."""
 
 
-async def watch(storage: Storage, watch_ms: int, sleep: Callable[[float], Awaitable[None]]) -> Activity:
+async def watch_for_writes(storage: Storage, watch_ms: int, sleep: Callable[[float], Awaitable[None]]) -> Activity:
     """Raise StillWriting if the cluster writes to the storage during the next `watch_ms`, by the local clock.
 
     Returns the activity marker to pass to `require_no_writes_since`. `sleep` takes seconds. Also raises StorageFailed.

@@ -213,7 +213,7 @@ THINNED_MAX = 100
 """The most snapshots that one pruning pass removes to get down to `count_max`. Later passes remove the rest."""
 
 
-def superfluous(newest_first: Sequence[StoredSnapshot], retention: Retention, now_ms: int) -> list[str]:
+def select_snapshots_to_delete(newest_first: Sequence[StoredSnapshot], retention: Retention, now_ms: int) -> list[str]:
     """Return the ids of the complete snapshots that the retention policy does not keep.
 
     A clock that was set back never causes an early deletion.
@@ -253,7 +253,7 @@ def _find_previous_incarnation_snapshots(newest_first: Sequence[StoredSnapshot])
     return [each for each in newest_first if each.header.incarnation.number in numbers[1:2]]
 
 
-def needed_from(
+def find_first_indexes_to_keep(
     spans: Mapping[int, Sequence[Span]], snapshots: Sequence[StoredSnapshot], *, own: int, below_index: int
 ) -> dict[int, int]:
     """Return the first log index to keep for each incarnation that has spans, up to the writer's incarnation `own`.
@@ -282,7 +282,7 @@ def needed_from(
     return needed
 
 
-def trimmed(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool) -> list[Span]:
+def trim_spans(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool) -> list[Span]:
     """Return `spans` without the entries below `needed_from_index`.
 
     Spans that become empty are dropped, except the last span if `keep_last` is set.

@@ -19,9 +19,9 @@ from garbagetruck.chaos.processes.database import Database, DatabaseFailed, is_a
 from garbagetruck.chaos.processes.proxy import Direction
 from garbagetruck.storage.embedded.server import account_for_server
 from garbagetruck.storage.errors import StorageError
-from garbagetruck.storage.postgres.connections import migrations
+from garbagetruck.storage.postgres.connections import load_migrations
 
-KNOWN_VERSION = len(migrations())
+KNOWN_VERSION = len(load_migrations())
 SPACE = "chaos_small"
 TABLES = ("archive_entries", "snapshot_chunks")
 SCHEMA = "garbagetruck"

@@ -52,7 +52,7 @@ class Lag:
 async def list_copies(storage: Storage) -> Copies:
     """List the archived ranges and the snapshots without reading their contents. Raises `StorageError`."""
     spans = tuple((each.first_index, each.last_index) for each in await storage.archive.spans(FIRST_INCARNATION))
-    whole = await storage.snapshots.whole()
+    whole = await storage.snapshots.list_complete()
     if not whole:
         return Copies(spans, snapshot_index=0, oldest_index=0)
     return Copies(spans, snapshot_index=whole[0].header.index, oldest_index=whole[-1].header.index)
@@ -64,7 +64,7 @@ async def verify_copies(storage: Storage) -> int:
     for span in await storage.archive.spans(FIRST_INCARNATION):
         async for _ in storage.archive.read(FIRST_INCARNATION, span.first_index):
             entries += 1
-    for stored in (await storage.snapshots.whole())[:1]:
+    for stored in (await storage.snapshots.list_complete())[:1]:
         await verify_snapshot(storage, stored.header.snapshot_id)
     return entries
 

@@ -110,7 +110,7 @@ class ArchiveCheck:
 
 def find_restore_source(storage: MemoryStorage, before: int = INCARNATION_MAX) -> StoredSource | None:
     """Return the backup that a restore would choose among the incarnations below `before`, or None if there is none."""
-    reserved = [each for each in at_once(storage.incarnations.reserved()) if each.incarnation.number < before]
+    reserved = [each for each in at_once(storage.incarnations.list_reservations()) if each.incarnation.number < before]
     if not reserved:
         return None
     try:

@@ -132,8 +132,8 @@ class RemoteSnapshots(SnapshotStorage):
         return RemoteSink(self._link, await self._link.send_call(lambda: self._snapshots.begin(header)))
 
     @override
-    async def whole(self) -> Sequence[StoredSnapshot]:
-        return await self._link.send_call(self._snapshots.whole)
+    async def list_complete(self) -> Sequence[StoredSnapshot]:
+        return await self._link.send_call(self._snapshots.list_complete)
 
     @override
     def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
@@ -225,8 +225,8 @@ class RemoteIncarnations(IncarnationStorage):
         await self._link.send_call(lambda: self._incarnations.reserve(incarnation, by=by))
 
     @override
-    async def reserved(self) -> Sequence[Reservation]:
-        return await self._link.send_call(self._incarnations.reserved)
+    async def list_reservations(self) -> Sequence[Reservation]:
+        return await self._link.send_call(self._incarnations.list_reservations)
 
     @override
     async def activity(self) -> Activity:

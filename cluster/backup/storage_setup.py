@@ -66,13 +66,13 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
     """Yield the problems that would keep a node from writing its backups. Connects and blocks, but changes nothing."""
     if section.kind == "postgres":
         try:
-            from garbagetruck.storage.postgres.storage import check
+            from garbagetruck.storage.postgres.storage import check_storage
         except (Exception, SystemExit) as error:  # noqa: BLE001 - importing a library can raise anything
             message = format_import_error(error) if find_spec("asyncpg") else _NO_DRIVER
             yield Problem("storage", message)
             return
         try:
-            asyncio.run(check(postgres_settings(section, application_name="garbagetruck config check")))
+            asyncio.run(check_storage(postgres_settings(section, application_name="garbagetruck config check")))
         except StorageError as error:
             yield Problem("storage", str(error), f"until this is fixed, no backups are written to {described(section)}")
     elif section.is_used and section.folder is not None:

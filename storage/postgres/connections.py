@@ -64,7 +64,7 @@ _BY_SQLSTATE: dict[str, type[StorageFailed]] = {
 }
 
 
-def translated(error: BaseException, action: str, secrets: tuple[str, ...]) -> StorageFailed | None:
+def to_storage_error(error: BaseException, action: str, secrets: tuple[str, ...]) -> StorageFailed | None:
     """Convert a driver or network error to a storage error, with `secrets` removed from its message.
 
     Returns None for a bug or a cancellation, which must propagate unchanged.
@@ -98,7 +98,7 @@ _SQL = files("garbagetruck.storage") / "sql"
 
 
 @cache
-def queries() -> dict[str, str]:
+def load_queries() -> dict[str, str]:
     """Load the SQL statements in `storage/sql/queries`, keyed by the `-- name: NAME` line that precedes each."""
     found: dict[str, str] = {}
     for file in sorted((_SQL / "queries").iterdir(), key=lambda each: each.name):
@@ -110,7 +110,7 @@ def queries() -> dict[str, str]:
 
 
 @cache
-def migrations(folder: str = "migrations") -> tuple[tuple[int, str, str], ...]:
+def load_migrations(folder: str = "migrations") -> tuple[tuple[int, str, str], ...]:
     """Load the migrations in `folder` as (version, name, SQL). Their versions are consecutive, starting at 1."""
     found = sorted((file.name, file.read_text(encoding="utf-8")) for file in (_SQL / folder).iterdir())
     numbered = tuple((int(name.partition("_")[0]), name.removesuffix(".sql"), text) for name, text in found)
@@ -137,28 +137,28 @@ class Session:
 
     connection: Any
 
-    async def rows(self, name: str, *arguments: object) -> list[Any]:
-        found: list[Any] = await self.connection.fetch(queries()[name], *arguments)
+    async def fetch_rows(self, name: str, *arguments: object) -> list[Any]:
+        found: list[Any] = await self.connection.fetch(load_queries()[name], *arguments)
         return found
 
-    async def row(self, name: str, *arguments: object) -> Any:
+    async def fetch_row(self, name: str, *arguments: object) -> Any:
         """Run the named query, and return its first row, or None if there are no rows."""
-        return await self.connection.fetchrow(queries()[name], *arguments)
+        return await self.connection.fetchrow(load_queries()[name], *arguments)
 
-    async def value(self, name: str, *arguments: object) -> Any:
+    async def fetch_value(self, name: str, *arguments: object) -> Any:
         """Run the named query, and return the first column of its first row, or None if there are no rows."""
-        return await self.connection.fetchval(queries()[name], *arguments)
+        return await self.connection.fetchval(load_queries()[name], *arguments)
 
-    async def change(self, name: str, *arguments: object) -> int:
+    async def execute(self, name: str, *arguments: object) -> int:
         """Run the named statement, and return the number of rows that it inserted, updated or deleted."""
-        status: str = await self.connection.execute(queries()[name], *arguments)
+        status: str = await self.connection.execute(load_queries()[name], *arguments)
         return int(status.rpartition(" ")[2])
 
     async def copy(self, table: str, columns: tuple[str, ...], records: list[Record] | AsyncIterable[Record]) -> None:
         """Bulk-insert rows with a binary COPY."""
         await self.connection.copy_records_to_table(table, records=records, columns=columns)
 
-    async def script(self, text: str) -> None:
+    async def run_script(self, text: str) -> None:
         """Run raw SQL instead of a named query. Migrations use this."""
         await self.connection.execute(text)
 
@@ -236,7 +236,7 @@ class Connections:
             ):
                 yield Session(connection)
         except Exception as error:
-            failed = translated(error, action, self._secrets)
+            failed = to_storage_error(error, action, self._secrets)
             if failed is None:
                 raise
             has_secret = without_secrets(str(error), self._secrets) != str(error)
@@ -257,7 +257,7 @@ class Connections:
 
 # -- Schema ------------------------------------------------------------------------------------------------------------
 
-KNOWN_VERSION = len(migrations())
+KNOWN_VERSION = len(load_migrations())
 TABLES = ("clusters", "incarnations", "snapshots", "snapshot_chunks", "archive_spans", "archive_entries")
 LOCK_KEY_HIGH = 0x6774_7363
 """The upper 32 bits of the advisory lock's key. They avoid collisions with other programs in the same database."""
@@ -274,7 +274,7 @@ class Schema:
         found = await self._read_version(session)
         if found < KNOWN_VERSION and self._settings.migrate:
             lock_key = LOCK_KEY_HIGH << 32 | zlib.crc32(self._settings.schema.encode())
-            await session.value("schema_lock", lock_key)
+            await session.fetch_value("schema_lock", lock_key)
             found = await self._read_version(session)  # another node may have migrated while we waited for the lock
             if found < KNOWN_VERSION:
                 await self._migrate(session, found)
@@ -284,30 +284,30 @@ class Schema:
     async def check(self, session: Session) -> None:
         """Raise StorageMisconfigured unless a node could write its backups to this schema. Changes nothing."""
         name = self._settings.schema
-        if await session.value("server_is_read_only"):
+        if await session.fetch_value("server_is_read_only"):
             raise StorageMisconfigured("the server is a standby, or read-only for this role; name the primary")
-        if lacking := await session.value("schema_privileges_lacking", name, TABLES):
+        if lacking := await session.fetch_value("schema_privileges_lacking", name, TABLES):
             problem = f"the role lacks {lacking} in schema {name}"
             raise StorageMisconfigured(f"{problem}; grant it (docs/operations/storage.md)")
         found = await self._read_version(session)
         if found >= KNOWN_VERSION or not self._settings.migrate:
             _require_current_version(found)
-        elif not await session.value("schema_may_create", name):
+        elif not await session.fetch_value("schema_may_create", name):
             remedy = "grant it CREATE, or let the owner run `garbagetruck snapshot migrate`"
             raise StorageMisconfigured(f"the role may not create the tables of schema {name}; {remedy}")
 
     async def _read_version(self, session: Session) -> int:
         """Return the schema's current version, or 0 if its tables do not exist yet."""
-        if not await session.value("table_exists", self._settings.schema, "schema_migrations"):
+        if not await session.fetch_value("table_exists", self._settings.schema, "schema_migrations"):
             return 0
-        version: int = await session.value("schema_version")
+        version: int = await session.fetch_value("schema_version")
         return version
 
     async def _migrate(self, session: Session, found: int) -> None:
         if found == 0:
             name = self._settings.schema
             # Create the schema only if it is missing, because the role may lack the privilege to create schemas.
-            await session.script(
+            await session.run_script(
                 f"""
                 DO $$ BEGIN
                     IF NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = '{name}') THEN
@@ -321,9 +321,9 @@ class Schema:
                 )
                 """
             )
-        for version, name, text in migrations()[found:]:
-            await session.script(text)
-            await session.change("schema_migrated", version, name)
+        for version, name, text in load_migrations()[found:]:
+            await session.run_script(text)
+            await session.execute("schema_migrated", version, name)
 
 
 def _require_current_version(found: int) -> None:

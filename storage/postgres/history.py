@@ -34,7 +34,7 @@ from garbagetruck.storage.history import (
     datetime_to_ms,
     ms_to_datetime,
 )
-from garbagetruck.storage.postgres.connections import LOCK_KEY_HIGH, Connections, Record, Session, migrations
+from garbagetruck.storage.postgres.connections import LOCK_KEY_HIGH, Connections, Record, Session, load_migrations
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
@@ -122,18 +122,20 @@ class PostgresHistory(HistoryStorage):
         granted = list(search.granted_namespaces), list(search.granted_names)
         causes = list(search.causes), list(search.except_causes)
         async with self._searching, self._transaction("searching the history") as session:
-            await session.rows("history_by_indexes")
+            await session.fetch_rows("history_by_indexes")
             by_name = False
             if search.name or search.name_prefix:
-                named_count = await session.value("history_count_named", *name_range, NAMED_ROWS_MAX)
+                named_count = await session.fetch_value("history_count_named", *name_range, NAMED_ROWS_MAX)
                 by_name = named_count < NAMED_ROWS_MAX
-            rows = await session.rows("history_search", *next_slice, by_name, *filters, rows_max, *granted, *causes)
+            rows = await session.fetch_rows(
+                "history_search", *next_slice, by_name, *filters, rows_max, *granted, *causes
+            )
             if len(rows) == rows_max:
                 last = rows[-1]
             elif by_name:
                 last = None
             else:
-                last = await session.row("history_slice_end", *next_slice)
+                last = await session.fetch_row("history_slice_end", *next_slice)
         next_after = None if last is None else _cursor_from_record(last)
         # Rows inserted between the two queries make the slice end sooner. Leave the rows beyond it to the next page.
         page_end = next_after or (0, 0)
@@ -150,9 +152,9 @@ class PostgresHistory(HistoryStorage):
                 return False
             extent = history.extent_after_expiry(before, before_ms)
             await self._store_extent(session, before, extent, rows_written)
-            await session.rows("history_by_indexes")
+            await session.fetch_rows("history_by_indexes")
             below = ms_to_datetime(history.clamp_time_ms(min(before_ms, extent.begins_at_ms)))
-            deleted_count = await session.change("history_expire", self._cluster_id, below, EXPIRE_ROWS_MAX)
+            deleted_count = await session.execute("history_expire", self._cluster_id, below, EXPIRE_ROWS_MAX)
             return deleted_count == EXPIRE_ROWS_MAX
 
     @asynccontextmanager
@@ -171,15 +173,15 @@ class PostgresHistory(HistoryStorage):
 
     async def _lock_for_writing(self, session: Session, incarnation: Incarnation) -> tuple[Extent | None, int]:
         """Lock out other writers, and return the extent and the number of rows written so far. Raises Fenced."""
-        rows_written = await session.value("history_lock", self._cluster_id)
-        fence = await session.row("incarnation_fence", self._cluster_id, incarnation.number)
+        rows_written = await session.fetch_value("history_lock", self._cluster_id)
+        fence = await session.fetch_row("incarnation_fence", self._cluster_id, incarnation.number)
         rules.require_current_incarnation(incarnation, fence["reserved_id"], fence["highest"])
         if rows_written is None:
             return None, 0
         return await self._fetch_extent(session), rows_written
 
     async def _fetch_extent(self, session: Session) -> Extent | None:
-        rows = await session.rows("history_extent", self._cluster_id)
+        rows = await session.fetch_rows("history_extent", self._cluster_id)
         if not rows:
             return None
         first = rows[0]
@@ -208,10 +210,10 @@ class PostgresHistory(HistoryStorage):
             rows_written,
         )
         statement = "history_extent_insert" if before is None else "history_extent_update"
-        if not await session.change(statement, cluster_id, *values):
+        if not await session.execute(statement, cluster_id, *values):
             raise HistoryMoved
         if before is None or before.gaps != extent.gaps:
-            await session.change("history_gaps_delete", cluster_id)
+            await session.execute("history_gaps_delete", cluster_id)
             gaps: list[Record] = [
                 (cluster_id, number, ms_to_datetime(gap.from_ms), ms_to_datetime(gap.to_ms), gap.reason)
                 for number, gap in enumerate(extent.gaps, start=1)
@@ -271,7 +273,7 @@ def _row_from_record(row: Any) -> HistoryRow:
 
 # -- Schema ------------------------------------------------------------------------------------------------------------
 
-MIGRATIONS = migrations("history_migrations")
+MIGRATIONS = load_migrations("history_migrations")
 IGNORABLE = (2,)
 """The versions of the backward-compatible migrations, after which older nodes can still use the tables."""
 ENCODINGS = ("UTF8", "SQL_ASCII")
@@ -288,18 +290,18 @@ class HistorySchema:
         """Run any pending migrations. Raise StorageMisconfigured if they are not allowed. The schema must exist."""
         if await self._find_pending_migrations(session):
             lock_key = LOCK_KEY_HIGH << 32 | zlib.crc32(f"{self._settings.schema}.history".encode())
-            await session.value("schema_lock", lock_key)
+            await session.fetch_value("schema_lock", lock_key)
             # Check again, because another node may have migrated while we waited for the lock.
             for version, name, text in await self._find_pending_migrations(session):
-                await session.script(text)
+                await session.run_script(text)
                 # A negative version keeps older nodes from refusing the tables.
                 recorded_version = -version if version in IGNORABLE else version
-                await session.change("history_migrated", recorded_version, name)
+                await session.execute("history_migrated", recorded_version, name)
 
     async def check(self, session: Session) -> None:
         """Raise StorageMisconfigured unless a node could write the history to this schema. Changes nothing."""
         name = self._settings.schema
-        if lacking := await session.value("schema_privileges_lacking", name, TABLES):
+        if lacking := await session.fetch_value("schema_privileges_lacking", name, TABLES):
             problem = f"the role lacks {lacking} on the history's tables in schema {name}"
             raise StorageMisconfigured(f"{problem}; grant it (docs/operations/storage.md)")
         await self._find_pending_migrations(session)
@@ -312,14 +314,16 @@ class HistorySchema:
         name = self._settings.schema
         found = 0
         required = 0
-        if (encoding := await session.value("server_encoding")) not in ENCODINGS:
+        if (encoding := await session.fetch_value("server_encoding")) not in ENCODINGS:
             raise StorageMisconfigured(f"the database's encoding is {encoding}; the history needs a database in UTF8")
-        if await session.value("table_exists", name, "history_migrations"):
-            found, required = await session.row("history_version")
+        if await session.fetch_value("table_exists", name, "history_migrations"):
+            found, required = await session.fetch_row("history_version")
         if required > len(MIGRATIONS):
             raise SchemaTooNew(required, len(MIGRATIONS))
         privilege_query = "history_may_alter" if found else "schema_may_create"
-        if found < len(MIGRATIONS) and not (self._settings.migrate and await session.value(privilege_query, name)):
+        if found < len(MIGRATIONS) and not (
+            self._settings.migrate and await session.fetch_value(privilege_query, name)
+        ):
             verb = "alter" if found else "create"
             why = f"the role may not {verb} them" if self._settings.migrate else "storage.migrate is off"
             state = "outdated" if found else "missing"

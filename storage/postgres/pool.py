@@ -37,7 +37,7 @@ from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 CLOSE_TIMEOUT_S = 2.0
 STATEMENT_CACHE_SIZE = 100
 """The size of the prepared-statement cache of a direct connection. A cache miss costs one more round trip."""
-PROBES: Mapping[str, str] = MappingProxyType(
+KEEPALIVE_SETTINGS: Mapping[str, str] = MappingProxyType(
     {"tcp_keepalives_idle": "5", "tcp_keepalives_interval": "5", "tcp_keepalives_count": "3"}
 )
 """TCP keepalive settings that let the server detect a dead client after 20 seconds.
@@ -222,7 +222,9 @@ class Pool:
     async def _reset_session(self, connection: Any) -> None:
         # Behind a pooler, the server session may already belong to another client, so it must not be reset.
         if self._settings.resets_sessions and not self._has_pooler:
-            await connection.execute(f"{connection.get_reset_query()} {_build_set_config_sql(PROBES, local=False)}")
+            await connection.execute(
+                f"{connection.get_reset_query()} {_build_set_config_sql(KEEPALIVE_SETTINGS, local=False)}"
+            )
 
     # --- connecting ---------------------------------------------------------------------------------------------------
 
@@ -316,7 +318,7 @@ class Pool:
                 self._is_serializable = is_serializable
                 # A pooler reports a fake process id at login, so that cancel requests are sent to the pooler.
                 is_direct = pid == connection.get_server_pid()
-                set_keepalives = _build_set_config_sql(PROBES, local=False) if is_direct else ""
+                set_keepalives = _build_set_config_sql(KEEPALIVE_SETTINGS, local=False) if is_direct else ""
                 await connection.execute(f"ROLLBACK; {set_keepalives}")
                 return connection, is_direct
         except BaseException:

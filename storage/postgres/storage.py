@@ -58,42 +58,42 @@ class PostgresIncarnations(IncarnationStorage):
         cluster_id = self._cluster_id
         number = incarnation.number
         async with self._connections.transaction("reserving an incarnation") as session:
-            await session.change("cluster_add", cluster_id)
-            await session.rows("cluster_lock", cluster_id)
-            await session.rows("incarnation_lock_highest", cluster_id)
+            await session.execute("cluster_add", cluster_id)
+            await session.fetch_rows("cluster_lock", cluster_id)
+            await session.fetch_rows("incarnation_lock_highest", cluster_id)
             reserved_id, highest = await _read_fence(session, cluster_id, incarnation)
             if rules.may_reserve(incarnation, reserved_id, highest):
-                await session.change("incarnation_insert", cluster_id, number, incarnation.id, by)
+                await session.execute("incarnation_insert", cluster_id, number, incarnation.id, by)
 
     @override
-    async def reserved(self) -> Sequence[Reservation]:
+    async def list_reservations(self) -> Sequence[Reservation]:
         async with self._connections.transaction("listing incarnations") as session:
-            rows = await session.rows("incarnation_list", self._cluster_id)
+            rows = await session.fetch_rows("incarnation_list", self._cluster_id)
         return [Reservation(Incarnation(row["incarnation"], row["incarnation_id"]), row["reserved_by"]) for row in rows]
 
     @override
     async def activity(self) -> Activity:
         async with self._connections.transaction("looking for activity") as session:
-            row = await session.row("activity", self._cluster_id)
+            row = await session.fetch_row("activity", self._cluster_id)
         return Activity(row["mark"], row["written_at_ms"])
 
 
 async def _lock_for_snapshot_write(session: Session, cluster_id: str, incarnation: Incarnation) -> None:
     """Raise Fenced if `incarnation` was superseded. Otherwise block new reservations until the transaction ends."""
-    await session.rows("incarnation_lock_for_snapshot", cluster_id, incarnation.number)
+    await session.fetch_rows("incarnation_lock_for_snapshot", cluster_id, incarnation.number)
     rules.require_current_incarnation(incarnation, *await _read_fence(session, cluster_id, incarnation))
 
 
 async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Writer) -> None:
     """Raise Fenced if `writer` was superseded. Otherwise block reservations and archive writers until the commit."""
-    term = await session.value("incarnation_lock_for_archive", cluster_id, writer.incarnation.number)
+    term = await session.fetch_value("incarnation_lock_for_archive", cluster_id, writer.incarnation.number)
     rules.require_current_incarnation(writer.incarnation, *await _read_fence(session, cluster_id, writer.incarnation))
     rules.require_current_term(writer, term)
 
 
 async def _read_fence(session: Session, cluster_id: str, incarnation: Incarnation) -> tuple[str | None, int]:
     """Return the id reserved under the incarnation's number, or None, and the highest reserved number."""
-    row = await session.row("incarnation_fence", cluster_id, incarnation.number)
+    row = await session.fetch_row("incarnation_fence", cluster_id, incarnation.number)
     return row["reserved_id"], row["highest"]
 
 
@@ -138,7 +138,7 @@ class PostgresSink(SnapshotSink):
         header = self._header
         async with self._connections.transaction("finishing a snapshot") as session:
             await self._flush_chunks(session)
-            finished = await session.change(
+            finished = await session.execute(
                 "snapshot_finish", self._cluster_id, header.snapshot_id, digest.chunks, digest.digest()
             )
             if not finished:
@@ -156,7 +156,7 @@ class PostgresSink(SnapshotSink):
             async with self._connections.transaction("abandoning a snapshot") as session:
                 # Delete the snapshot only if it is unfinished. `finish` may have committed although its response was
                 # lost, and other nodes may already rely on the snapshot.
-                await session.change("snapshot_delete_unfinished", self._cluster_id, self._header.snapshot_id)
+                await session.execute("snapshot_delete_unfinished", self._cluster_id, self._header.snapshot_id)
         except StorageError:
             return  # a later `begin` or `prune` deletes the snapshot
 
@@ -166,7 +166,7 @@ class PostgresSink(SnapshotSink):
         if not self._group:
             return
         before = self._digest.chunks - len(self._group)
-        grown = await session.change(
+        grown = await session.execute(
             "snapshot_grow", self._cluster_id, self._header.snapshot_id, before, len(self._group), self._group_bytes
         )
         if not grown:
@@ -185,7 +185,7 @@ class PostgresSnapshots(SnapshotStorage):
         number = header.incarnation.number
         async with self._connections.transaction("beginning a snapshot") as session:
             await _lock_for_snapshot_write(session, self._cluster_id, header.incarnation)
-            begun = await session.change(
+            begun = await session.execute(
                 "snapshot_insert",
                 self._cluster_id,
                 header.snapshot_id,
@@ -200,13 +200,13 @@ class PostgresSnapshots(SnapshotStorage):
             )
             if not begun:
                 raise SnapshotTaken(header.snapshot_id)
-            await session.change(
+            await session.execute(
                 "snapshot_delete_unfinished_of_node", self._cluster_id, number, header.node_id, header.snapshot_id
             )
         return PostgresSink(self._connections, self._cluster_id, header)
 
     @override
-    async def whole(self) -> Sequence[StoredSnapshot]:
+    async def list_complete(self) -> Sequence[StoredSnapshot]:
         async with self._connections.transaction("listing snapshots") as session:
             return await _list_complete_snapshots(session, self._cluster_id)
 
@@ -216,7 +216,7 @@ class PostgresSnapshots(SnapshotStorage):
         seen = ContentDigest(snapshot_id)
         while seen.chunks < known["chunks"]:
             async with self._connections.transaction("reading a snapshot") as session:
-                rows = await session.rows(
+                rows = await session.fetch_rows(
                     "snapshot_chunks", self._cluster_id, snapshot_id, seen.chunks, PAGE_CHUNKS_MAX, PAGE_BYTES
                 )
             for row in rows or [None]:
@@ -229,7 +229,7 @@ class PostgresSnapshots(SnapshotStorage):
     @override
     async def delete(self, snapshot_id: str) -> bool:
         async with self._connections.transaction("deleting a snapshot") as session:
-            return await session.change("snapshot_delete", self._cluster_id, snapshot_id) > 0
+            return await session.execute("snapshot_delete", self._cluster_id, snapshot_id) > 0
 
     @override
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
@@ -237,22 +237,22 @@ class PostgresSnapshots(SnapshotStorage):
         async with self._connections.transaction("pruning snapshots") as session:
             complete = await _list_complete_snapshots(session, self._cluster_id)
         # Use one transaction for each snapshot: deleting many chunks is slow, and holds locks meanwhile.
-        for snapshot_id in rules.superfluous(complete, retention, now_ms):
+        for snapshot_id in rules.select_snapshots_to_delete(complete, retention, now_ms):
             async with self._connections.transaction("pruning snapshots") as session:
                 await _lock_for_snapshot_write(session, self._cluster_id, incarnation)
-                if await session.change("snapshot_delete", self._cluster_id, snapshot_id):
+                if await session.execute("snapshot_delete", self._cluster_id, snapshot_id):
                     deleted.append(snapshot_id)
         async with self._connections.transaction("pruning snapshots") as session:
             await _lock_for_snapshot_write(session, self._cluster_id, incarnation)
             below = rules.find_obsolete_cutoff(complete, retention)
-            rows = await session.rows("snapshot_delete_overtaken", self._cluster_id, *below)
+            rows = await session.fetch_rows("snapshot_delete_overtaken", self._cluster_id, *below)
             deleted += [row["snapshot_id"] for row in rows]
         return deleted
 
     async def _fetch_complete_snapshot(self, snapshot_id: str) -> Any:
         """Return the row of a complete snapshot. Raise SnapshotUnknown if there is none with this id."""
         async with self._connections.transaction("reading a snapshot") as session:
-            row = await session.row("snapshot_get", self._cluster_id, snapshot_id)
+            row = await session.fetch_row("snapshot_get", self._cluster_id, snapshot_id)
         if row is None:
             raise SnapshotUnknown(snapshot_id)
         return row
@@ -276,7 +276,7 @@ async def _list_complete_snapshots(session: Session, cluster_id: str) -> list[St
             row["chunks"],
             row["size_bytes"],
         )
-        for row in await session.rows("snapshot_list", cluster_id)
+        for row in await session.fetch_rows("snapshot_list", cluster_id)
     ]
 
 
@@ -308,9 +308,9 @@ class PostgresArchive(ArchiveStorage):
         async with self._connections.transaction("beginning a span of the archive") as session:
             await _lock_for_archive_write(session, self._cluster_id, writer)
             span_number, span = await self._fetch_last_span(session, writer)
-            furthest = await session.value("snapshot_furthest", self._cluster_id, number)
+            furthest = await session.fetch_value("snapshot_furthest", self._cluster_id, number)
             rules.require_valid_span_start(first_index, span, furthest)
-            await session.change("span_insert", self._cluster_id, number, span_number + 1, first_index)
+            await session.execute("span_insert", self._cluster_id, number, span_number + 1, first_index)
             await self._record_write(session, writer, None)
         return Span(first_index, first_index - 1, 0)
 
@@ -330,14 +330,14 @@ class PostgresArchive(ArchiveStorage):
             rules.require_entries_follow_span(writer, span, entries)
             assert span is not None
             await session.copy("archive_entries", _COLUMNS, records)
-            await session.change("span_grow", cluster_id, number, span_number, last.index, last.term)
+            await session.execute("span_grow", cluster_id, number, span_number, last.index, last.term)
             await self._record_write(session, writer, last.archived_at_ms)
         return Span(span.first_index, last.index, last.term)
 
     @override
     async def spans(self, incarnation: int) -> Sequence[Span]:
         async with self._connections.transaction("looking at the archive") as session:
-            return [_span_from_row(row) for row in await session.rows("span_list", self._cluster_id, incarnation)]
+            return [_span_from_row(row) for row in await session.fetch_rows("span_list", self._cluster_id, incarnation)]
 
     @override
     async def read(
@@ -347,7 +347,7 @@ class PostgresArchive(ArchiveStorage):
         index = from_index
         while index <= last:
             async with self._connections.transaction("reading the archive") as session:
-                rows = await session.rows(
+                rows = await session.fetch_rows(
                     "entry_page", self._cluster_id, incarnation, index, last, PAGE_ENTRIES_MAX, PAGE_BYTES
                 )
             for row in rows or [None]:
@@ -365,10 +365,12 @@ class PostgresArchive(ArchiveStorage):
         async with self._connections.transaction("trimming the archive") as session:
             await _lock_for_archive_write(session, self._cluster_id, writer)
             spans = defaultdict(list)
-            for row in await session.rows("span_list_all", self._cluster_id):
+            for row in await session.fetch_rows("span_list_all", self._cluster_id):
                 spans[row["incarnation"]].append(_span_from_row(row))
             snapshots = await _list_complete_snapshots(session, self._cluster_id)
-        for number, index in rules.needed_from(spans, snapshots, own=own, below_index=below_index).items():
+        for number, index in rules.find_first_indexes_to_keep(
+            spans, snapshots, own=own, below_index=below_index
+        ).items():
             while await self._trim_batch(writer, number, index):
                 pass
         return await self.spans(own)
@@ -381,22 +383,22 @@ class PostgresArchive(ArchiveStorage):
         cluster_id = self._cluster_id
         async with self._connections.transaction("trimming the archive") as session:
             await _lock_for_archive_write(session, cluster_id, writer)
-            first = await session.value("entry_first", cluster_id, number)
+            first = await session.fetch_value("entry_first", cluster_id, number)
             index = needed_index if first is None else min(needed_index, first + TRIM_ENTRIES_MAX)
-            await session.change("span_trim", cluster_id, number, index)
-            await session.change("span_delete_empty", cluster_id, number, number == writer.incarnation.number)
-            await session.change("entry_delete_below", cluster_id, number, index)
+            await session.execute("span_trim", cluster_id, number, index)
+            await session.execute("span_delete_empty", cluster_id, number, number == writer.incarnation.number)
+            await session.execute("entry_delete_below", cluster_id, number, index)
             await self._record_write(session, writer, None)
         return index < needed_index
 
     async def _fetch_last_span(self, session: Session, writer: Writer) -> tuple[int, Span | None]:
         """Return (span number, span) for the last span of the writer's incarnation, or (0, None) if it has none."""
-        row = await session.row("span_last", self._cluster_id, writer.incarnation.number)
+        row = await session.fetch_row("span_last", self._cluster_id, writer.incarnation.number)
         return (0, None) if row is None else (row["span"], _span_from_row(row))
 
     async def _record_write(self, session: Session, writer: Writer, at_ms: int | None) -> None:
         """Store the writer's term, and count the write for `activity`. `at_ms` is the time of an append."""
-        await session.change("incarnation_written", self._cluster_id, writer.incarnation.number, writer.term, at_ms)
+        await session.execute("incarnation_written", self._cluster_id, writer.incarnation.number, writer.term, at_ms)
 
 
 def _span_from_row(row: Any) -> Span:
@@ -424,7 +426,7 @@ class PostgresStorage(Storage):
     @override
     async def cluster_ids(self) -> Sequence[str]:
         async with self.connections.transaction("listing clusters") as session:
-            return [row["cluster_id"] for row in await session.rows("cluster_ids")]
+            return [row["cluster_id"] for row in await session.fetch_rows("cluster_ids")]
 
     @override
     async def __aenter__(self) -> Self:
@@ -436,7 +438,7 @@ class PostgresStorage(Storage):
         await self.connections.close()
 
 
-async def check(settings: PostgresSettings) -> None:
+async def check_storage(settings: PostgresSettings) -> None:
     """Raise StorageFailed if a node with these settings could not write its backups. Connects, but changes nothing."""
     await _connect_and_check(settings, Schema(settings).check, "checking the storage")
 

@@ -53,7 +53,7 @@ def machine_of_node(folder):
 async def states_of_copy(section):
     """Of its newest snapshot, of that with the archive after it, and of the archive alone."""
     async with _opened(section) as storage:
-        header = (await storage.snapshots.whole())[0].header
+        header = (await storage.snapshots.list_complete())[0].header
         chunks = [chunk async for chunk in storage.snapshots.read(header.snapshot_id)]
         continued, replayed = Machine(decode_state(chunks, LEVEL_NEWEST)), Machine()
         snapshot = state_of(continued)

@@ -305,7 +305,7 @@ class SnapshotCopier:
                 header = await self._get_or_take_snapshot(fresh=True)
             await self._require_log_matches_archive(incarnation.number, header.index)
             latest = self._latest if self._latest_local == header.snapshot_id else None
-            if latest is not None and latest in await self.storage.snapshots.whole():
+            if latest is not None and latest in await self.storage.snapshots.list_complete():
                 return latest
             self._latest = stored = await self._upload_snapshot(incarnation, header)
             self._latest_local = header.snapshot_id
@@ -580,7 +580,7 @@ class Archiver(LeadershipObserver):
 
     async def _ensure_snapshot_covers(self, incarnation: Incarnation, index: int) -> None:
         """Make sure that the storage has a snapshot at `index` or later, by copying one if necessary."""
-        for stored in await self.storage.snapshots.whole():
+        for stored in await self.storage.snapshots.list_complete():
             if stored.header.incarnation == incarnation and stored.header.index >= index:
                 return
         stored = await self.copier.copy(incarnation, fresh=False)
@@ -602,7 +602,7 @@ class Archiver(LeadershipObserver):
         await self.sample_applied_index()
         if incarnation is None:
             return
-        reserved = await self.storage.incarnations.reserved()
+        reserved = await self.storage.incarnations.list_reservations()
         if all(each.incarnation != incarnation for each in reserved):
             return
         spans = await self.storage.archive.spans(incarnation.number)

@@ -195,7 +195,7 @@ class StorageService:
 
     async def list_snapshots(self) -> Sequence[StoredSnapshot]:
         """List the stored snapshots of all nodes, newest first. Raises StorageError."""
-        return await self._require_open_storage().snapshots.whole()
+        return await self._require_open_storage().snapshots.list_complete()
 
     async def read_snapshot(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
         """Yield a stored snapshot's chunks. Raises the same errors as `SnapshotStorage.read`."""

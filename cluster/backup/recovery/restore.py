@@ -73,7 +73,7 @@ from garbagetruck.storage.directory import PREFIX
 from garbagetruck.storage.errors import EntriesMissing
 from garbagetruck.storage.postgres.address import SCHEMES
 from garbagetruck.storage.postgres.settings import PostgresSettings
-from garbagetruck.storage.protocol import Storage, require_no_writes_since, watch
+from garbagetruck.storage.protocol import Storage, require_no_writes_since, watch_for_writes
 from garbagetruck.storage.records import Incarnation, Reservation
 
 # -- Writing the new folder --------------------------------------------------------------------------------------------
@@ -494,7 +494,7 @@ async def find_base_while_watching(storage: Storage, found: Plan, level: int, wa
     """
     try:
         async with asyncio.TaskGroup() as group:
-            watching = group.create_task(watch(storage, watch_ms, asyncio.sleep))
+            watching = group.create_task(watch_for_writes(storage, watch_ms, asyncio.sleep))
             finding = group.create_task(find_base_snapshot(storage, found, level))
     except BaseExceptionGroup as errors:
         raise errors.exceptions[0] from errors  # callers expect a single error
@@ -506,7 +506,7 @@ async def _plan_restore(
     storage: Storage, point: Point, before: int = INCARNATION_MAX + 1
 ) -> tuple[list[Reservation], Plan]:
     """Return the reservations of the incarnations below `before`, and the plan for restoring them to `point`."""
-    reserved = [each for each in await storage.incarnations.reserved() if each.incarnation.number < before]
+    reserved = [each for each in await storage.incarnations.list_reservations() if each.incarnation.number < before]
     if not reserved:
         others = ", ".join(await storage.cluster_ids()) or "no cluster at all"
         raise NothingToRestore(f"the storage has no backup of cluster {storage.cluster_id}; it has {others}")

@@ -226,7 +226,7 @@ def migrate(source: str, section: StorageSection | None) -> tuple[str, str]:
 
 async def _list_snapshots(storage: Storage, place: StorageLocation) -> list[OutsideSnapshot]:
     location = described(place.section)
-    return [OutsideSnapshot(each, storage.cluster_id, location) for each in await storage.snapshots.whole()]
+    return [OutsideSnapshot(each, storage.cluster_id, location) for each in await storage.snapshots.list_complete()]
 
 
 async def _verify_stored_snapshot(

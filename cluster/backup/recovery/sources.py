@@ -251,7 +251,7 @@ async def plan(storage: Storage, reserved: Sequence[Reservation], point: Point) 
 
     Raises NothingToRestore and StorageError.
     """
-    complete = await storage.snapshots.whole()
+    complete = await storage.snapshots.list_complete()
     archived = {each.incarnation.number: await storage.archive.spans(each.incarnation.number) for each in reserved}
     snapshot_indexes = [each.header.index for each in complete]
     span_ends = [each.last_index for each in chain(*archived.values())]
@@ -419,7 +419,7 @@ async def longest_ttls_behind(storage: Storage, plan: Plan, source: StoredSource
     left_out = [
         (plan.incarnation, max(each.first_index, source.last_index + 1), each.last_index) for each in plan.spans
     ]
-    for reservation in await storage.incarnations.reserved():
+    for reservation in await storage.incarnations.list_reservations():
         number = reservation.incarnation.number
         if number > plan.incarnation:
             left_out += [(number, each.first_index, each.last_index) for each in await storage.archive.spans(number)]
@@ -437,7 +437,7 @@ async def longest_ttls_behind(storage: Storage, plan: Plan, source: StoredSource
 async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, after_index: int) -> set[quarantine.Ttl]:
     """Return the longest lease TTLs in the incarnation's newest snapshot after `after_index`, if there is one."""
     ttls: set[quarantine.Ttl] = set()
-    for each in await storage.snapshots.whole():
+    for each in await storage.snapshots.list_complete():
         if each.header.incarnation.number != incarnation or each.header.index <= after_index:
             continue
         pieces = InspectionInPieces()

@@ -166,7 +166,7 @@ async def read_all(model: Model, storage: Storage) -> None:
             assert index <= max(span.first_index, span.last_index) or index < trimmed.first_index
         else:
             assert index == span.next_index or index > promised
-    for stored in await storage.snapshots.whole():
+    for stored in await storage.snapshots.list_complete():
         snapshot_id = stored.header.snapshot_id
         try:
             chunks = await content(storage, snapshot_id)
@@ -200,7 +200,7 @@ async def check_end(model: Model, storage: Storage) -> None:
     for term, next_index in model.resumed:
         late = [entry for index, entry in found.items() if index >= next_index and entry.term < term]
         assert late == [], f"written after the leader of term {term} had resumed"
-    whole = {stored.header.snapshot_id: stored.header for stored in await storage.snapshots.whole()}
+    whole = {stored.header.snapshot_id: stored.header for stored in await storage.snapshots.list_complete()}
     kept = set(model.snapshots) - model.pruned
     assert kept - model.doubtful <= whole.keys(), "an acknowledged snapshot is not there"
     assert whole.keys() <= kept | model.doubtful

@@ -228,7 +228,7 @@ async def test_invalid_append_fails_assertion(storage: Storage, bad: list[Archiv
 
 async def test_an_unknown_incarnation_has_no_archive(storage: Storage) -> None:
     assert await storage.archive.spans(7) == []
-    assert FIRST not in [each.incarnation for each in (await storage.incarnations.reserved())[1:]]
+    assert FIRST not in [each.incarnation for each in (await storage.incarnations.list_reservations())[1:]]
 
 
 @pytest.mark.parametrize("index", [1, 3])

@@ -17,7 +17,7 @@ from garbagetruck.storage.errors import (
     StorageUnreachable,
 )
 from garbagetruck.storage.postgres import connections as schemas
-from garbagetruck.storage.postgres.connections import migrations, queries
+from garbagetruck.storage.postgres.connections import load_migrations, load_queries
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.postgres.storage import PostgresStorage
 from tests.contract.storage.rigs import PostgresRig
@@ -42,7 +42,7 @@ def address(server: EmbeddedPostgres, query: str = "sslmode=disable", hosts: str
 async def refused(settings: PostgresSettings) -> StorageError:
     async with PostgresStorage(settings, "c-1") as storage:
         with pytest.raises(StorageError) as caught:
-            await storage.incarnations.reserved()
+            await storage.incarnations.list_reservations()
     return caught.value
 
 
@@ -79,7 +79,9 @@ async def test_newer_schema_is_refused_after_reconnect(
     name = f"newer-{secrets.token_hex(4)}"
     async with rig.open(application_name=name) as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
-        await rig.execute(f"INSERT INTO schema_migrations (version, name) VALUES ({len(migrations()) + 1}, 'later')")
+        await rig.execute(
+            f"INSERT INTO schema_migrations (version, name) VALUES ({len(load_migrations()) + 1}, 'later')"
+        )
         await rig.execute(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = '{name}'")
 
         async def ended() -> bool:
@@ -88,21 +90,21 @@ async def test_newer_schema_is_refused_after_reconnect(
         await eventually(ended)
         for _ in range(3):
             with pytest.raises((SchemaTooNew, StorageUnreachable)):
-                await storage.incarnations.reserved()
+                await storage.incarnations.list_reservations()
         with pytest.raises(SchemaTooNew):
-            await storage.incarnations.reserved()
+            await storage.incarnations.list_reservations()
 
 
 async def test_password_file_is_reread_on_connect(postgres_rig: PostgresRig, tmp_path: Path) -> None:
     file = tmp_path / "password"
     async with postgres_rig.open(password_file=file) as storage:
         with pytest.raises(StorageMisconfigured, match="cannot be read"):
-            await storage.incarnations.reserved()
+            await storage.incarnations.list_reservations()
         file.write_text("", encoding="utf-8")
         with pytest.raises(StorageMisconfigured, match="is empty"):
-            await storage.incarnations.reserved()
+            await storage.incarnations.list_reservations()
         file.write_bytes(postgres_rig.server.password_file.read_bytes() + b"\r\n")
-        assert await storage.incarnations.reserved() == []
+        assert await storage.incarnations.list_reservations() == []
 
 
 async def test_closed_port_is_unreachable_at_first_call(closed_port) -> None:
@@ -189,22 +191,22 @@ def fresh(server: EmbeddedPostgres) -> PostgresRig:
 
 async def test_the_schema_is_made_at_the_first_call(fresh: PostgresRig) -> None:
     async with fresh.open() as storage:
-        assert await storage.incarnations.reserved() == []
+        assert await storage.incarnations.list_reservations() == []
 
 
 async def test_an_old_schema_is_refused_without_migrate(fresh: PostgresRig) -> None:
     async with fresh.open(migrate=False) as storage:
         with pytest.raises(SchemaTooOld):
-            await storage.incarnations.reserved()
+            await storage.incarnations.list_reservations()
         async with fresh.open() as owner:
             await owner.incarnations.reserve(FIRST, by="n1")
-        assert len(await storage.incarnations.reserved()) == 1, "once it is there, no restart is needed"
+        assert len(await storage.incarnations.list_reservations()) == 1, "once it is there, no restart is needed"
 
 
 async def test_newer_schema_is_left_unchanged(server: EmbeddedPostgres) -> None:
     rig = PostgresRig(server, schema=f"later_{secrets.token_hex(4)}")
     async with rig.open() as storage:
-        await storage.incarnations.reserved()
+        await storage.incarnations.list_reservations()
     await rig.execute("INSERT INTO schema_migrations (version, name) VALUES (99, 'of the future')")
     async with rig.open() as storage:
         with pytest.raises(SchemaTooNew) as caught:
@@ -218,20 +220,20 @@ async def test_dropped_schema_is_recreated(fresh: PostgresRig) -> None:
         await storage.incarnations.reserve(FIRST, by="n1")
         await fresh.execute(f"DROP SCHEMA {fresh.schema} CASCADE")
         with pytest.raises(StorageMisconfigured):
-            await storage.incarnations.reserved()
-        assert await storage.incarnations.reserved() == []
+            await storage.incarnations.list_reservations()
+        assert await storage.incarnations.list_reservations() == []
 
 
 async def test_an_older_schema_is_brought_up_to_date(server: EmbeddedPostgres, monkeypatch: pytest.MonkeyPatch) -> None:
     rig = PostgresRig(server, schema=f"older_{secrets.token_hex(4)}")
     async with rig.open() as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
-    known = migrations()
+    known = load_migrations()
     later = (*known, (len(known) + 1, "0002_next", "ALTER TABLE clusters ADD COLUMN next text"))
-    monkeypatch.setattr("garbagetruck.storage.postgres.connections.migrations", lambda: later)
+    monkeypatch.setattr("garbagetruck.storage.postgres.connections.load_migrations", lambda: later)
     monkeypatch.setattr(schemas, "KNOWN_VERSION", len(later))
     async with rig.open() as one, rig.open() as two, rig.open() as three:
-        await asyncio.gather(*(each.incarnations.reserved() for each in (one, two, three)))
+        await asyncio.gather(*(each.incarnations.list_reservations() for each in (one, two, three)))
     versions = await rig.execute("SELECT version FROM schema_migrations ORDER BY version")
     assert [row["version"] for row in versions] == list(range(1, len(later) + 1))
 
@@ -250,7 +252,7 @@ async def test_concurrent_schema_creation_succeeds(fresh: PostgresRig) -> None:
 async def test_every_named_statement_can_be_prepared(postgres_rig: PostgresRig) -> None:
     await postgres_rig.migrate()
     async with postgres_rig.open() as storage, storage.connections.transaction("preparing") as session:
-        for name, text in queries().items():
+        for name, text in load_queries().items():
             try:
                 await session.connection.prepare(text)
             except Exception as error:
@@ -260,7 +262,7 @@ async def test_every_named_statement_can_be_prepared(postgres_rig: PostgresRig) 
 def test_every_named_statement_is_used() -> None:
     folder = Path(schemas.__file__).parent
     source = "".join(path.read_text(encoding="utf-8") for path in folder.glob("*.py"))
-    assert {name for name in queries() if not re.search(rf'"{name}"', source)} == set()
+    assert {name for name in load_queries() if not re.search(rf'"{name}"', source)} == set()
 
 
 @pytest.mark.parametrize("schema", ["user", "order"])
@@ -268,5 +270,5 @@ async def test_a_reserved_word_can_name_the_schema(server, schema):
     rig = PostgresRig(server, schema=schema)
     for _ in range(2):
         async with rig.open() as storage:
-            assert not await storage.incarnations.reserved()
+            assert not await storage.incarnations.list_reservations()
     await rig.execute(f'DROP TABLE "{schema}".schema_migrations')

@@ -49,7 +49,7 @@ class Roles:
             await self._rig.execute(f"ALTER ROLE {self._name}_{role} PASSWORD 'w0rd'")
         async with self.open("writer") as early:
             with pytest.raises(SchemaTooOld):
-                await early.incarnations.reserved()
+                await early.incarnations.list_reservations()
         assert "snapshot migrate --from postgresql://garbagetruck_owner@" in self._text
         migrated = await asyncio.to_thread(self.migrate)
         assert migrated.exit_code == 0, migrated.output
@@ -107,7 +107,7 @@ async def test_writer_role_cannot_change_schema(roles: Roles) -> None:
         ):
             with pytest.raises(StorageMisconfigured):
                 async with storage.connections.transaction("trying") as session:
-                    await session.script(statement)
+                    await session.run_script(statement)
 
 
 async def test_reader_role_is_read_only(roles: Roles) -> None:
@@ -117,7 +117,7 @@ async def test_reader_role_is_read_only(roles: Roles) -> None:
         stored = await store(storage, header(4))
         await record(storage, ended("a"))
     async with roles.open("reader") as reader:
-        assert await reader.snapshots.whole() == [stored]
+        assert await reader.snapshots.list_complete() == [stored]
         assert len(await content(reader, stored.header.snapshot_id)) == 5
         assert await archived(reader, 1) == entries(1, 4)
         assert await reader.archive.spans(1) == [Span(1, 4, 3)]

@@ -56,7 +56,7 @@ async def test_restart_keeps_port_and_data(made: EmbeddedPostgres, installed: Bi
     with again:
         assert again.port == before
         async with rig.open() as storage:
-            assert [each.incarnation for each in await storage.incarnations.reserved()] == [FIRST]
+            assert [each.incarnation for each in await storage.incarnations.list_reservations()] == [FIRST]
 
 
 @pytest.mark.long

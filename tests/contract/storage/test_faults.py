@@ -13,8 +13,8 @@ import pytest
 
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.errors import Fenced, SnapshotDamaged, StorageTimedOut, StorageUnreachable
-from garbagetruck.storage.postgres.connections import queries
-from garbagetruck.storage.postgres.pool import PROBES, Pool
+from garbagetruck.storage.postgres.connections import load_queries
+from garbagetruck.storage.postgres.pool import KEEPALIVE_SETTINGS, Pool
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import CHUNK_BYTES_MAX, Span
 from tests.contract.storage.processes import kill, stopped
@@ -106,7 +106,7 @@ async def test_recovers_from_server_kill_during_copy(rig: PostgresRig, server: E
             await sink.abandon()
             await asyncio.to_thread(server.start)
         assert await storage.archive.resume(LEADER) == Span(1, 4, 3)
-        assert await storage.snapshots.whole() == []
+        assert await storage.snapshots.list_complete() == []
         await storage.archive.append(LEADER, entries(5, 9))
         assert await archived(storage, 1) == entries(1, 9)
         await store(storage, header(4))
@@ -124,7 +124,7 @@ async def test_recovers_from_long_server_freeze(storage: Storage, server: Embedd
                 with pytest.raises(StorageTimedOut):
                     await asyncio.wait_for(hasty.archive.append(LEADER, entries(5, 6)), 15)
             with pytest.raises(StorageTimedOut):
-                await hasty.snapshots.whole()
+                await hasty.snapshots.list_complete()
         span = await patiently(lambda: hasty.archive.resume(LEADER))
     assert span in (Span(1, 4, 3), Span(1, 6, 3)), "whether it happened was not known; now it is"
     await storage.archive.append(LEADER, entries(span.next_index, span.next_index + 3))
@@ -196,8 +196,8 @@ async def test_i9_fencing_holds_under_repeatable_read(
         restore = await asyncpg.connect(rig.server.dsn, password=password, server_settings={"search_path": rig.schema})
         try:
             async with restore.transaction():
-                await restore.fetch(queries()["incarnation_lock_highest"], rig.cluster_id())
-                await restore.execute(queries()["incarnation_insert"], rig.cluster_id(), 2, "second", "a restore")
+                await restore.fetch(load_queries()["incarnation_lock_highest"], rig.cluster_id())
+                await restore.execute(load_queries()["incarnation_insert"], rig.cluster_id(), 2, "second", "a restore")
                 appending = asyncio.create_task(old.archive.append(LEADER, entries(5, 5)))
                 await eventually(lambda: _waits_for_a_lock(rig))
         finally:
@@ -217,7 +217,7 @@ async def test_stalled_writer_blocks_for_bounded_time(rig: PostgresRig, storage:
     still = await asyncpg.connect(rig.server.dsn, password=password, server_settings=settings)
     try:
         await still.execute("BEGIN")
-        await still.fetch(queries()["incarnation_lock_for_archive"], rig.cluster_id(), 1)
+        await still.fetch(load_queries()["incarnation_lock_for_archive"], rig.cluster_id(), 1)
         async with rig.open(lock_timeout_ms=100) as hasty:
             with pytest.raises(StorageTimedOut, match="lock timeout"):
                 await hasty.archive.resume(SUCCESSOR)
@@ -238,7 +238,7 @@ async def test_server_uses_short_tcp_keepalive(rig: PostgresRig, storage: Storag
         return bool(seen) and math.inf not in seen
 
     await eventually(all_probed)
-    assert max(seen) <= float(PROBES["tcp_keepalives_idle"]), "the kernel's own would be two hours"
+    assert max(seen) <= float(KEEPALIVE_SETTINGS["tcp_keepalives_idle"]), "the kernel's own would be two hours"
 
 
 def probed_after_s(port: int) -> list[float]:
@@ -268,7 +268,7 @@ async def test_snapshot_write_does_not_block_archive(rig: PostgresRig, storage: 
         await asyncio.wait([writing])
         await let_go()
         await sink.abandon()
-    assert await storage.snapshots.whole() == []
+    assert await storage.snapshots.list_complete() == []
 
 
 async def test_a_broken_connection_is_replaced(rig: PostgresRig, storage: Storage) -> None:
@@ -314,7 +314,7 @@ async def test_i2_snapshot_survives_lost_commit_reply(storage: Storage, monkeypa
         with pytest.raises(StorageUnreachable):
             await sink.finish()
     await sink.abandon()
-    assert [each.header.index for each in await storage.snapshots.whole()] == [4]
+    assert [each.header.index for each in await storage.snapshots.list_complete()] == [4]
 
 
 async def test_swapped_chunks_are_detected(rig: PostgresRig, storage: Storage) -> None:
@@ -338,5 +338,5 @@ def test_i10_no_statement_reads_server_clock() -> None:
     clock = re.compile(
         r"\b(now|clock_timestamp|statement_timestamp|timeofday|age|interval|current_(?:date|time\w*)|localtime\w*)\b"
     )
-    told = {name: re.sub(r"--.*", "", text) for name, text in queries().items()}
+    told = {name: re.sub(r"--.*", "", text) for name, text in load_queries().items()}
     assert {name for name, text in told.items() if clock.search(text.lower())} == set()

@@ -205,6 +205,6 @@ def test_joined_gaps_cover_every_gap(seed):
     chance, extent = random.Random(seed), Extent(0, Position(1, 1, 0))
     starts = [chance.randrange(100_000) for _ in range(history.GAPS_MAX + 60)]
     for start in starts:
-        extent = history.with_gap(extent, Gap(start + 20, start, chance.choice("ab")))
+        extent = history.add_gap(extent, Gap(start + 20, start, chance.choice("ab")))
     assert len(extent.gaps) <= history.GAPS_MAX
     assert all(any(gap.from_ms <= start <= gap.to_ms - 20 for gap in extent.gaps) for start in starts)

@@ -13,7 +13,7 @@ from garbagetruck.storage.errors import SchemaTooNew, StorageFailed, StorageMisc
 from garbagetruck.storage.history import Position
 from garbagetruck.storage.postgres import history as postgres_history
 from garbagetruck.storage.postgres.connections import Session
-from garbagetruck.storage.postgres.storage import check, check_history
+from garbagetruck.storage.postgres.storage import check_history, check_storage
 from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.contract.storage.processes import kill
 from tests.contract.storage.rigs import DirectoryRig, PostgresRig
@@ -51,7 +51,7 @@ async def test_missing_tables_block_only_history(older, may_migrate, why):
         await archive(storage, 4)
         await store(storage, header(4))
         await older.migrate()
-        await check(older.settings(**as_node))
+        await check_storage(older.settings(**as_node))
         with pytest.raises(StorageMisconfigured, match=r"lacks .* on the history's tables"):
             await check_history(older.settings(**as_node))
         await older.execute(grant)
@@ -109,7 +109,7 @@ async def test_migration_gives_way_to_a_long_reader(without_causes):
     patient = {"lock_timeout_ms": 200_000, "statement_timeout_ms": 200_000, "answer_timeout_ms": 300_000}
     async with without_causes.open(**patient) as storage, without_causes.open() as reader:
         async with reader.connections.transaction("reading") as session:
-            await session.script("SELECT FROM history")
+            await session.run_script("SELECT FROM history")
             with pytest.raises(StorageTimedOut):
                 await asyncio.wait_for(storage.history.extent(), 15)
         assert await found(storage) == [ended("a")]
@@ -130,7 +130,7 @@ async def test_a_locked_history_does_not_hold_up_the_archive(older):
     async with older.open(connections_max=4) as storage, older.open() as blocker:
         await record(storage, ended("a"))
         async with blocker.connections.transaction("locking") as session:
-            await session.script("LOCK history")
+            await session.run_script("LOCK history")
             writes = [storage.history.expire(FIRST, 0) for _ in range(5)]
             waiting = asyncio.gather(*(found(storage, name="a") for _ in range(5)), *writes)
 
@@ -146,7 +146,7 @@ async def test_a_locked_history_does_not_hold_up_the_archive(older):
 
 async def test_append_during_paging_duplicates_no_row(older, monkeypatch):
     monkeypatch.setattr(postgres_history, "SLICE_ROWS_MAX", 3)
-    rows, arriving, read_row = [ended("a", number) for number in range(5)], [ended("b", 9)], Session.row
+    rows, arriving, read_row = [ended("a", number) for number in range(5)], [ended("b", 9)], Session.fetch_row
 
     async def after_an_append(session, name, *arguments):
         if name == "history_slice_end" and arriving:
@@ -155,7 +155,7 @@ async def test_append_during_paging_duplicates_no_row(older, monkeypatch):
 
     async with older.open() as storage:
         await record(storage, *rows)
-        monkeypatch.setattr(Session, "row", after_an_append)
+        monkeypatch.setattr(Session, "fetch_row", after_an_append)
         assert (await found(storage), arriving) == (rows[::-1], [])
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from garbagetruck.storage.errors import Fenced, IncarnationTaken, StillWriting
-from garbagetruck.storage.protocol import Storage, watch
+from garbagetruck.storage.protocol import Storage, watch_for_writes
 from garbagetruck.storage.records import Incarnation, Reservation, Retention, Writer
 from tests.contract.storage.rigs import Rig
 from tests.contract.storage.samples import FIRST, LEADER, SECOND, archive, content, entries, header, store
@@ -15,7 +15,7 @@ KEEP_ALL = Retention(count_min=1, count_max=100, age_ms_max=10**12)
 
 async def test_reservations_are_listed_with_author(storage: Storage) -> None:
     await storage.incarnations.reserve(SECOND, by="a restore on host-9")
-    assert await storage.incarnations.reserved() == [
+    assert await storage.incarnations.list_reservations() == [
         Reservation(FIRST, "n1"),
         Reservation(SECOND, "a restore on host-9"),
     ]
@@ -23,7 +23,7 @@ async def test_reservations_are_listed_with_author(storage: Storage) -> None:
 
 async def test_the_same_incarnation_may_be_reserved_again(storage: Storage) -> None:
     await storage.incarnations.reserve(FIRST, by="n2")
-    assert await storage.incarnations.reserved() == [Reservation(FIRST, "n1")]
+    assert await storage.incarnations.list_reservations() == [Reservation(FIRST, "n1")]
 
 
 async def test_a_number_belongs_to_one_incarnation_id(storage: Storage) -> None:
@@ -37,7 +37,7 @@ async def test_numbers_may_skip_but_never_decrease(storage: Storage) -> None:
     with pytest.raises(IncarnationTaken):
         await storage.incarnations.reserve(Incarnation(3, "third"), by="late")
     await storage.incarnations.reserve(FIRST, by="n1 again")
-    assert [each.incarnation.number for each in await storage.incarnations.reserved()] == [1, 5]
+    assert [each.incarnation.number for each in await storage.incarnations.list_reservations()] == [1, 5]
 
 
 async def test_racing_restores_get_distinct_numbers(rig: Rig, storage: Storage) -> None:
@@ -52,7 +52,7 @@ async def test_racing_restores_get_distinct_numbers(rig: Rig, storage: Storage) 
 
     attempts = [attempt(f"restore-{number}", 2 + number % 2) for number in range(8)]
     won = [each for each in await asyncio.gather(*attempts) if each is not None]
-    listed = [each.incarnation for each in await storage.incarnations.reserved()]
+    listed = [each.incarnation for each in await storage.incarnations.list_reservations()]
     assert sorted(won, key=lambda each: each.number) == listed[1:]
     assert [each.number for each in listed] in ([1, 2, 3], [1, 3])
 
@@ -78,7 +78,7 @@ async def test_i9_earlier_incarnation_is_fenced(rig: Rig, storage: Storage) -> N
     with pytest.raises(Fenced) as caught:
         await sink.finish()
     assert caught.value.incarnation == 2
-    assert await storage.snapshots.whole() == []
+    assert await storage.snapshots.list_complete() == []
     assert [span.last_index for span in await storage.archive.spans(1)] == [5]
     await sink.abandon()
 
@@ -99,7 +99,7 @@ async def test_clusters_sharing_storage_are_isolated(rig: Rig, storage: Storage)
         with pytest.raises(Fenced):
             await other.archive.resume(LEADER)
         await other.incarnations.reserve(FIRST, by="n1")
-        assert await other.snapshots.whole() == []
+        assert await other.snapshots.list_complete() == []
         assert await other.archive.spans(1) == []
         assert not await other.snapshots.delete(stored.header.snapshot_id)
         # The very same ids and indexes, with other content.
@@ -136,7 +136,7 @@ async def test_watch_detects_any_write(rig: Rig, storage: Storage, act: str) -> 
 
     async with rig.open() as restore:
         with pytest.raises(StillWriting):
-            await watch(restore, 10_000, sleep)
+            await watch_for_writes(restore, 10_000, sleep)
     assert len(looks) == 3
     await sink.abandon()
 
@@ -148,6 +148,6 @@ async def test_watch_of_dead_cluster_succeeds(storage: Storage) -> None:
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
 
-    await watch(storage, 10_000, sleep)
+    await watch_for_writes(storage, 10_000, sleep)
     assert sum(slept) == pytest.approx(10.0)
     assert (await storage.incarnations.activity()).written_at_ms == 7_003

@@ -16,7 +16,7 @@ async def test_snapshot_is_read_back(rig: Rig, storage: Storage) -> None:
     stored = await store(storage, of)
     assert (stored.header, stored.chunks, stored.size_bytes) == (of, 5, 500)
     async with rig.open() as other:
-        assert await other.snapshots.whole() == [stored]
+        assert await other.snapshots.list_complete() == [stored]
         assert await content(other, of.snapshot_id) == chunks_of(of.snapshot_id)
 
 
@@ -39,7 +39,7 @@ async def test_listing_orders_by_incarnation_then_index(storage: Storage) -> Non
         await store(storage, header(index))
     await storage.incarnations.reserve(SECOND, by="a restore")
     await store(storage, header(7, incarnation=SECOND))
-    whole = await storage.snapshots.whole()
+    whole = await storage.snapshots.list_complete()
     found = [(each.header.incarnation.number, each.header.index) for each in whole]
     assert found == [(2, 7), (1, 30), (1, 20), (1, 5)]
 
@@ -50,11 +50,11 @@ async def test_unfinished_snapshot_is_invisible(rig: Rig, storage: Storage) -> N
     for chunk in chunks_of(of.snapshot_id, 3, CHUNK_BYTES_MAX):
         await sink.write(chunk)
     async with rig.open() as other:
-        assert await other.snapshots.whole() == []
+        assert await other.snapshots.list_complete() == []
         with pytest.raises(SnapshotUnknown):
             await content(other, of.snapshot_id)
     await sink.finish()
-    assert len(await storage.snapshots.whole()) == 1
+    assert len(await storage.snapshots.list_complete()) == 1
 
 
 async def test_abandoned_snapshot_leaves_nothing(storage: Storage) -> None:
@@ -70,7 +70,7 @@ async def test_abandon_after_finish_does_nothing(storage: Storage) -> None:
     sink = await storage.snapshots.begin(header(12))
     await sink.finish()
     await sink.abandon()
-    assert len(await storage.snapshots.whole()) == 1
+    assert len(await storage.snapshots.list_complete()) == 1
 
 
 async def test_begin_clears_own_unfinished_snapshot(storage: Storage) -> None:
@@ -103,7 +103,7 @@ async def test_deleted_snapshot_is_gone(storage: Storage) -> None:
     stored = await store(storage, header(12))
     assert await storage.snapshots.delete(stored.header.snapshot_id)
     assert not await storage.snapshots.delete(stored.header.snapshot_id)
-    assert await storage.snapshots.whole() == []
+    assert await storage.snapshots.list_complete() == []
     with pytest.raises(SnapshotUnknown):
         await content(storage, stored.header.snapshot_id)
 
@@ -114,7 +114,7 @@ async def test_snapshot_deleted_mid_write_cannot_finish(storage: Storage) -> Non
     assert await storage.snapshots.delete(of.snapshot_id)
     with pytest.raises(SnapshotUnknown):
         await sink.finish()
-    assert await storage.snapshots.whole() == []
+    assert await storage.snapshots.list_complete() == []
     await sink.abandon()
 
 
@@ -152,11 +152,11 @@ async def test_pruning_follows_count_and_age_limits(storage: Storage) -> None:
         await store(storage, header(index, taken_at_ms=1_000 * index))
     keep = Retention(count_min=2, count_max=5, age_ms_max=3_000)
     pruned = await storage.snapshots.prune(FIRST, keep, now_ms=9_000)
-    assert [each.header.index for each in await storage.snapshots.whole()] == [8, 7, 6]
+    assert [each.header.index for each in await storage.snapshots.list_complete()] == [8, 7, 6]
     assert len(pruned) == 5
     assert await storage.snapshots.prune(FIRST, keep, now_ms=9_000) == []
     await storage.snapshots.prune(FIRST, keep, now_ms=10**9)
-    assert [each.header.index for each in await storage.snapshots.whole()] == [8, 7]
+    assert [each.header.index for each in await storage.snapshots.list_complete()] == [8, 7]
 
 
 async def test_clock_set_back_prunes_nothing_by_age(storage: Storage) -> None:

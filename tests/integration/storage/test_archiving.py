@@ -119,7 +119,7 @@ async def test_a_gap_is_closed_by_a_snapshot(cluster: Kept) -> None:
     async with cluster.open() as storage:
         first, last = await storage.archive.spans(1)
         assert first.next_index < last.first_index
-        assert any(each.header.index >= last.first_index - 1 for each in await storage.snapshots.whole())
+        assert any(each.header.index >= last.first_index - 1 for each in await storage.snapshots.list_complete())
 
 
 async def _grow_beyond(node: ServerNode, truck: Truck, archived: int) -> None:

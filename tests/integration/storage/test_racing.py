@@ -288,6 +288,6 @@ async def test_i9_concurrent_restores_share_no_incarnation(
     assert len(set(lives)) == len(won), "no two are the same life"
     assert not any(each.exists() for each in folders if each not in won), "who was told has made nothing"
     async with cluster.open() as storage:
-        reserved = [each.incarnation for each in await storage.incarnations.reserved()]
+        reserved = [each.incarnation for each in await storage.incarnations.list_reservations()]
     assert len(reserved) == 1 + len(won)
     assert [each.number for each in reserved] == list(range(1, len(reserved) + 1))

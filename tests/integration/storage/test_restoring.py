@@ -105,7 +105,7 @@ async def test_i2_i5_i9_restore_recovers_all_archived_state(cluster, tmp_path, m
         assert waiting.blocked_by == "restored"
         await until_archived(node)
         async with cluster.open() as storage:
-            reserved = [each.incarnation for each in await storage.incarnations.reserved()]
+            reserved = [each.incarnation for each in await storage.incarnations.list_reservations()]
             assert [each.number for each in reserved] == [1, 2]
             assert reserved[1].id == machine.incarnation_id
             (span,) = await storage.archive.spans(2)
@@ -132,7 +132,7 @@ async def test_restores_to_earlier_index_or_time(cluster: Kept, tmp_path: Path) 
     with pytest.raises(NothingToRestore):
         await in_thread(lambda: restore(cluster, tmp_path / "never", Point(index=0)))
     async with cluster.open() as storage:
-        reserved = [each.incarnation.number for each in await storage.incarnations.reserved()]
+        reserved = [each.incarnation.number for each in await storage.incarnations.list_reservations()]
     assert reserved == [1, 2, 3, 4], "who names a moment before there was a cluster shuts nobody out"
 
 
@@ -248,7 +248,7 @@ async def test_one_of_two_concurrent_restores_wins(cluster: Kept, tmp_path: Path
 @pytest.mark.long
 async def test_skips_damaged_snapshot_reports_damaged_entry(cluster: Kept, tmp_path: Path) -> None:
     async with cluster.open() as storage:
-        newest, *_ = await storage.snapshots.whole()
+        newest, *_ = await storage.snapshots.list_complete()
     connection = await asyncpg.connect(cluster.server.dsn, password=cluster.server.password_file.read_text())
     try:
         await connection.execute(

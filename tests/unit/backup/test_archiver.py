@@ -141,7 +141,7 @@ async def test_snapshot_covers_gap_from_compacted_log(vault: Vault) -> None:
         one.archiver.started_leading(1)
         await one.until_archived()
     assert await one.spans() == [Span(1, 5, 1), Span(21, 30, 1)]
-    (stored,) = await one.storage.snapshots.whole()
+    (stored,) = await one.storage.snapshots.list_complete()
     assert stored.header.index == 30
 
 

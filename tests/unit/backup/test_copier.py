@@ -91,7 +91,7 @@ async def test_the_newest_snapshot_is_copied_once(folder: Path, executor: Thread
     stored = await copier.copy(FIRST, fresh=False)
     assert (stored.header.index, stored.header.node_id) == (41, "n1")
     assert await copier.copy(FIRST, fresh=False) == stored
-    assert await storage.snapshots.whole() == [stored]
+    assert await storage.snapshots.list_complete() == [stored]
 
 
 async def test_snapshot_written_by_restore_is_not_copied(
@@ -115,7 +115,7 @@ async def test_snapshot_written_by_restore_is_not_copied(
     with pytest.raises(NothingToCopy, match="no snapshot of its own yet"):
         await copier_of(storage, tmp_path / "n2" / "raft" / "snapshots", executor).copy(FIRST, fresh=False)
     assert len(asked) == 1
-    assert await storage.snapshots.whole() == []
+    assert await storage.snapshots.list_complete() == []
 
 
 async def test_no_snapshot_is_taken_while_storage_is_down(
@@ -165,7 +165,7 @@ async def test_snapshot_lost_by_storage_is_copied_again(folder: Path, executor: 
     lost = await copier.copy(FIRST, fresh=False)
     assert await storage.snapshots.delete(lost.header.snapshot_id)
     stored = await copier.copy(FIRST, fresh=False)
-    assert await storage.snapshots.whole() == [stored]
+    assert await storage.snapshots.list_complete() == [stored]
 
 
 async def test_i3_no_copy_if_archive_has_diverged(folder: Path, executor: ThreadPoolExecutor) -> None:
@@ -179,7 +179,7 @@ async def test_i3_no_copy_if_archive_has_diverged(folder: Path, executor: Thread
     await storage.archive.append(writer, [ArchivedEntry(2, 7, b"forgotten", 0)])
     with pytest.raises(NothingToCopy, match="put back to an earlier time"):
         await copier.copy(FIRST, fresh=False)
-    assert await storage.snapshots.whole() == [stored]
+    assert await storage.snapshots.list_complete() == [stored]
 
 
 @pytest.mark.parametrize("is_forgotten", [True, False])
@@ -207,7 +207,7 @@ async def test_i3_older_snapshot_must_match_archive(
             await copier.copy(FIRST, fresh=False)
     else:
         await copier.copy(FIRST, fresh=False)
-    assert len(await storage.snapshots.whole()) == (not is_forgotten)
+    assert len(await storage.snapshots.list_complete()) == (not is_forgotten)
 
 
 async def test_i3_recorded_rollback_still_blocks_copy(

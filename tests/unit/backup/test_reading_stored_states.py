@@ -29,7 +29,7 @@ from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces, parse_snapshot_header
 from garbagetruck.storage.errors import StillWriting
 from garbagetruck.storage.memory import MemoryStorage, Vault
-from garbagetruck.storage.protocol import Storage, watch
+from garbagetruck.storage.protocol import Storage, watch_for_writes
 from garbagetruck.storage.records import Activity, ArchivedEntry, Incarnation, SnapshotHeader, Writer
 
 FIRST = Incarnation(1, "first")
@@ -125,7 +125,7 @@ async def test_skipped_snapshots_do_not_stay_in_memory(before: int) -> None:
     await store(storage, "good", 1)
     for number in range(5):
         await store(storage, f"bad{number}", number + 2, damaged=True)
-    found = await plan(storage, await storage.incarnations.reserved(), Point())
+    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
     with without_collector():
         base = await find_base_snapshot(storage, found, LEVEL_NEWEST)
         assert len(base.damaged) == 5
@@ -137,7 +137,7 @@ async def test_restore_beyond_last_entry_is_refused() -> None:
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
     await store(storage, "5nap", 9)
-    reserved = await storage.incarnations.reserved()
+    reserved = await storage.incarnations.list_reservations()
     with pytest.raises(NothingToRestore, match="no entry 20260301: the last is 9"):
         await plan(storage, reserved, Point(index=20_260_301))
     assert (await plan(storage, reserved, Point(index=9))).snapshots
@@ -152,12 +152,12 @@ async def test_i3_snapshot_is_not_mixed_with_other_history() -> None:
     await storage.archive.begin_span(writer, 1)
     await storage.archive.append(writer, [ArchivedEntry(n, 1, b"", 0) for n in range(1, 9)])
     await store(storage, "after", 5, term=4)
-    found = await plan(storage, await storage.incarnations.reserved(), Point())
+    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
     base = await find_base_snapshot(storage, found, LEVEL_NEWEST)
     assert base.snapshot is not None
     assert (base.snapshot.header.snapshot_id, base.damaged) == ("before", ("after",))
     await store(storage, "later", 9, term=4)
-    found = await plan(storage, await storage.incarnations.reserved(), Point())
+    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
     base = await find_base_snapshot(storage, found, LEVEL_NEWEST)
     assert base.snapshot is not None
     assert base.snapshot.header.snapshot_id == "later", "nothing of the archive comes behind it"
@@ -174,7 +174,7 @@ async def test_i1_i9_restore_covers_later_incarnation_ttl() -> None:
     await storage.archive.begin_span(writer, 1)
     lease = AcquireLease(0, "default", "", "l" * 26, "file", "holder", 3_600_000)
     await storage.archive.append(writer, [ArchivedEntry(1, 1, encode_batch(Batch(1, 1, 0, "n1", 1, (lease,))), 99)])
-    former = (await storage.incarnations.reserved())[:1]
+    former = (await storage.incarnations.list_reservations())[:1]
     found = await plan(storage, former, Point(wall_ms=7))
     source = await read(storage, found, Point(wall_ms=7), location="", skips={}, level=LEVEL_NEWEST)
     assert (source.incarnation, source.last_index) == (1, 5)
@@ -192,7 +192,7 @@ async def test_i1_i9_restore_covers_ttl_in_later_snapshot() -> None:
     state.sessions.put("s", Session("s", "default", "holder", 1, 3_600_000, 3_600_000, 0))
     await store(storage, "later", 9, incarnation=second, state=state)
     await store(storage, "latest", 10, incarnation=second, damaged=True)
-    former = (await storage.incarnations.reserved())[:1]
+    former = (await storage.incarnations.list_reservations())[:1]
     found = await plan(storage, former, Point())
     source = await read(storage, found, Point(), location="", skips={}, level=LEVEL_NEWEST)
     assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
@@ -211,7 +211,7 @@ async def test_i1_i9_restore_covers_ttl_after_damaged_entry() -> None:
     await storage.archive.append(writer, [ArchivedEntry(n, 1, each, 7) for n, each in enumerate(payloads, start=1)])
     entries = vault.clusters["c"].archives[1].entries
     entries[3] = entries[3][0], b"12345678"
-    found = await plan(storage, await storage.incarnations.reserved(), Point(index=2))
+    found = await plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
     source = await read(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
     assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
 
@@ -223,12 +223,12 @@ async def test_i9_live_cluster_is_detected_during_long_read(
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
     await store(storage, "good", 1)
-    found = await plan(storage, await storage.incarnations.reserved(), Point())
+    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
     read = storage.snapshots.read
     over = asyncio.Event()
 
     async def watch_and_tell(watched: Storage, watch_ms: int, sleep: Callable[[float], Awaitable[None]]) -> Activity:
-        seen = await watch(watched, watch_ms, sleep)
+        seen = await watch_for_writes(watched, watch_ms, sleep)
         over.set()
         return seen
 
@@ -238,7 +238,7 @@ async def test_i9_live_cluster_is_detected_during_long_read(
             await store(storage, "alive", 2)
             yield chunk
 
-    monkeypatch.setattr(restore, "watch", watch_and_tell)
+    monkeypatch.setattr(restore, "watch_for_writes", watch_and_tell)
     monkeypatch.setattr(storage.snapshots, "read", read_for_long)
     with pytest.raises(StillWriting):
         await restore.find_base_while_watching(storage, found, LEVEL_NEWEST, 0)
@@ -252,6 +252,6 @@ async def test_i9_left_out_ticket_counts_for_its_own_namespace() -> None:
     ticket = AcquireLease(0, "uploads", "", "l" * 26, "file", "garbagetruck/ticket", 604_800_000)
     payloads = b"", b"", encode_batch(Batch(1, 1, 0, "n1", 1, (ticket,)))
     await storage.archive.append(writer, [ArchivedEntry(n, 1, each, 7) for n, each in enumerate(payloads, start=1)])
-    found = await plan(storage, await storage.incarnations.reserved(), Point(index=2))
+    found = await plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
     source = await read(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
     assert await longest_ttls_behind(storage, found, source) == {"uploads": 604_800_000}

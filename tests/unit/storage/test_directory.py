@@ -10,7 +10,7 @@ import pytest
 
 from garbagetruck.storage import directory, directory_files
 from garbagetruck.storage.directory import DirectoryStorage
-from garbagetruck.storage.directory_files import locked
+from garbagetruck.storage.directory_files import lock_folder
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
     StorageDamaged,
@@ -61,7 +61,7 @@ async def begun(storage: DirectoryStorage, last: int = 4) -> Path:
     await storage.archive.resume(LEADER)
     await storage.archive.begin_span(LEADER, 1)
     await storage.archive.append(LEADER, entries(1, last))
-    return storage.cluster.archive(1)
+    return storage.cluster.archive_folder(1)
 
 
 async def read(storage: DirectoryStorage, first: int = 1) -> list[ArchivedEntry]:
@@ -121,7 +121,7 @@ async def test_segments_rotate_and_are_deleted_on_trim(
 async def test_the_wait_for_the_lock_is_bounded(storage, monkeypatch):
     monkeypatch.setattr(directory_files, "LOCK_TIMEOUT_MS", 20)
     await begun(storage)
-    with locked(storage.cluster.folder), pytest.raises(StorageTimedOut):
+    with lock_folder(storage.cluster.folder), pytest.raises(StorageTimedOut):
         await storage.archive.append(LEADER, entries(5, 6))
     await storage.archive.append(LEADER, entries(5, 6))
 
@@ -173,7 +173,7 @@ async def test_operations_are_atomic_under_disk_faults(
         assert span is not None
         assert span.last_index in (4, 6)
         assert await read(other, span.first_index) == entries(span.first_index, span.last_index)
-        for stored in await other.snapshots.whole():
+        for stored in await other.snapshots.list_complete():
             assert [chunk async for chunk in other.snapshots.read(stored.header.snapshot_id)] == [b"chunk"]
         await other.archive.append(Writer(FIRST, 4), entries(span.next_index, span.next_index))
         if survived:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from garbagetruck.storage.directory import DirectoryStorage
-from garbagetruck.storage.directory_files import locked
+from garbagetruck.storage.directory_files import lock_folder
 from garbagetruck.storage.directory_history import FILE_CHANGED
 from garbagetruck.storage.errors import StorageDamaged, StorageFailed
 from garbagetruck.storage.history import Gap
@@ -138,7 +138,7 @@ async def test_expiry_deletes_only_own_files(storage, folder):
 
 async def test_locked_history_does_not_block_archive(storage, folder):
     extent = await storage.history.extent()
-    with locked(folder):
+    with lock_folder(folder):
         waiting = asyncio.create_task(storage.history.append(FIRST, extent.position, extent.position, []))
         await archive(storage, 4)
         assert await found(storage) == OLD[::-1]

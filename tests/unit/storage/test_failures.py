@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.base.printing import HIDDEN
 from garbagetruck.storage import errors
-from garbagetruck.storage.postgres.connections import translated
+from garbagetruck.storage.postgres.connections import to_storage_error
 
 
 @pytest.mark.parametrize(
@@ -36,18 +36,18 @@ from garbagetruck.storage.postgres.connections import translated
     ],
 )
 def test_driver_errors_become_storage_errors(error: Exception, expected: type[errors.StorageFailed]) -> None:
-    found = translated(error, "archiving", ())
+    found = to_storage_error(error, "archiving", ())
     assert type(found) is expected
     assert str(found).startswith("archiving in PostgreSQL: ")
 
 
 @pytest.mark.parametrize("error", [AssertionError("a bug"), KeyError("a bug"), asyncpg.DataError("not a number")])
 def test_bug_is_not_translated(error: Exception) -> None:
-    assert translated(error, "archiving", ()) is None
+    assert to_storage_error(error, "archiving", ()) is None
 
 
 def test_secret_is_masked_in_error() -> None:
-    found = translated(asyncpg.PostgresError("login of u with hunter2 failed"), "archiving", ("hunter2",))
+    found = to_storage_error(asyncpg.PostgresError("login of u with hunter2 failed"), "archiving", ("hunter2",))
     assert str(found) == f"archiving in PostgreSQL: login of u with {HIDDEN} failed"
 
 

@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.cluster.config.checks import retention_policy
 from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.storage.records import Incarnation, Retention, SnapshotHeader, Span, StoredSnapshot
-from garbagetruck.storage.rules import THINNED_MAX, needed_from, superfluous, trimmed
+from garbagetruck.storage.rules import THINNED_MAX, find_first_indexes_to_keep, select_snapshots_to_delete, trim_spans
 
 HOUR_MS = 3_600_000
 
@@ -37,13 +37,20 @@ def test_empty_or_contradictory_retention_is_refused(count_min: int, count_max: 
 
 def test_minimum_count_is_kept_regardless_of_age() -> None:
     snapshots = [stored(index, taken_at_ms=0) for index in (9, 8, 7)]
-    assert superfluous(snapshots, Retention(count_min=2, count_max=3, age_ms_max=10), now_ms=10**9) == ["s1-7"]
+    assert select_snapshots_to_delete(snapshots, Retention(count_min=2, count_max=3, age_ms_max=10), now_ms=10**9) == [
+        "s1-7"
+    ]
 
 
 def test_recent_snapshots_are_kept_up_to_maximum() -> None:
     snapshots = [stored(index, taken_at_ms=at_ms) for index, at_ms in ((9, 110), (8, 106), (7, 101), (6, 100))]
-    assert superfluous(snapshots, Retention(count_min=1, count_max=3, age_ms_max=10), now_ms=110) == ["s1-7"]
-    assert superfluous(snapshots, Retention(count_min=2, count_max=2, age_ms_max=10), now_ms=110) == ["s1-7", "s1-6"]
+    assert select_snapshots_to_delete(snapshots, Retention(count_min=1, count_max=3, age_ms_max=10), now_ms=110) == [
+        "s1-7"
+    ]
+    assert select_snapshots_to_delete(snapshots, Retention(count_min=2, count_max=2, age_ms_max=10), now_ms=110) == [
+        "s1-7",
+        "s1-6",
+    ]
 
 
 def after_each_copy(*, every_s, days, restored_at_ms=math.inf):
@@ -54,7 +61,7 @@ def after_each_copy(*, every_s, days, restored_at_ms=math.inf):
         if now_ms > days * 24 * HOUR_MS:
             return
         kept.insert(0, stored(index, 1 + (now_ms > restored_at_ms), now_ms))
-        gone = superfluous(kept, keep, now_ms)
+        gone = select_snapshots_to_delete(kept, keep, now_ms)
         kept = [each for each in kept if each.header.snapshot_id not in gone]
         yield now_ms, kept
 
@@ -77,7 +84,7 @@ def test_first_snapshot_after_a_restore_is_not_thinned_out():
 
 def test_lowered_maximum_is_reached_in_steps():
     snapshots = [stored(index, taken_at_ms=index) for index in range(1_000, 0, -1)]
-    assert len(superfluous(snapshots, retention_policy(StorageSection()), now_ms=1_000)) == THINNED_MAX
+    assert len(select_snapshots_to_delete(snapshots, retention_policy(StorageSection()), now_ms=1_000)) == THINNED_MAX
 
 
 def test_previous_incarnation_keeps_last_snapshots() -> None:
@@ -86,36 +93,42 @@ def test_previous_incarnation_keeps_last_snapshots() -> None:
     former = [stored(index, 2) for index in (80, 79, 78)]
     snapshots = [*present, *former, stored(70, 1)]
     keep = Retention(count_min=2, count_max=8, age_ms_max=10)
-    assert superfluous(snapshots, keep, now_ms=10**9) == ["s3-97", "s3-96", "s2-78", "s1-70"]
+    assert select_snapshots_to_delete(snapshots, keep, now_ms=10**9) == ["s3-97", "s3-96", "s2-78", "s1-70"]
 
 
 def test_without_a_snapshot_all_of_the_archive_is_needed() -> None:
     spans = {1: [Span(1, 50, 1)], 2: [Span(1, 9, 1)]}
-    assert needed_from(spans, [], own=2, below_index=9) == {1: 1, 2: 1}
+    assert find_first_indexes_to_keep(spans, [], own=2, below_index=9) == {1: 1, 2: 1}
 
 
 def test_archive_is_needed_from_oldest_snapshot() -> None:
     spans = {1: [Span(1, 50, 1)], 2: [Span(51, 90, 1)], 3: [Span(1, 5, 1)]}
     snapshots = [stored(80, 2), stored(60, 2), stored(40, 1)]
-    assert needed_from(spans, snapshots, own=2, below_index=1_000) == {1: 41, 2: 61}, "never of a later incarnation"
-    assert needed_from(spans, snapshots, own=2, below_index=55) == {1: 41, 2: 55}
+    assert find_first_indexes_to_keep(spans, snapshots, own=2, below_index=1_000) == {1: 41, 2: 61}, (
+        "never of a later incarnation"
+    )
+    assert find_first_indexes_to_keep(spans, snapshots, own=2, below_index=55) == {1: 41, 2: 55}
 
 
 def test_i9_sole_archive_is_kept_until_next_restore() -> None:
     """The wrong thing may have been restored, and the archive from the first entry on is the only way back."""
     spans = {1: [Span(1, 50, 1)], 2: [Span(51, 90, 1)], 3: [Span(91, 99, 1)]}
-    assert needed_from(spans, [stored(60, 2)], own=2, below_index=1_000) == {1: 1, 2: 61}
-    assert needed_from(spans, [stored(60, 2), stored(95, 3)], own=3, below_index=1_000) == {1: 51, 2: 61, 3: 96}
+    assert find_first_indexes_to_keep(spans, [stored(60, 2)], own=2, below_index=1_000) == {1: 1, 2: 61}
+    assert find_first_indexes_to_keep(spans, [stored(60, 2), stored(95, 3)], own=3, below_index=1_000) == {
+        1: 51,
+        2: 61,
+        3: 96,
+    }
 
 
 def test_unrestorable_archive_is_not_needed() -> None:
     spans = {1: [Span(6, 50, 1)], 2: [Span(51, 90, 1)]}
-    assert needed_from(spans, [stored(60, 2)], own=2, below_index=1_000) == {1: 51, 2: 61}
+    assert find_first_indexes_to_keep(spans, [stored(60, 2)], own=2, below_index=1_000) == {1: 51, 2: 61}
 
 
 def test_trimming_can_keep_last_span() -> None:
     spans = [Span(1, 10, 1), Span(21, 30, 2)]
-    assert trimmed(spans, 5, keep_last=True) == [Span(5, 10, 1), Span(21, 30, 2)]
-    assert trimmed(spans, 11, keep_last=True) == [Span(21, 30, 2)]
-    assert trimmed(spans, 99, keep_last=True) == [Span(31, 30, 2)]
-    assert trimmed(spans, 99, keep_last=False) == []
+    assert trim_spans(spans, 5, keep_last=True) == [Span(5, 10, 1), Span(21, 30, 2)]
+    assert trim_spans(spans, 11, keep_last=True) == [Span(21, 30, 2)]
+    assert trim_spans(spans, 99, keep_last=True) == [Span(31, 30, 2)]
+    assert trim_spans(spans, 99, keep_last=False) == []

@@ -21,10 +21,10 @@ def unreadable(path):
 @pytest.mark.parametrize(
     ("folder", "read"),
     [
-        ("incarnations", lambda storage: storage.incarnations.reserved()),
+        ("incarnations", lambda storage: storage.incarnations.list_reservations()),
         ("incarnations", lambda storage: storage.cluster_ids()),
         ("archive", lambda storage: storage.incarnations.activity()),
-        ("snapshots", lambda storage: storage.snapshots.whole()),
+        ("snapshots", lambda storage: storage.snapshots.list_complete()),
     ],
 )
 async def test_i17_unreadable_storage_is_not_empty(tmp_path, folder, read):
