@@ -14,7 +14,7 @@ from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.chaos.simulator.restore_check import FOUNDER, RestoreCheck
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
 from garbagetruck.cluster.backup.recovery.restore import first_snapshot_pieces
-from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, plan, read
+from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, make_restore_plan, read_stored_source
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import INCARNATION_MAX, Succession
@@ -114,8 +114,8 @@ def find_restore_source(storage: MemoryStorage, before: int = INCARNATION_MAX) -
     if not reserved:
         return None
     try:
-        found = at_once(plan(storage, reserved, NOW))
-        return at_once(read(storage, found, NOW, location="memory", skips={}, level=LEVEL_NEWEST))
+        found = at_once(make_restore_plan(storage, reserved, NOW))
+        return at_once(read_stored_source(storage, found, NOW, location="memory", skips={}, level=LEVEL_NEWEST))
     except NothingToRestore:
         return None
 

@@ -131,14 +131,14 @@ def save(
 
     It needs no storage. `snapshot verify FILE` checks the file, and `snapshot restore --from FILE` restores it.
     """
-    from garbagetruck.cluster.backup.recovery.snapshots import read_header, saving
+    from garbagetruck.cluster.backup.recovery.snapshots import read_header, save_snapshot_file
 
     async def download_snapshot(truck: Truck) -> None:
         async with aclosing(truck.snapshots.save()) as chunks:
             async for chunk in chunks:
                 unfinished.write(chunk)
 
-    with _exit_on_error(), saving(file) as unfinished:
+    with _exit_on_error(), save_snapshot_file(file) as unfinished:
         run_with_client(invocation, download_snapshot)
     (row,) = map(_local_snapshot_row, _read_local_snapshots(file, read_header))
     sentence = "saved cluster {cluster_id} up to entry {index}: {size_bytes:,} bytes in {file}".format_map(row)
@@ -350,7 +350,7 @@ def _resolve_snapshot_source(
     if not source:
         return data_dir
     from garbagetruck.cluster.backup.recovery.restore import is_storage
-    from garbagetruck.cluster.backup.recovery.snapshots import locate
+    from garbagetruck.cluster.backup.recovery.snapshots import locate_storage
 
     if not is_storage(source):
         return Path(source)
@@ -358,15 +358,15 @@ def _resolve_snapshot_source(
     section = None if settings is None else settings.storage
     configured_cluster = "" if settings is None else settings.cluster.id
     with _exit_on_error():
-        return locate(source, section, cluster or configured_cluster)
+        return locate_storage(source, section, cluster or configured_cluster)
 
 
 def _read_local_snapshots(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "list[LocalSnapshot]":
     """Apply `read` to each snapshot file at this path, which is a file or a data folder, and return the results."""
-    from garbagetruck.cluster.backup.recovery.snapshots import find
+    from garbagetruck.cluster.backup.recovery.snapshots import find_snapshot_files
 
     with _exit_on_error():
-        return [seen for path in find(place) if (seen := read(path)) is not None]
+        return [seen for path in find_snapshot_files(place) if (seen := read(path)) is not None]
 
 
 @contextmanager
@@ -588,7 +588,7 @@ def _advice_after_restore(restored: Fields) -> list[str]:
     serve, check_step, resume, join = restored["next"]
     steps = [serve, check_step, join, resume]
     if restored["doubt"] == report.IN_DOUBT:
-        missing = report.missing_under_doubt(missing)
+        missing = report.reword_missing_for_doubt(missing)
         command_only = resume.rpartition("  # ")[0]
         steps = [
             serve,

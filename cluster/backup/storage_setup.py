@@ -74,7 +74,11 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
         try:
             asyncio.run(check_storage(postgres_settings(section, application_name="garbagetruck config check")))
         except StorageError as error:
-            yield Problem("storage", str(error), f"until this is fixed, no backups are written to {described(section)}")
+            yield Problem(
+                "storage",
+                str(error),
+                f"until this is fixed, no backups are written to {format_storage_location(section)}",
+            )
     elif section.is_used and section.folder is not None:
         folder = section.folder.absolute()
         nearest = next(filter(os.path.lexists, (folder, *folder.parents)))
@@ -98,7 +102,7 @@ def history_warnings(section: StorageSection) -> Iterator[str]:
             yield f"storage: {error}. Until then no history is written; snapshots and the archive are not affected"
 
 
-def described(section: StorageSection) -> str:
+def format_storage_location(section: StorageSection) -> str:
     """Return the storage's address or folder for display, without a password."""
     if section.kind == "postgres":
         return postgres_settings(section).described

@@ -27,7 +27,7 @@ from garbagetruck.cluster.backup.archiving.archiver import (
 from garbagetruck.cluster.backup.archiving.history_reader import HistoryReader
 from garbagetruck.cluster.backup.archiving.recorder import GAP_WAIT_S, Recorder
 from garbagetruck.cluster.backup.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
-from garbagetruck.cluster.backup.storage_setup import described
+from garbagetruck.cluster.backup.storage_setup import format_storage_location
 from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, build_node_registry, collect_disk_usage
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
@@ -270,7 +270,7 @@ class NodeParts:
             clock_ms=core.leadership.clock_ms(),
             storage_low=node_id in log.low_on_space,
             membership_waits=self.membership.waits,
-            archive_waits=storage.waits() if leading and storage is not None else "",
+            archive_waits=storage.format_lag_warning() if leading and storage is not None else "",
             cleanups_held=core.digests.holds_cleanups,
             leader_id=log.leader or "",
             voters_apart=tuple(sorted(log.voters - log.connected - {node_id})) if leading else (),
@@ -402,7 +402,7 @@ class NodeParts:
             leadership=core.leadership,
             api_addresses=core.directory.api_addresses,
             on_report=core.digests.on_forwarded_report,
-            take_snapshot=self.snapshots.create_own,
+            take_snapshot=self.snapshots.create_local_snapshot,
             serve_work=lambda request: self._own_worker_calls.serve_relayed(request),  # noqa: PLW0108 - it is set later
         )
 
@@ -464,7 +464,7 @@ def build_api_server(node: NodeParts) -> ApiServer:
         workers=node.worker_calls,
         members=SettingsMemberCheck(settings),
         snapshots=node.snapshots,
-        history=None if node.storage is None else HistoryReader(node.storage.opened_history),
+        history=None if node.storage is None else HistoryReader(node.storage.get_open_history),
         access=core.access,
         budget=core.budget,
         draw_id=make_id_generator(world.random),
@@ -589,7 +589,7 @@ def _build_storage_service(settings: NodeSettings, core: Core, world: World, tun
     core.leadership.add_observers(archiver)
     return StorageService(
         archiver,
-        described(section),
+        format_storage_location(section),
         recorder=_build_history_recorder(section, storage, core, world, tuning),
         snapshot_interval_s=section.snapshot_interval_ms / 1_000,
         random=world.random,

@@ -25,7 +25,7 @@ from pathlib import Path
 import tomlkit
 
 import garbagetruck
-from garbagetruck.cluster.backup.recovery.sources import reading
+from garbagetruck.cluster.backup.recovery.sources import read_source
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.replication.machine_snapshots import decode_state
@@ -46,7 +46,7 @@ def state_of(machine):
 
 
 def machine_of_node(folder):
-    with reading(folder, cluster_id=CLUSTER, skips={}, level=LEVEL_NEWEST) as source:
+    with read_source(folder, cluster_id=CLUSTER, skips={}, level=LEVEL_NEWEST) as source:
         return Machine(source.state)
 
 

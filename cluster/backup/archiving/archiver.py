@@ -135,7 +135,7 @@ class IncarnationKeeper:
         return self.superseded or self.confirmation.is_overdue
 
     @property
-    def present(self) -> Incarnation | None:
+    def current_incarnation(self) -> Incarnation | None:
         """The cluster's current incarnation according to the log, or None if it has no id yet."""
         machine = self.machine
         return Incarnation(machine.incarnation, machine.incarnation_id) if machine.incarnation_id else None
@@ -163,14 +163,14 @@ class IncarnationKeeper:
                 )
             naming = NameIncarnation(self.random.randbytes(ID_BYTES).hex())
             await self.queue.submit((naming,), timeout_s=SUBMIT_TIMEOUT_S)
-        incarnation = self.present
+        incarnation = self.current_incarnation
         if incarnation is None:
             raise IncarnationNotReady("the cluster's incarnation has no id yet")
         # This call does not count as a confirmation, because it succeeds again even when a later incarnation exists.
         await self.storage.incarnations.reserve(incarnation, by=self.node_id)
         return incarnation
 
-    async def refused(self, error: Fenced | IncarnationTaken) -> str:
+    async def handle_refusal(self, error: Fenced | IncarnationTaken) -> str:
         """Return an explanation of why the storage refused a write.
 
         Pause cleanups if another incarnation is the cause.
@@ -223,7 +223,7 @@ PUT_BACK = (
 )
 
 
-def put_back(span: Span) -> str:
+def format_rollback_message(span: Span) -> str:
     """Return the message that reports a disk rollback.
 
     The message is stored in the reason for pausing cleanups, where `log_diverges_from_archive` searches for it.
@@ -243,7 +243,7 @@ async def log_diverges_from_archive(
     index = span.last_index if up_to is None else min(span.last_index, up_to)
     run = await cursor.read(index)
     if not run.entries and run.available_from > index:
-        return put_back(span) in pause_reason
+        return format_rollback_message(span) in pause_reason
     if run.entries and span.first_index <= index:
         own = run.entries[0]
         with suppress(ArchiveDamaged):  # a damaged entry proves nothing
@@ -323,7 +323,7 @@ class SnapshotCopier:
             if await log_diverges_from_archive(
                 self.storage, self.cursor, incarnation, span, self.pause_reason(), index
             ):
-                raise NothingToCopy(put_back(span))
+                raise NothingToCopy(format_rollback_message(span))
 
     async def _get_or_take_snapshot(self, *, fresh: bool) -> SnapshotHeader:
         """Return the header of this node's newest snapshot. Take a snapshot first if `fresh` or if there is none."""
@@ -417,7 +417,7 @@ class ArchiveProgress:
         self.failure = ""
         """The reason why archiving is currently failing, or an empty string if it works."""
 
-    def applied(self, index: int, now_ns: int) -> None:
+    def record_applied(self, index: int, now_ns: int) -> None:
         """Record that this node has applied all entries up to `index`."""
         waiting = self._waiting
         last_index = waiting[-1][0] if waiting else self.archived_index
@@ -427,7 +427,7 @@ class ArchiveProgress:
             waiting.pop()  # drop the newest sample, because the oldest ones determine the lag
         waiting.append((index, now_ns))
 
-    def archived(self, index: int) -> None:
+    def record_archived(self, index: int) -> None:
         """Record that all entries up to `index` are archived."""
         self.archived_index = index
         while self._waiting and self._waiting[0][0] <= index:
@@ -493,7 +493,7 @@ class Archiver(LeadershipObserver):
                     await self._poll_archive_progress()
                     await self._sleep_until_woken(FOLLOW_S)
             except (Fenced, IncarnationTaken) as error:
-                await self._record_failure_and_back_off(await self.keeper.refused(error))
+                await self._record_failure_and_back_off(await self.keeper.handle_refusal(error))
             except (StorageError, IncarnationNotReady, NothingToCopy, OperatingError) as error:
                 await self._record_failure_and_back_off(str(error))
             except Exception as error:  # noqa: BLE001  # a crash here would also crash each new leader
@@ -515,7 +515,7 @@ class Archiver(LeadershipObserver):
         with self.keeper.confirmation.confirm_on_success():
             span = await self.storage.archive.resume(writer)
         if span is not None and not await self._log_matches_archive(writer, span):
-            await self._record_failure_and_back_off(await self.keeper.stop_cleanups(put_back(span)))
+            await self._record_failure_and_back_off(await self.keeper.stop_cleanups(format_rollback_message(span)))
             return
         _log.info("archiving", from_index=1 if span is None else span.next_index)
         while self._epoch == epoch:
@@ -543,7 +543,7 @@ class Archiver(LeadershipObserver):
         while up_to is None or span is None or span.last_index < up_to:
             next_index = 1 if span is None else span.next_index
             run = await self.cursor.read(next_index)
-            self.progress.applied(run.applied_index, self.monotonic_ns())
+            self.progress.record_applied(run.applied_index, self.monotonic_ns())
             if up_to is None:
                 up_to = run.applied_index
             was_compacted = not run.entries and run.available_from > next_index
@@ -598,7 +598,7 @@ class Archiver(LeadershipObserver):
 
     async def _poll_archive_progress(self) -> None:
         """As a follower, read how far the leader has archived, so that this node can compact its log."""
-        incarnation = self.keeper.present
+        incarnation = self.keeper.current_incarnation
         await self.sample_applied_index()
         if incarnation is None:
             return
@@ -614,7 +614,7 @@ class Archiver(LeadershipObserver):
 
     def _record_progress(self, span: Span) -> None:
         """Record that the archive reaches the end of `span`, and allow the log to be compacted up to there."""
-        self.progress.archived(span.last_index)
+        self.progress.record_archived(span.last_index)
         # The log must also keep the last archived entry, because `log_diverges_from_archive` compares that entry.
         self.cursor.keep_from(span.last_index, self.backlog_bytes_max)
 
@@ -635,7 +635,7 @@ class Archiver(LeadershipObserver):
 
     async def sample_applied_index(self) -> None:
         """Record the current applied index, from which the archive's lag is computed."""
-        self.progress.applied((await self.cursor.read(INTEGER_MAX)).applied_index, self.monotonic_ns())
+        self.progress.record_applied((await self.cursor.read(INTEGER_MAX)).applied_index, self.monotonic_ns())
 
     async def _sleep_until_woken(self, delay_s: float) -> None:
         """Sleep for `delay_s`, but wake early if leadership has changed or `catch_up` was called since the last

@@ -110,7 +110,7 @@ class Recorder(ApplyListener):
         index = self.applied_index()
         if index > self._backlog.last.entry:
             self._backlog.add(Mark(index, self.machine.clock_ms), ())
-        self.progress.applied(index, self.monotonic_ns())
+        self.progress.record_applied(index, self.monotonic_ns())
 
     @override
     def on_restored(self) -> None:
@@ -223,7 +223,7 @@ class Recorder(ApplyListener):
         position = self._position
         if position is not None and position.incarnation == self.machine.incarnation:
             self._backlog.drop_recorded(position.index)
-            self.progress.archived(position.index)
+            self.progress.record_archived(position.index)
         # While there is no leader, the nodes that have the missing entries may be down, so do not count this time.
         must_wait = position is not None and not self._can_continue_without_gap(position) and not self.knows_leader()
         if position != before or self._stalled_ns is None or must_wait:

@@ -87,7 +87,7 @@ class SnapshotsOnDemand:
         return task.result()
 
     @property
-    def under_way(self) -> tuple[asyncio.Task[StoredSnapshot], ...]:
+    def running_tasks(self) -> tuple[asyncio.Task[StoredSnapshot], ...]:
         """The tasks of the snapshots in progress, which the service cancels when it stops."""
         return tuple(self._under_way.values())
 
@@ -154,7 +154,7 @@ class StorageService:
 
     async def stop(self) -> None:
         """Cancel all tasks. A task that hangs is abandoned, since the process is about to exit. Idempotent."""
-        tasks: list[asyncio.Task[Any]] = [*self._tasks, *self.on_demand.under_way]
+        tasks: list[asyncio.Task[Any]] = [*self._tasks, *self.on_demand.running_tasks]
         self._tasks = []
         for task in tasks:
             task.cancel()
@@ -188,7 +188,7 @@ class StorageService:
 
     async def create_snapshot(self) -> StoredSnapshot:
         """Take a new snapshot and copy it to the storage. Raises NothingToCopy, StorageError and RaftError."""
-        incarnation = self._archiver.keeper.present
+        incarnation = self._archiver.keeper.current_incarnation
         if not self._open or incarnation is None:
             raise StorageUnreachable("the storage has not been reached yet")
         return await self._archiver.copier.copy(incarnation, fresh=True)
@@ -204,7 +204,7 @@ class StorageService:
             async for chunk in chunks:
                 yield chunk
 
-    def opened_history(self) -> HistoryStorage:
+    def get_open_history(self) -> HistoryStorage:
         """Return the cleanup history for searching. Raises StorageUnreachable if the storage is not open."""
         return self._require_open_storage().history
 
@@ -222,7 +222,7 @@ class StorageService:
         """Return the archive's progress and health, for metrics and the console."""
         return ArchiveFacts(archived_index=self.archived_index, lag_s=self.lag_s, failing=bool(self.failure))
 
-    def waits(self) -> str:
+    def format_lag_warning(self) -> str:
         """Return a warning for operators about the archive's lag, or an empty string if the lag is small."""
         leading_s = (self._monotonic_ns() - self._archiver.leading_since_ns) / NS_PER_S
         # A follower polls the storage only every few seconds, so a new leader overestimates the lag at first.
@@ -348,7 +348,7 @@ class NodeSnapshots(SnapshotSource):
     @override
     async def create(self, member: MemberRecord | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         if member is None:
-            return await self.create_own(request_id, timeout_s)
+            return await self.create_local_snapshot(request_id, timeout_s)
         if not features.for_level(member.feature_level).peer_snapshots:
             raise FeatureNotEnabled(
                 f"{member.id} supports feature level {member.feature_level}, but forwarding a snapshot request needs"
@@ -356,7 +356,7 @@ class NodeSnapshots(SnapshotSource):
             )
         return await self._peers.create_snapshot(member.id, request_id, timeout_s=timeout_s)
 
-    async def create_own(self, request_id: str, timeout_s: float) -> SnapshotRecord:
+    async def create_local_snapshot(self, request_id: str, timeout_s: float) -> SnapshotRecord:
         """Take and copy a snapshot of this node, for the API or for a peer. Raises the same errors as `create`."""
         service = self._require_service()
         with _translate_storage_errors():

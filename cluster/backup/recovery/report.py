@@ -61,7 +61,7 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
     }
 
 
-def missing_under_doubt(may_be_missing: str) -> str:
+def reword_missing_for_doubt(may_be_missing: str) -> str:
     """Reword the report's `may_be_missing` text for a cluster that puts restored resources in doubt.
 
     Resources in doubt are not cleaned when cleanups resume, so the precautions apply to `--end-wait` instead. The

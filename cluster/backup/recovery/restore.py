@@ -37,15 +37,15 @@ from garbagetruck.cluster.backup.recovery.sources import (
     Source,
     StoredSource,
     checksum_to_skip,
+    disable_gc,
     find_base_snapshot,
+    find_longest_omitted_ttls,
     get_entries_to_skip,
-    longest_ttls_behind,
-    plan,
-    read,
-    reading,
-    without_collector,
+    make_restore_plan,
+    read_source,
+    read_stored_source,
 )
-from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, described, open_storage
+from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, format_storage_location, open_storage
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.machine import features, quarantine, restoring
 from garbagetruck.cluster.machine.features import Features
@@ -173,7 +173,7 @@ class Restored(Generic[SourceT]):
         return self.identity.incarnation
 
 
-@without_collector()
+@disable_gc()
 def restore(
     settings: NodeSettings,
     source: Path,
@@ -190,7 +190,7 @@ def restore(
     require_feature_level(settings, Features.restores.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
     require_empty_destination(folder, source=source)
-    with reading(
+    with read_source(
         source, cluster_id=settings.cluster.id, skips=get_entries_to_skip(settings), level=settings.node.feature_level
     ) as found:
         highest = max(found.identity.incarnation, found.state.incarnation)
@@ -438,7 +438,7 @@ def build_storage_section(section: StorageSection, source: str) -> StorageSectio
     lock_timeout_ms = section.statement_timeout_ms
     changed = replace(section, kind="postgres", dsn=Secret(source), folder=None, lock_timeout_ms=lock_timeout_ms)
     try:
-        described(changed)
+        format_storage_location(changed)
     except ValueError as error:
         raise SourceAway(str(error)) from None
     return changed
@@ -462,7 +462,14 @@ async def _run_storage_restore(
         base = None
         level = settings.node.feature_level
         skips = get_entries_to_skip(settings)
-        read_up_to = partial(read, storage, point=wanted.point, location=described(section), skips=skips, level=level)
+        read_up_to = partial(
+            read_stored_source,
+            storage,
+            point=wanted.point,
+            location=format_storage_location(section),
+            skips=skips,
+            level=level,
+        )
         if found.snapshots[0] is None:
             await read_up_to(found)  # fail before fencing if there was no cluster yet at that point
         if not wanted.old_cluster_is_dead:
@@ -475,7 +482,7 @@ async def _run_storage_restore(
         _, found = await _plan_restore(storage, wanted.point, before=incarnation.number)
         source = await read_up_to(found, base=base)
         origin = f"{source.location} at entry {source.last_index}"
-        left_out = await longest_ttls_behind(storage, found, source)
+        left_out = await find_longest_omitted_ttls(storage, found, source)
         identity, succession = build_succession(settings, incarnation, origin=origin, random=random, left_out=left_out)
         # The restore changes the state, so it uses the next index. The same index must not name two different states.
         index = source.last_index + 1
@@ -510,4 +517,4 @@ async def _plan_restore(
     if not reserved:
         others = ", ".join(await storage.cluster_ids()) or "no cluster at all"
         raise NothingToRestore(f"the storage has no backup of cluster {storage.cluster_id}; it has {others}")
-    return reserved, await plan(storage, reserved, point)
+    return reserved, await make_restore_plan(storage, reserved, point)

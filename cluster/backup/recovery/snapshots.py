@@ -14,8 +14,8 @@ from typing import BinaryIO, TypeVar
 from garbagetruck.base.files import PRIVATE, open_replacement_file
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, RecoveryError, SourceDamaged
 from garbagetruck.cluster.backup.recovery.restore import build_storage_section, open_for_recovery
-from garbagetruck.cluster.backup.recovery.sources import without_collector
-from garbagetruck.cluster.backup.storage_setup import described
+from garbagetruck.cluster.backup.recovery.sources import disable_gc
+from garbagetruck.cluster.backup.storage_setup import format_storage_location
 from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
@@ -52,7 +52,7 @@ class LocalSnapshot:
     resources: int | None = None
 
 
-def find(where: Path) -> Sequence[Path]:
+def find_snapshot_files(where: Path) -> Sequence[Path]:
     """Return the snapshot files in the data folder `where`, newest first, or `where` itself if it is a file.
 
     Raises NothingToRestore if `where` is neither a file nor a data folder.
@@ -85,7 +85,7 @@ def read_header(path: Path) -> LocalSnapshot | None:
     return LocalSnapshot(path, status.st_size, status.st_mtime, header)
 
 
-@without_collector()
+@disable_gc()
 def verify(path: Path) -> LocalSnapshot | None:
     """Verify a snapshot file's checksums and state digest. Return None if the file is gone. Raises OSError."""
     seen = read_header(path)
@@ -112,7 +112,7 @@ def verify(path: Path) -> LocalSnapshot | None:
 
 
 @contextmanager
-def saving(path: Path) -> Iterator[BinaryIO]:
+def save_snapshot_file(path: Path) -> Iterator[BinaryIO]:
     """Yield a private temporary file to write a snapshot into. Raises RecoveryError.
 
     When the block ends, the file is verified, made durable, and renamed to `path`.
@@ -173,7 +173,7 @@ class OutsideSnapshot:
     resources: int | None = None
 
 
-def locate(source: str, section: StorageSection | None, cluster_id: str) -> StorageLocation:
+def locate_storage(source: str, section: StorageSection | None, cluster_id: str) -> StorageLocation:
     """Return the location of the storage at `source`, which is a database address or a folder.
 
     The other storage settings come from `section`. Raises RecoveryError.
@@ -212,7 +212,7 @@ def migrate(source: str, section: StorageSection | None) -> tuple[str, str]:
     Returns the address for display, and the schema's name. The other settings come from `section`, except for its
     password, which belongs to the nodes' role. Raises RecoveryError.
     """
-    place = locate(source, replace(section or StorageSection(), password_file=None), "")
+    place = locate_storage(source, replace(section or StorageSection(), password_file=None), "")
     if place.section.kind != "postgres":
         raise NothingToRestore(f"{source} is not a database; give an address like postgresql://...")
 
@@ -221,11 +221,11 @@ def migrate(source: str, section: StorageSection | None) -> tuple[str, str]:
             await storage.history.extent()  # this query needs all tables, so it triggers every migration
 
     asyncio.run(run_migrations())
-    return described(place.section), place.section.schema
+    return format_storage_location(place.section), place.section.schema
 
 
 async def _list_snapshots(storage: Storage, place: StorageLocation) -> list[OutsideSnapshot]:
-    location = described(place.section)
+    location = format_storage_location(place.section)
     return [OutsideSnapshot(each, storage.cluster_id, location) for each in await storage.snapshots.list_complete()]
 
 

@@ -91,7 +91,7 @@ class Source:
 
 
 @contextmanager
-def reading(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterator[Source]:
+def read_source(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterator[Source]:
     """Read a snapshot file or a data folder. A data folder stays locked during the block. Raises RecoveryError.
 
     `level` is the highest feature level to accept, and `skips` lists the entries to skip, as on a running node.
@@ -246,7 +246,7 @@ class StoredSource:
     """The ids of newer snapshots that were skipped because they are unusable."""
 
 
-async def plan(storage: Storage, reserved: Sequence[Reservation], point: Point) -> Plan:
+async def make_restore_plan(storage: Storage, reserved: Sequence[Reservation], point: Point) -> Plan:
     """Choose the newest incarnation that can be restored to `point`, and list its candidate snapshots.
 
     Raises NothingToRestore and StorageError.
@@ -316,7 +316,7 @@ async def find_base_snapshot(storage: Storage, plan: Plan, level: int) -> BaseSn
     raise SourceDamaged(f"every snapshot is damaged: {', '.join(damaged)}")
 
 
-async def read(
+async def read_stored_source(
     storage: Storage,
     plan: Plan,
     point: Point,
@@ -407,7 +407,7 @@ def _creates_cluster(payload: bytes) -> bool:
         return False
 
 
-async def longest_ttls_behind(storage: Storage, plan: Plan, source: StoredSource) -> dict[str, int]:
+async def find_longest_omitted_ttls(storage: Storage, plan: Plan, source: StoredSource) -> dict[str, int]:
     """Return each namespace's longest known TTL among the leases that the restore omits.
 
     Such a lease may still be held, and its holder need not renew it until most of the TTL has passed. This includes the
@@ -477,7 +477,7 @@ async def _iter_intact_payloads(
 
 
 @contextmanager
-def without_collector() -> Iterator[None]:
+def disable_gc() -> Iterator[None]:
     """Run Python's garbage collector once, and then disable it during the block. Also usable as a decorator.
 
     While a state is being loaded, the collector would scan it again and again, which takes a third of the time. The

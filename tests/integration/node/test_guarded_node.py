@@ -12,7 +12,7 @@ from garbagetruck.cli.app import app
 from garbagetruck.client.errors import MemoryLow, Unauthenticated
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.backup.recovery.errors import SourceDamaged
-from garbagetruck.cluster.backup.recovery.snapshots import saving
+from garbagetruck.cluster.backup.recovery.snapshots import save_snapshot_file
 from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from tests.support.fake_memory import Process
 from tests.support.one_node import prepared, running
@@ -73,7 +73,7 @@ async def test_i9_cluster_is_restored_from_saved_file(tmp_path):
         assert "cannot be written" in (await snapshot("save", tmp_path / "no" / "file", *flags)).stderr
         assert (await snapshot("save", file, *flags)).exit_code == 0
     assert file.stat().st_mode & 0o777 == 0o600
-    with pytest.raises(SourceDamaged, match="was not saved"), saving(file) as unfinished:
+    with pytest.raises(SourceDamaged, match="was not saved"), save_snapshot_file(file) as unfinished:
         unfinished.write(file.read_bytes()[:-1])
     assert {each.name for each in tmp_path.iterdir()} == {"old", "new", "backup.snap"}
 

@@ -81,7 +81,7 @@ async def test_i10_unusable_dsn_shows_in_status(cluster, monkeypatch):
     cluster.configure(dsn=f"{cluster.server.dsn}&gssencmode=require")
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
         await acquire_some(truck, "a", 1)
-        await eventually(lambda: "gssencmode" in node.storage.waits())
+        await eventually(lambda: "gssencmode" in node.storage.format_lag_warning())
         line = ["status", "-o", "json", "--timeout", "30s", "--endpoints", cluster.place.api]
         assert "gssencmode that is not supported" in (await asyncio.to_thread(CliRunner().invoke, app, line)).output
 

@@ -9,7 +9,7 @@ from typing import cast
 
 import pytest
 
-from garbagetruck.cluster.backup.archiving.archiver import NothingToCopy, SnapshotCopier, put_back
+from garbagetruck.cluster.backup.archiving.archiver import NothingToCopy, SnapshotCopier, format_rollback_message
 from garbagetruck.cluster.backup.recovery import restore
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.model import Succession
@@ -223,5 +223,7 @@ async def test_i3_recorded_rollback_still_blocks_copy(
     await storage.archive.begin_span(writer, 1)
     span = await storage.archive.append(writer, [ArchivedEntry(1, 7, b"forgotten", 0)])
     with pytest.raises(NothingToCopy, match="put back to an earlier time"):
-        await copier_of(storage, folder, executor, f"{put_back(span)}; stop this cluster").copy(FIRST, fresh=False)
+        await copier_of(storage, folder, executor, f"{format_rollback_message(span)}; stop this cluster").copy(
+            FIRST, fresh=False
+        )
     await copier_of(storage, folder, executor, "maintenance").copy(FIRST, fresh=False)

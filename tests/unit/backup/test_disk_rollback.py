@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.backup.archiving.archiver import put_back
+from garbagetruck.cluster.backup.archiving.archiver import format_rollback_message
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.namespaces import pause, resume
 from garbagetruck.cluster.machine.operations import PauseCleanups, ResumeCleanups
@@ -53,7 +53,7 @@ async def test_i1_i3_rollback_report_survives_other_pauses(
         after.archiver.started_leading(1)
         for reason in ("", "we look into it", "é" * 512):
             pause(state, PauseCleanups(0, "", "", "ops", reason))
-            await eventually(lambda: put_back(Span(1, 30, 1)) in state.cleanups_pause_reason)
+            await eventually(lambda: format_rollback_message(Span(1, 30, 1)) in state.cleanups_pause_reason)
             assert reason[:100] in state.cleanups_pause_reason
 
 
@@ -67,7 +67,7 @@ async def test_i1_i3_rollback_is_known_after_log_compaction(vault: Vault) -> Non
     after.log.applied, after.log.first = 60, 50
     pause(
         after.state,
-        PauseCleanups(0, "", "", "storage", f"{put_back(Span(1, 30, 1))}; stop this cluster"),
+        PauseCleanups(0, "", "", "storage", f"{format_rollback_message(Span(1, 30, 1))}; stop this cluster"),
     )
     async with running(after):
         after.archiver.started_leading(2)
@@ -77,5 +77,5 @@ async def test_i1_i3_rollback_is_known_after_log_compaction(vault: Vault) -> Non
         state = after.state
         resume(state, ResumeCleanups(0, "", "", "ops", "it looks fine"))
         await eventually(lambda: state.cleanups_paused or after.progress.archived_index > 30)
-        assert state.cleanups_pause_reason.startswith(put_back(Span(1, 30, 1)))
+        assert state.cleanups_pause_reason.startswith(format_rollback_message(Span(1, 30, 1)))
     assert await after.spans() == [Span(1, 30, 1)]

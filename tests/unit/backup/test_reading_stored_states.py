@@ -12,11 +12,11 @@ from garbagetruck.cluster.backup.recovery import restore, snapshots
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
 from garbagetruck.cluster.backup.recovery.sources import (
     Point,
+    disable_gc,
     find_base_snapshot,
-    longest_ttls_behind,
-    plan,
-    read,
-    without_collector,
+    find_longest_omitted_ttls,
+    make_restore_plan,
+    read_stored_source,
 )
 from garbagetruck.cluster.backup.storage_setup import open_storage
 from garbagetruck.cluster.config.settings import StorageSection
@@ -111,7 +111,7 @@ def test_local_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) -> 
     restore.write_folder(
         tmp_path / "n1", identity, restore.Beginning(encode_as_pieces(empty_state(), 41, 7), "5nap", 41, 7)
     )
-    (path,) = snapshots.find(tmp_path / "n1")
+    (path,) = snapshots.find_snapshot_files(tmp_path / "n1")
     for _ in range(5):
         found = snapshots.verify(path)
         assert found is not None
@@ -125,8 +125,8 @@ async def test_skipped_snapshots_do_not_stay_in_memory(before: int) -> None:
     await store(storage, "good", 1)
     for number in range(5):
         await store(storage, f"bad{number}", number + 2, damaged=True)
-    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
-    with without_collector():
+    found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point())
+    with disable_gc():
         base = await find_base_snapshot(storage, found, LEVEL_NEWEST)
         assert len(base.damaged) == 5
         assert states() - before == 1, "what is beside the tables of the last"
@@ -139,8 +139,8 @@ async def test_restore_beyond_last_entry_is_refused() -> None:
     await store(storage, "5nap", 9)
     reserved = await storage.incarnations.list_reservations()
     with pytest.raises(NothingToRestore, match="no entry 20260301: the last is 9"):
-        await plan(storage, reserved, Point(index=20_260_301))
-    assert (await plan(storage, reserved, Point(index=9))).snapshots
+        await make_restore_plan(storage, reserved, Point(index=20_260_301))
+    assert (await make_restore_plan(storage, reserved, Point(index=9))).snapshots
 
 
 async def test_i3_snapshot_is_not_mixed_with_other_history() -> None:
@@ -152,12 +152,12 @@ async def test_i3_snapshot_is_not_mixed_with_other_history() -> None:
     await storage.archive.begin_span(writer, 1)
     await storage.archive.append(writer, [ArchivedEntry(n, 1, b"", 0) for n in range(1, 9)])
     await store(storage, "after", 5, term=4)
-    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
+    found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point())
     base = await find_base_snapshot(storage, found, LEVEL_NEWEST)
     assert base.snapshot is not None
     assert (base.snapshot.header.snapshot_id, base.damaged) == ("before", ("after",))
     await store(storage, "later", 9, term=4)
-    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
+    found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point())
     base = await find_base_snapshot(storage, found, LEVEL_NEWEST)
     assert base.snapshot is not None
     assert base.snapshot.header.snapshot_id == "later", "nothing of the archive comes behind it"
@@ -175,10 +175,10 @@ async def test_i1_i9_restore_covers_later_incarnation_ttl() -> None:
     lease = AcquireLease(0, "default", "", "l" * 26, "file", "holder", 3_600_000)
     await storage.archive.append(writer, [ArchivedEntry(1, 1, encode_batch(Batch(1, 1, 0, "n1", 1, (lease,))), 99)])
     former = (await storage.incarnations.list_reservations())[:1]
-    found = await plan(storage, former, Point(wall_ms=7))
-    source = await read(storage, found, Point(wall_ms=7), location="", skips={}, level=LEVEL_NEWEST)
+    found = await make_restore_plan(storage, former, Point(wall_ms=7))
+    source = await read_stored_source(storage, found, Point(wall_ms=7), location="", skips={}, level=LEVEL_NEWEST)
     assert (source.incarnation, source.last_index) == (1, 5)
-    assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
+    assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
 
 
 async def test_i1_i9_restore_covers_ttl_in_later_snapshot() -> None:
@@ -193,9 +193,9 @@ async def test_i1_i9_restore_covers_ttl_in_later_snapshot() -> None:
     await store(storage, "later", 9, incarnation=second, state=state)
     await store(storage, "latest", 10, incarnation=second, damaged=True)
     former = (await storage.incarnations.list_reservations())[:1]
-    found = await plan(storage, former, Point())
-    source = await read(storage, found, Point(), location="", skips={}, level=LEVEL_NEWEST)
-    assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
+    found = await make_restore_plan(storage, former, Point())
+    source = await read_stored_source(storage, found, Point(), location="", skips={}, level=LEVEL_NEWEST)
+    assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
 
 
 async def test_i1_i9_restore_covers_ttl_after_damaged_entry() -> None:
@@ -211,9 +211,9 @@ async def test_i1_i9_restore_covers_ttl_after_damaged_entry() -> None:
     await storage.archive.append(writer, [ArchivedEntry(n, 1, each, 7) for n, each in enumerate(payloads, start=1)])
     entries = vault.clusters["c"].archives[1].entries
     entries[3] = entries[3][0], b"12345678"
-    found = await plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
-    source = await read(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
-    assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
+    found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
+    source = await read_stored_source(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
+    assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
 
 
 async def test_i9_live_cluster_is_detected_during_long_read(
@@ -223,7 +223,7 @@ async def test_i9_live_cluster_is_detected_during_long_read(
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
     await store(storage, "good", 1)
-    found = await plan(storage, await storage.incarnations.list_reservations(), Point())
+    found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point())
     read = storage.snapshots.read
     over = asyncio.Event()
 
@@ -252,6 +252,6 @@ async def test_i9_left_out_ticket_counts_for_its_own_namespace() -> None:
     ticket = AcquireLease(0, "uploads", "", "l" * 26, "file", "garbagetruck/ticket", 604_800_000)
     payloads = b"", b"", encode_batch(Batch(1, 1, 0, "n1", 1, (ticket,)))
     await storage.archive.append(writer, [ArchivedEntry(n, 1, each, 7) for n, each in enumerate(payloads, start=1)])
-    found = await plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
-    source = await read(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
-    assert await longest_ttls_behind(storage, found, source) == {"uploads": 604_800_000}
+    found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
+    source = await read_stored_source(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
+    assert await find_longest_omitted_ttls(storage, found, source) == {"uploads": 604_800_000}

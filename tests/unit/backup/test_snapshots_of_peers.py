@@ -58,7 +58,7 @@ async def test_a_peers_error_is_reported_as_it_is(node: Node, met: Exception) ->
 
 
 async def test_peer_without_storage_raises_storage_absent(node: Node) -> None:
-    node.take_snapshot = NodeSnapshots(node_id="n2", service=None, peers=None, files=None).create_own
+    node.take_snapshot = NodeSnapshots(node_id="n2", service=None, peers=None, files=None).create_local_snapshot
     node.link.handlers["n2"] = node.handler
     with pytest.raises(StorageAbsent):
         await node.forwarder.create_snapshot("n2", "", timeout_s=10)

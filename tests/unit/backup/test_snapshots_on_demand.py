@@ -86,7 +86,7 @@ async def test_i11_retry_after_timeout_joins_snapshot() -> None:
     taking.gate.set()
     assert {each.header.snapshot_id for each in await asyncio.gather(*joined)} == {"s1"}
     assert taking.taken == 1
-    assert not on_demand.under_way
+    assert not on_demand.running_tasks
 
 
 async def test_failure_is_shared_but_not_cached() -> None:
@@ -115,7 +115,7 @@ async def test_running_and_cached_requests_are_bounded() -> None:
     with pytest.raises(errors.Overloaded):
         await on_demand.snapshot("", SOON_S)
     taking.gate.set()
-    await asyncio.gather(*on_demand.under_way)
+    await asyncio.gather(*on_demand.running_tasks)
 
 
 class Service:

@@ -54,7 +54,7 @@ class Copier:
 
 
 class Keeper:
-    present = Incarnation(1, "i")
+    current_incarnation = Incarnation(1, "i")
 
 
 @asynccontextmanager

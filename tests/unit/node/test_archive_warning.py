@@ -17,8 +17,8 @@ def test_a_new_leader_does_not_warn_of_the_lag_that_it_saw_as_a_follower(leading
     service = StorageService(
         archiver, "", recorder=None, snapshot_interval_s=60, random=None, monotonic_ns=lambda: clock.ns
     )
-    archiver.progress.applied(7, now_ns=0)
+    archiver.progress.record_applied(7, now_ns=0)
     archiver.progress.failure = failure
     archiver.started_leading(1)
     clock.ns += leading_s * NS_PER_S
-    assert bool(service.waits()) == warns
+    assert bool(service.format_lag_warning()) == warns
