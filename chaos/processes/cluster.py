@@ -219,10 +219,10 @@ class Cluster:
         planned_nodes = self._size + self._spare
         base_port = free_base_port(planned_nodes)
         options = layout.UpOptions(data_dir=self.folder, nodes=planned_nodes, base_port=base_port)
-        layout.check(options)
+        layout.validate_options(options)
         self.folder.mkdir(parents=True, exist_ok=True)
-        planned = layout.plan(options, new_cluster_id=CLUSTER_ID)
-        layout.prepare(planned, options)
+        planned = layout.plan_cluster(options, new_cluster_id=CLUSTER_ID)
+        layout.write_node_configs(planned, options)
         vault_handler.install(self.plug_ins)
         Vault(self.vault).create_folder()
         await self.network.open(

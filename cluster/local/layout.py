@@ -137,7 +137,7 @@ class LocalCluster:
     nodes: tuple[LocalNode, ...]
 
 
-def check(options: UpOptions) -> None:
+def validate_options(options: UpOptions) -> None:
     """Validate the options before anything is created. Raises `UpUsageError`."""
     if options.storage not in STORAGES + ALSO_NONE:
         raise UpUsageError(f"--storage {options.storage} is not known; choose one of {', '.join(STORAGES)}")
@@ -157,7 +157,7 @@ def check(options: UpOptions) -> None:
             raise UpUsageError(f"--file-root {root} is not a folder; make it first, or name another")
 
 
-def plan(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
+def plan_cluster(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
     """Plan the cluster's nodes, reusing the cluster id of an earlier `up` in the same folder. Raises `UpError`."""
     folder = _make_absolute(options.data_dir)
     earlier = None if options.fresh else _read_earlier_cluster(folder)
@@ -172,7 +172,7 @@ def plan(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
     return LocalCluster(cluster_id=cluster_id, folder=folder, nodes=nodes)
 
 
-def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, object] | None = None) -> str:
+def write_node_configs(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, object] | None = None) -> str:
     """Write the nodes' configuration files, with `storage` as their `[storage]` table. Raises `UpError`.
 
     Returns a message for the user that lists the configured handlers.
@@ -197,7 +197,7 @@ def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, obj
 
 
 @contextmanager
-def exclusive(folder: Path) -> Iterator[None]:
+def lock_cluster_folder(folder: Path) -> Iterator[None]:
     """Lock the folder during the block, so that no other `up` can use it. Raises `UpError`."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -221,7 +221,7 @@ def was_removed(node: LocalNode) -> bool:
         return False
 
 
-def announce(cluster: LocalCluster, pids: Mapping[str, int]) -> None:
+def write_cluster_json(cluster: LocalCluster, pids: Mapping[str, int]) -> None:
     """Write `cluster.json`, which lists the addresses, paths and process ids of the nodes in `pids`."""
     nodes = []
     for node in cluster.nodes:

@@ -48,7 +48,7 @@ _PASSWORD = "postgres.password"  # noqa: S105  # this is a file name, not a pass
 
 
 @contextmanager
-def database(options: UpOptions, folder: Path) -> Iterator[Mapping[str, object] | None]:
+def set_up_postgres(options: UpOptions, folder: Path) -> Iterator[Mapping[str, object] | None]:
     """Yield the nodes' `[storage]` table for PostgreSQL. If the server is embedded, run it during the block.
 
     Yields None if the storage is not PostgreSQL. Raises UpError.
@@ -127,14 +127,14 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
     """
     err = err or sys.stderr
     try:
-        layout.check(options)
-        with layout.exclusive(options.data_dir.absolute()):
-            cluster = layout.plan(options, new_cluster_id=new_cluster_id)
+        layout.validate_options(options)
+        with layout.lock_cluster_folder(options.data_dir.absolute()):
+            cluster = layout.plan_cluster(options, new_cluster_id=new_cluster_id)
             layout.check_ports(cluster)
-            with database(options, cluster.folder) as storage:
+            with set_up_postgres(options, cluster.folder) as storage:
                 if options.fresh:  # the earlier `up` may have been killed before it could release its roots
                     _release_file_roots(cluster.nodes[0])
-                greeting = layout.prepare(cluster, options, storage)
+                greeting = layout.write_node_configs(cluster, options, storage)
                 supervisor = Supervisor(
                     cluster,
                     restart=options.restart,
@@ -302,7 +302,7 @@ class Supervisor:
 
     def _announce_ready(self) -> None:
         """Write `cluster.json`, and print the `ready` line with the cluster's endpoints."""
-        layout.announce(self.cluster, self._get_node_pids())
+        layout.write_cluster_json(self.cluster, self._get_node_pids())
         self._announced = True
         nodes = [child.node for child in self._children.values()]
         line = (
@@ -345,7 +345,7 @@ class Supervisor:
             await self._sleep_unless_stopped(delay_s)
             await self._start_node(child, bootstrap=self._needs_bootstrap(child.node))
             if self._announced:
-                layout.announce(self.cluster, self._get_node_pids())
+                layout.write_cluster_json(self.cluster, self._get_node_pids())
 
     def _needs_bootstrap(self, node: LocalNode) -> bool:
         """Return True if a restart must bootstrap the node: it has no identity yet, and the cluster was never ready.

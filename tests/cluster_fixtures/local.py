@@ -25,7 +25,7 @@ import grpc.aio
 import psutil
 import tomlkit
 
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.v1 import cluster_pb2, cluster_pb2_grpc
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.waiting import eventually
@@ -113,8 +113,8 @@ def lay_out_one_node(folder: Path, handlers: Path | None = None):
     """Write the configuration of a cluster of one node, and return the node's plan. Nothing is started."""
     folder.mkdir(exist_ok=True)
     options = UpOptions(data_dir=folder, nodes=1, base_port=free_base_port(1), handlers=handlers)
-    cluster = plan(options, new_cluster_id="tests")
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id="tests")
+    write_node_configs(cluster, options)
     return cluster.nodes[0]
 
 

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.raft.network import ResolvingLoop
 from tests.cluster_fixtures.ports import free_base_port
 from tests.integration.cleanup.certificates import HOST, serving, write_certificates
@@ -57,7 +57,7 @@ async def test_hung_lookups_do_not_block_raft_lookups(tmp_path):
     await asyncio.to_thread(subprocess.run, compiler, input=RESOLVER, text=True, check=True)
     options = UpOptions(data_dir=tmp_path / "cluster", nodes=3, base_port=base)
     options.data_dir.mkdir()
-    prepare(plan(options, new_cluster_id="tests"), options)
+    write_node_configs(plan_cluster(options, new_cluster_id="tests"), options)
     raft_port, config = base + 202, options.data_dir / "n1.toml"
     text = config.read_text().replace(f"127.0.0.1:{raft_port}", f"member.test:{raft_port}")
     text = text.replace(f"127.0.0.1:{base + 203}", f"hangs-member.test:{base + 203}")

@@ -13,7 +13,7 @@ from typing import TypeVar
 from garbagetruck.client.truck import Truck
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.settings import NodeSettings
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.node.real_world import real_world
 from garbagetruck.cluster.node.running import ServerNode
@@ -47,7 +47,7 @@ def prepared(folder: Path, *, handlers: Path | None = None) -> Place:
     folder.mkdir(exist_ok=True)
     place = Place(folder, free_base_port(1))
     options = UpOptions(data_dir=folder, nodes=1, base_port=place.base_port, handlers=handlers)
-    prepare(plan(options, new_cluster_id="tests"), options)
+    write_node_configs(plan_cluster(options, new_cluster_id="tests"), options)
     return place
 
 

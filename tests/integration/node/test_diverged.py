@@ -16,7 +16,7 @@ import garbagetruck
 from garbagetruck.client.truck import Truck
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.fatal import StateDiverged
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import Lease
 from garbagetruck.cluster.members.identity import DataFolder
@@ -42,7 +42,7 @@ class Trio:
 
     async def start(self, stack: AsyncExitStack) -> None:
         options = UpOptions(data_dir=self.folder, nodes=3, base_port=self.base_port)
-        prepare(plan(options, new_cluster_id="tests"), options)
+        write_node_configs(plan_cluster(options, new_cluster_id="tests"), options)
         for name in NAMES:
             settings = load_settings(self.folder / f"{name}.toml", {}).settings
             folder = stack.enter_context(DataFolder(settings.node.data_dir))

@@ -13,7 +13,7 @@ from garbagetruck.client.errors import MemoryLow, Unauthenticated
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.backup.recovery.errors import SourceDamaged
 from garbagetruck.cluster.backup.recovery.snapshots import save_snapshot_file
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from tests.support.fake_memory import Process
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
@@ -43,7 +43,7 @@ async def test_i12_expired_api_certificate_stops_time(tmp_path):
     issuing.ensure_local(folder, ["me"])
     issuing.renew(folder, "api-localhost", now=now - dt.timedelta(days=2), days=1)
     options = UpOptions(data_dir=tmp_path, nodes=1, base_port=place.base_port, tls=True, grants=grants)
-    prepare(cluster := plan(options, new_cluster_id="tests"), options)
+    write_node_configs(cluster := plan_cluster(options, new_cluster_id="tests"), options)
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
         clock, step_ms = node.core.clock, node.settings.clock.step_ms

@@ -8,7 +8,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.cluster.access import issuing
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, Resource
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
@@ -29,7 +29,7 @@ class Site:
         self.grants.write_text(ROOT + WORKER)
         issuing.ensure_local(self.tls, ["worker"])
         options = UpOptions(data_dir=folder, nodes=1, base_port=self.place.base_port, tls=True, grants=self.grants)
-        prepare(cluster := plan(options, new_cluster_id="tests"), options)
+        write_node_configs(cluster := plan_cluster(options, new_cluster_id="tests"), options)
         self.ports, self.node = cluster.nodes[0].tls, None
 
     @asynccontextmanager

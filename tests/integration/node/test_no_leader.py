@@ -12,7 +12,7 @@ import pytest
 from grpc import aio
 
 from garbagetruck.cluster.config.loading import load_settings
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.members.identity import DataFolder
 from garbagetruck.v1 import header_pb2, lease_pb2, lease_pb2_grpc, namespace_pb2, namespace_pb2_grpc
 from tests.cluster_fixtures.ports import free_base_port
@@ -27,8 +27,8 @@ DEFAULT_TIMEOUT_S = 1.0
 async def alone(tmp_path: Path) -> AsyncIterator[aio.Channel]:
     """A channel to n1 of three, whose peers were never started."""
     options = UpOptions(data_dir=tmp_path, nodes=3, base_port=free_base_port(3))
-    cluster = plan(options, new_cluster_id="tests")
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id="tests")
+    write_node_configs(cluster, options)
     settings = load_settings(cluster.nodes[0].config, {"GARBAGETRUCK_API_TIMEOUT": f"{DEFAULT_TIMEOUT_S:g}s"}).settings
     place = Place(tmp_path, options.base_port)
     with DataFolder(settings.node.data_dir) as folder:

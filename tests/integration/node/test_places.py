@@ -9,7 +9,7 @@ import garbagetruck
 from garbagetruck import Cleanup
 from garbagetruck.client.errors import PermissionDenied
 from garbagetruck.client.temporary import places
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.v1.temporary_pb2 import Place
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
@@ -29,7 +29,7 @@ async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
     def configure(root):
         (more := tmp_path / "more.toml").write_text(f'[handlers.data]\nkind = "file"\nroots.r = "{root}"\n')
         options = UpOptions(data_dir=place.folder, nodes=1, base_port=place.base_port, grants=grants, handlers=more)
-        prepare(plan(options, new_cluster_id="tests"), options)
+        write_node_configs(plan_cluster(options, new_cluster_id="tests"), options)
 
     async def acquire(truck, path):
         await truck.acquire(path, ttl=600, cleanup=Cleanup("data", path=path))

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.local import supervisor
-from garbagetruck.cluster.local.layout import LocalCluster, LocalNode, UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import LocalCluster, LocalNode, UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.local.supervisor import Supervisor, up
 from garbagetruck.cluster.members.identity import DataFolder
 from tests.cluster_fixtures.ports import free_base_port
@@ -93,8 +93,8 @@ async def running(
     folder: Path, *, manner: str = "good", restart: bool = False, ready_s_max: float = 60.0
 ) -> AsyncIterator[Running]:
     options = UpOptions(data_dir=folder, nodes=2, base_port=free_base_port(2))
-    cluster = plan(options, new_cluster_id="c-1")
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id="c-1")
+    write_node_configs(cluster, options)
     run = Running(cluster, folder, manner=manner, restart=restart, ready_s_max=ready_s_max)
     try:
         yield run

@@ -8,7 +8,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client.errors import InvalidArgument, PermissionDenied, StorageLow
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
 from tests.unit.api.callers import grant, token
@@ -25,7 +25,7 @@ class Site:
         )
         (folder / "token").write_text(token("root"))
         options = UpOptions(data_dir=folder, nodes=1, base_port=self.place.base_port, grants=grants)
-        prepare(plan(options, new_cluster_id="tests"), options)
+        write_node_configs(plan_cluster(options, new_cluster_id="tests"), options)
 
     def connect(self, name):
         return garbagetruck.connect(self.place.api, token=token(name), timeout=30)

@@ -11,7 +11,7 @@ import tomlkit
 
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
 from tests.cluster_fixtures.ports import free_base_port
@@ -48,7 +48,7 @@ class Node:
         )
         files = {name: folder / f"{name}.toml" for name in ("handlers", "grants")}
         options = UpOptions(data_dir=folder / "up", nodes=1, base_port=free_base_port(1), **files)
-        prepare(cluster := plan(options, new_cluster_id="tests"), options)
+        write_node_configs(cluster := plan_cluster(options, new_cluster_id="tests"), options)
         self.api, self.config = cluster.nodes[0].api, cluster.nodes[0].config
 
     @contextmanager

@@ -15,13 +15,13 @@ from garbagetruck.cluster.local.layout import (
     LocalCluster,
     UpError,
     UpOptions,
-    announce,
-    check,
     check_ports,
     copy_handlers,
-    exclusive,
-    plan,
-    prepare,
+    lock_cluster_folder,
+    plan_cluster,
+    validate_options,
+    write_cluster_json,
+    write_node_configs,
 )
 from garbagetruck.cluster.local.supervisor import node_environment, up
 from tests.cluster_fixtures.ports import free_base_port
@@ -29,13 +29,13 @@ from tests.cluster_fixtures.ports import free_base_port
 
 def prepared(options: UpOptions, cluster_id: str = "c-1") -> LocalCluster:
     options.data_dir.mkdir(parents=True, exist_ok=True)
-    cluster = plan(options, new_cluster_id=cluster_id)
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id=cluster_id)
+    write_node_configs(cluster, options)
     return cluster
 
 
 def test_node_i_has_the_ports_base_plus_i(tmp_path: Path) -> None:
-    cluster = plan(UpOptions(data_dir=tmp_path, base_port=7100), new_cluster_id="c-1")
+    cluster = plan_cluster(UpOptions(data_dir=tmp_path, base_port=7100), new_cluster_id="c-1")
     assert [(node.id, node.api, node.http, node.raft, node.peer) for node in cluster.nodes] == [
         ("n1", "127.0.0.1:7101", "127.0.0.1:7201", "127.0.0.1:7301", "127.0.0.1:7501"),
         ("n2", "127.0.0.1:7102", "127.0.0.1:7202", "127.0.0.1:7302", "127.0.0.1:7502"),
@@ -61,7 +61,7 @@ def test_the_files_written_are_configurations_that_load(tmp_path: Path) -> None:
 
 def test_cluster_json_has_stable_format(tmp_path: Path) -> None:
     cluster = prepared(UpOptions(data_dir=tmp_path, nodes=1))
-    announce(cluster, {"n1": 4711})
+    write_cluster_json(cluster, {"n1": 4711})
     assert json.loads((tmp_path / "cluster.json").read_text()) == {
         "cluster_id": "c-1",
         "supervisor_pid": os.getpid(),
@@ -83,7 +83,7 @@ def test_cluster_json_has_stable_format(tmp_path: Path) -> None:
 
 def test_restart_keeps_cluster_id_without_bootstrap(tmp_path: Path) -> None:
     options = UpOptions(data_dir=tmp_path)
-    announce(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
+    write_cluster_json(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
     again = prepared(options, "c-2")
     assert again.cluster_id == "c-1"
     assert not any(node.bootstrap for node in again.nodes)
@@ -93,9 +93,9 @@ def test_restart_keeps_cluster_id_without_bootstrap(tmp_path: Path) -> None:
 def test_i2_wiped_node_is_not_bootstrapped_again(tmp_path: Path) -> None:
     """It would vote again; `serve` refuses its empty folder instead."""
     options = UpOptions(data_dir=tmp_path)
-    announce(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
+    write_cluster_json(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
     prepared(options)
-    assert not any(node.bootstrap for node in plan(options, new_cluster_id="c-2").nodes)
+    assert not any(node.bootstrap for node in plan_cluster(options, new_cluster_id="c-2").nodes)
 
 
 def test_a_bootstrap_that_was_interrupted_is_completed(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_a_bootstrap_that_was_interrupted_is_completed(tmp_path: Path) -> None:
     prepared(options)
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "node.json").write_text("{}")
-    again = plan(options, new_cluster_id="c-2")
+    again = plan_cluster(options, new_cluster_id="c-2")
     assert [node.bootstrap for node in again.nodes] == [False, True, True]
     assert again.cluster_id == "c-1"
 
@@ -111,12 +111,12 @@ def test_a_bootstrap_that_was_interrupted_is_completed(tmp_path: Path) -> None:
 def test_another_number_of_nodes_is_refused(tmp_path: Path) -> None:
     prepared(UpOptions(data_dir=tmp_path))
     with pytest.raises(UpError, match=r"3 nodes, and 5 were asked for.*--nodes 3"):
-        plan(UpOptions(data_dir=tmp_path, nodes=5), new_cluster_id="c-2")
+        plan_cluster(UpOptions(data_dir=tmp_path, nodes=5), new_cluster_id="c-2")
 
 
 def test_fresh_removes_the_nodes_and_nothing_else(tmp_path: Path) -> None:
     options = UpOptions(data_dir=tmp_path)
-    announce(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
+    write_cluster_json(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "node.json").write_text("{}")
     (tmp_path / "files" / "upload").write_text("precious")
@@ -149,7 +149,7 @@ def test_fresh_removes_nothing_in_foreign_folder(tmp_path: Path) -> None:
 )
 def test_only_the_storage_folder_makes_copies(tmp_path, storage, kind, has_folder):
     options = UpOptions(data_dir=tmp_path, nodes=1, storage=storage)
-    check(options)
+    validate_options(options)
     settings = load_settings(prepared(options).nodes[0].config, {}, {}).settings.storage
     assert (settings.kind, settings.folder is not None) == (kind, has_folder)
 
@@ -179,23 +179,27 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        cluster = plan(UpOptions(data_dir=tmp_path, nodes=1, base_port=free_base_port(1)), new_cluster_id="c-1")
+        cluster = plan_cluster(UpOptions(data_dir=tmp_path, nodes=1, base_port=free_base_port(1)), new_cluster_id="c-1")
         node = replace(cluster.nodes[0], http=f"127.0.0.1:{port}")
         with pytest.raises(UpError, match=rf"127\.0\.0\.1:{port} \(n1's http\).*--base-port"):
             check_ports(replace(cluster, nodes=(node,)))
 
 
 def test_two_ups_never_share_a_folder(tmp_path: Path) -> None:
-    with exclusive(tmp_path), pytest.raises(UpError, match="another `up` runs"), exclusive(tmp_path):
+    with (
+        lock_cluster_folder(tmp_path),
+        pytest.raises(UpError, match="another `up` runs"),
+        lock_cluster_folder(tmp_path),
+    ):
         pass
-    with exclusive(tmp_path):
+    with lock_cluster_folder(tmp_path):
         pass
 
 
 def test_a_damaged_cluster_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").write_text("id = 7\n")
     with pytest.raises(UpError, match=r"cluster\.toml"):
-        plan(UpOptions(data_dir=tmp_path), new_cluster_id="c-1")
+        plan_cluster(UpOptions(data_dir=tmp_path), new_cluster_id="c-1")
     assert tomllib.loads((tmp_path / "cluster.toml").read_text()) == {"id": 7}
 
 
@@ -227,7 +231,7 @@ def test_user_handler_overrides_default_worker(tmp_path):
     options = UpOptions(data_dir=tmp_path, nodes=1, handlers=more)
     for tables, of_host in (("", {"per_host": True}), ('[handlers.host]\nkind = "worker"\n', {})):
         more.write_text(tables)
-        greeting = prepare(plan(options, new_cluster_id="c"), options)
+        greeting = write_node_configs(plan_cluster(options, new_cluster_id="c"), options)
         handlers = load_settings(tmp_path / "n1.toml", {}).settings.handlers
         assert (handlers["worker"].options, handlers["host"].options) == ({}, of_host)
         assert "worker (your own function" in greeting
@@ -325,6 +329,6 @@ def test_nodes_do_not_inherit_variables_that_up_decides() -> None:
 def test_roots_with_dot_dot_are_normalized(tmp_path):
     above = tmp_path / ".." / tmp_path.name
     wanted = UpOptions(data_dir=above, nodes=1, file_roots=(above / "more",))
-    prepare(plan(wanted, new_cluster_id="c"), wanted)
+    write_node_configs(plan_cluster(wanted, new_cluster_id="c"), wanted)
     roots = load_settings(tmp_path / "n1.toml", {}).settings.handlers["file"].options["roots"]
     assert roots == {name: str(tmp_path / name) for name in ("files", "more")}

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.local import supervisor
-from garbagetruck.cluster.local.layout import UpOptions, UpUsageError, plan, prepare
-from garbagetruck.cluster.local.supervisor import database
+from garbagetruck.cluster.local.layout import UpOptions, UpUsageError, plan_cluster, write_node_configs
+from garbagetruck.cluster.local.supervisor import set_up_postgres
 
 
 def options(folder: Path, **more: str) -> UpOptions:
@@ -17,10 +17,10 @@ def test_password_goes_to_private_file_not_config(tmp_path: Path) -> None:
     wanted = options(
         tmp_path, storage="postgres", postgres="postgresql://truck:opensesame@db:5432/trucks?sslmode=require"
     )
-    cluster = plan(wanted, new_cluster_id="c")
-    with database(wanted, tmp_path) as storage:
+    cluster = plan_cluster(wanted, new_cluster_id="c")
+    with set_up_postgres(wanted, tmp_path) as storage:
         assert storage is not None
-        prepare(cluster, wanted, storage)
+        write_node_configs(cluster, wanted, storage)
     config = cluster.nodes[0].config.read_text()
     assert 'dsn = "postgresql://truck@db:5432/trucks?sslmode=require"' in config
     assert "opensesame" not in config
@@ -30,7 +30,7 @@ def test_password_goes_to_private_file_not_config(tmp_path: Path) -> None:
 
 def test_invalid_dsn_is_refused_without_password(tmp_path: Path) -> None:
     wanted = options(tmp_path, storage="postgres", postgres="mysql://truck:opensesame@db/trucks")
-    with pytest.raises(UpUsageError) as caught, database(wanted, tmp_path):
+    with pytest.raises(UpUsageError) as caught, set_up_postgres(wanted, tmp_path):
         raise AssertionError
     assert "opensesame" not in str(caught.value)
 
@@ -50,11 +50,11 @@ def test_interrupted_start_stops_server(tmp_path: Path, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(supervisor, "EmbeddedPostgres", Interrupted)
     monkeypatch.setattr(supervisor, "find_binaries", lambda **_: None)
-    with pytest.raises(KeyboardInterrupt), database(options(tmp_path, storage="postgres"), tmp_path):
+    with pytest.raises(KeyboardInterrupt), set_up_postgres(options(tmp_path, storage="postgres"), tmp_path):
         raise AssertionError
     assert done == ["start", "stop"]
 
 
 def test_another_storage_needs_no_server(tmp_path: Path) -> None:
-    with database(options(tmp_path, storage="memory"), tmp_path) as storage:
+    with set_up_postgres(options(tmp_path, storage="memory"), tmp_path) as storage:
         assert storage is None

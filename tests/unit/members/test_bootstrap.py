@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import Consistency, ReadView
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, level_of
 from garbagetruck.cluster.machine.operations import (
     AddMember,
@@ -37,8 +37,8 @@ def enrolment(
 ) -> Enrolment:
     folder.mkdir(exist_ok=True)
     options = UpOptions(data_dir=folder, nodes=1, base_port=base_port)
-    cluster = plan(options, new_cluster_id=cluster_id)
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id=cluster_id)
+    write_node_configs(cluster, options)
     settings = load_settings(cluster.nodes[0].config, {}).settings
     identity = NodeIdentity(
         cluster_id=cluster_id, node_id=NODE, disk_id=disk_id, incarnation=1, has_journal=True, joined=joined

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.config.loading import load_settings
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSettings
 from garbagetruck.cluster.members.identity import NodeIdentity
@@ -15,8 +15,8 @@ from tests.support.machine_driver import MachineDriver
 def opening(tmp_path):
     """What a founder with this grace proposes when it leads before it has replayed its log."""
     options = UpOptions(data_dir=tmp_path, nodes=1)
-    cluster = plan(options, new_cluster_id="c1")
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id="c1")
+    write_node_configs(cluster, options)
     identity = NodeIdentity(cluster_id="c1", node_id="n1", disk_id="disk", incarnation=1, has_journal=True)
 
     def of(grace):

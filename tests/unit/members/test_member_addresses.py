@@ -8,7 +8,7 @@ from msgspec.structs import replace as with_
 
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.settings import NodeSettings
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.members.membership import SettingsMemberCheck
 from tests.support.machine_driver import member
 
@@ -16,8 +16,8 @@ from tests.support.machine_driver import member
 @pytest.fixture
 def settings(tmp_path: Path) -> NodeSettings:
     options = UpOptions(data_dir=tmp_path, nodes=1)
-    cluster = plan(options, new_cluster_id="tests")
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id="tests")
+    write_node_configs(cluster, options)
     return load_settings(cluster.nodes[0].config, {}).settings
 
 

@@ -11,7 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from garbagetruck.cluster.config.loading import load_settings
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.node import lifecycle, running
 from garbagetruck.cluster.raft.errors import FoundedTwice
 from tests.unit.replication.rig import turns
@@ -26,8 +26,8 @@ def test_invalid_settings_exit_with_one_line(
         raise ValueError("raft members share an address")
 
     options = UpOptions(data_dir=tmp_path, nodes=1, base_port=7_100)
-    cluster = plan(options, new_cluster_id="c1")
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id="c1")
+    write_node_configs(cluster, options)
     loaded = load_settings(cluster.nodes[0].config, {})
     monkeypatch.setattr(lifecycle, "ServerNode", compose)
     assert lifecycle.serve(loaded, bootstrap=True, environ={}) == lifecycle.EXIT_REFUSED
@@ -57,8 +57,8 @@ def test_refounded_node_exits_with_remedy(
 def test_node_refuses_to_start_without_assertions(tmp_path: Path) -> None:
     """A failed one is how a bug ends a node, before it does harm."""
     options = UpOptions(data_dir=tmp_path, nodes=1, base_port=7_100)
-    cluster = plan(options, new_cluster_id="c1")
-    prepare(cluster, options)
+    cluster = plan_cluster(options, new_cluster_id="c1")
+    write_node_configs(cluster, options)
     command = [
         sys.executable,
         "-O",
