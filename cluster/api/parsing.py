@@ -194,7 +194,7 @@ def malformed_request_error(descriptor: Descriptor, raw: bytes) -> CallError:
     if found.path:
         return invalid(found.path, f"{found.problem}; {found.remedy}")
     problem = f"the request is not a {descriptor.full_name}: {found.problem}"
-    return invalid("", f"{problem}; send what its generated code writes")
+    return invalid("", f"{problem}; send it with the generated code")
 
 
 def _find_first_fault(descriptor: Descriptor, raw: bytes, nested_bytes_min: int = 0) -> _Fault | None:
@@ -291,5 +291,5 @@ def _find_value_end(raw: bytes, begin: int, kind: int) -> int | str:
         return f"is of wire type {kind}, which no field has"
     left = len(raw) - number[1]
     if sizes[kind] > left:
-        return f"is announced as {sizes[kind]} bytes long, and {left} are left"
+        return f"is announced as {sizes[kind]} bytes long, but only {left} are left"
     return number[1] + sizes[kind]

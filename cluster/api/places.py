@@ -219,7 +219,7 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
             if found.owner is not None or found.is_going or found.contains_owned:
                 raise missing_handler_error(handler)
     if DRAWN_NAME.search(key) and not PLAIN_BUCKET.fullmatch(bucket):
-        problem = f"{location_of(place)} has a generated temporary name, but {bucket!r} is no bucket"
+        problem = f"{location_of(place)} has a generated temporary name, but {bucket!r} is not a bucket name"
         raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
 
 

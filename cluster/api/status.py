@@ -236,7 +236,7 @@ def removed_authority_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
     """Yield a warning if any node reports that a client CA was removed recently."""
     if nodes := sorted(each.node_id for each in statuses if each.access is not None and each.access.authority_removed):
         yield (
-            f"an authority of clients was removed ({', '.join(nodes)}); resources that were leased with a client"
+            f"a client CA was removed ({', '.join(nodes)}); resources that were leased with a client"
             f" certificate, and are no longer renewed, get the hold {REFUSED_HOLD}"
         )
 
@@ -293,13 +293,15 @@ def _connection_warnings(
             yield f"{status.node_id} knows no leader"
         apart = [each for each in status.voters_apart if each not in silent]
         if apart:
-            yield f"{status.node_id} leads, and has no Raft connection with {', '.join(apart)}"
+            yield f"{status.node_id} is the leader, but has no Raft connection with {', '.join(apart)}"
 
 
 def feature_level_warnings(members: Sequence[MemberRecord], level: int) -> list[str]:
     """Return warnings about members that keep the cluster at feature level `level`, or are too old to follow it."""
     below = [member for member in members if 0 < member.feature_level < level]
-    found = [f"{each.id} reads feature level {each.feature_level} only, and the cluster uses {level}" for each in below]
+    found = [
+        f"{each.id} supports only feature level {each.feature_level}, but the cluster uses {level}" for each in below
+    ]
     behind = members_below_level(members, level + 1)
     ahead = [member.id for member in members if member.feature_level > level]
     if ahead and behind:

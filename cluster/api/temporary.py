@@ -461,7 +461,7 @@ def _look_up_place(call: Call, place: temporary_pb2.Place) -> _Thing:
 def _refuse_generated_name(call: Call, place: temporary_pb2.Place, names: str) -> None:
     """Raise `CallError` if `names` contains a generated temporary name. Call this for a path without an owner."""
     if drawn := DRAWN_NAME.search(names):
-        problem = f"{places.location_of(place)} is a temporary thing, or lies in one ({drawn[0]})"
+        problem = f"{places.location_of(place)} is temporary, or is in a temporary folder ({drawn[0]})"
         remedy = "mount the whole root where the nodes have it, or if it is permanent, rename it without that part"
         raise places.place_error(call, f"{problem}, but this program sees no root above it; {remedy}")
 

@@ -159,7 +159,7 @@ RESOURCE_STATES: Mapping[ResourceState, resource_pb2.ResourceState.ValueType] = 
 }
 STATES_BY_NUMBER: Mapping[int, ResourceState] = {number: state for state, number in RESOURCE_STATES.items()}
 ANSWERS: Mapping[AnswerKind, tuple[event_pb2.CleanupOutcome.ValueType, str]] = {
-    AnswerKind.GOES_ON: (event_pb2.CLEANUP_OUTCOME_GOES_ON, "partly deleted, and it goes on:"),
+    AnswerKind.GOES_ON: (event_pb2.CLEANUP_OUTCOME_GOES_ON, "partly deleted, and still in progress:"),
     AnswerKind.ACCEPTED: (event_pb2.CLEANUP_OUTCOME_ACCEPTED, "accepted, and not done yet:"),
     AnswerKind.NOT_YET: (event_pb2.CLEANUP_OUTCOME_NOT_YET, "not yet, because"),
 }
@@ -258,7 +258,7 @@ def _describe_last_answer(resource: Resource, answer: HandlerAnswer | None, cloc
         return ""
     text = f"failed: {resource.last_error}" if answer is None else f"{ANSWERS[answer.kind][1]} {answer.because}"
     if clock_ms is not None and resource.state is ResourceState.DUE and resource.due_ms > clock_ms:
-        return f"{text}; again in {format_remaining(resource.due_ms - clock_ms)}"
+        return f"{text}; next attempt in {format_remaining(resource.due_ms - clock_ms)}"
     return text
 
 
@@ -499,9 +499,9 @@ def summary_of(story: Story, view: ReadView) -> str:
         ago = _format_age(_keep_time_ms(story, view), view)
         if isinstance(record, Tombstone) and view.machine.is_kept(record.cleanup.target):
             return f"kept {ago} ago, and not cleaned until `lease acquire --unkeep`; before that: {summary}"
-        summary += f"; another thing of this name was kept {ago} ago"
+        summary += f"; another resource with this name was kept {ago} ago"
     if record is None and story.events and (until_ms := story.events[-1].trash_until_ms):
-        summary += f"; what was removed: {_format_trash_period(until_ms)}"
+        summary += f"; what was removed is {_format_trash_period(until_ms)}"
     if left_ms > 0 and not isinstance(record, Resource):
         summary += f"; the name is blocked for {_format_span(left_ms)} more, because a late deletion may still arrive"
     return summary
@@ -529,7 +529,7 @@ def _summarize_cleaned(cleaned: Tombstone, story: Story, view: ReadView) -> str:
     if not cleaned.claim_token:
         details = [each.detail for each in story.events if each.type is EventType.CLEANUP_DONE]
         detail = details[-1] if details else "by an operator"
-        return f"settled by hand {ago} ago ({detail}); no handler ended it"
+        return f"settled by hand {ago} ago ({detail}); no handler finished the cleanup"
     when = f"{ago} ago{_describe_cause(story, 'because')}"
     if cleaned.outcomes:
         return f"all its cleanups were done {when}: {_describe_all_endings(cleaned)}"
@@ -605,20 +605,20 @@ def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries)
     if resource.cleanup is None:
         return "" if story.kept_ms is None else "; it was kept, so it is not cleaned"
     if other := next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
-        return f"; after the last one it is not cleaned, because {description_of(other)}"
+        return f"; after the last lease ends, it is not cleaned, because {description_of(other)}"
     grace = _format_span(machine.grace_ms(resource))
     grace_after_release = _format_span(machine.grace_ms(copy_as_if_released(resource)))
     ordered = ""
     if resource.grace_ended:
-        when = "as soon as the last one ends"
+        when = "as soon as the last lease ends"
         ordered = ", by an operator's order"
     elif grace_after_release == grace:
-        when = f"{grace} after the last one ends"
+        when = f"{grace} after the last lease ends"
     else:
         when = f"{grace_after_release} after a release ({grace} after expiry)"
     if story.kept_targets:
-        return f"; {when} it is partly cleaned{ordered}; kept: {', '.join(story.kept_targets)}"
-    return f"; {when} it is cleaned{ordered}"
+        return f"; it is partly cleaned {when}{ordered}; kept: {', '.join(story.kept_targets)}"
+    return f"; it is cleaned {when}{ordered}"
 
 
 def _summarize_tracked(resource: Resource, story: Story, view: ReadView) -> str:

@@ -139,7 +139,9 @@ def test_i17_container_that_sees_no_root_is_told(mounted, node, folder, tmp_path
         (work / "a").touch()
         with mounted(bind(work, tmp_path / "job"), bind(folder, tmp_path / "data"), hide(node.files)) as app:
             for path in ("job", "job/a"):
-                drawn = refuses("^INVALID_ARGUMENT .*is a temporary thing, or lies in one", app.use, tmp_path / path)
+                drawn = refuses(
+                    "^INVALID_ARGUMENT .*is temporary, or is in a temporary folder", app.use, tmp_path / path
+                )
                 assert work.path.name in drawn
             for _ in range(2):
                 with app.use(tmp_path / "data/report") as file:

@@ -127,7 +127,7 @@ async def test_i12_removed_authority_protects_clients_files(site, tmp_path, how)
     tls = garbagetruck.Tls(tmp_path / "old.pem", site.tls / "client-worker.pem", site.tls / "client-worker.key")
 
     async def check():
-        await site.until_warned("authority of clients was removed")
+        await site.until_warned("client CA was removed")
         await site.until_held("a")
         await site.until_deleted("by-token")
 

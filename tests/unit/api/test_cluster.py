@@ -71,7 +71,7 @@ async def test_status_warns_of_missing_leader_or_raft_link(api: Stand) -> None:
     api.peers.unreachable.add("n2")
     assert list((await status_of(api)).warnings) == [
         "n2 (127.0.0.1:7102) does not answer",
-        "n1 leads, and has no Raft connection with n3",
+        "n1 is the leader, but has no Raft connection with n3",
         "n3 knows no leader",
     ]
 
@@ -114,7 +114,10 @@ async def test_status_names_member_limiting_feature_level(api: Stand) -> None:
 @pytest.mark.parametrize("feature_level", [2])
 async def test_status_names_member_below_used_level(api: Stand) -> None:
     api.gateway.apply(NoteDigest(32, 1), RegisterMember(replace(NODES[1], feature_level=1)))
-    assert list((await status_of(api)).warnings) == ["n2 reads feature level 1 only, and the cluster uses 2", NO_KEEPS]
+    assert list((await status_of(api)).warnings) == [
+        "n2 supports only feature level 1, but the cluster uses 2",
+        NO_KEEPS,
+    ]
 
 
 async def test_i3_digest_warning_lasts_until_resume(api: Stand) -> None:

@@ -20,7 +20,7 @@ async def test_explain_covers_resource_lifecycle(api: Stand) -> None:
         )
     ).lease
     told = await explained()
-    assert told.summary == "in use: 1 lease of ann; 2s after the last one ends it is cleaned"
+    assert told.summary == "in use: 1 lease of ann; it is cleaned 2s after the last lease ends"
     assert [each.kind for each in told.obstacles] == ["lease"]
     assert [each.id for each in told.resource.leases] == [lease.id]
     await api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id))

@@ -70,7 +70,7 @@ async def test_settle_waits_for_running_attempt(api: Stand) -> None:
     assert "ann said that it is done (by hand)" in ahead.blocked_because
     api.gateway.apply(at_ms=api.gateway.clock_ms + 5_001)
     told = await api.resources.Explain(resource_pb2.ExplainRequest(resource="uploads/42"))
-    assert told.summary == "settled by hand 0s ago (done, says ann: by hand); no handler ended it"
+    assert told.summary == "settled by hand 0s ago (done, says ann: by hand); no handler finished the cleanup"
     told_of_none = await refusal(api.cleanups.Settle(cleanup_pb2.SettleRequest(resource="r", reason="x", actor="y")))
     assert told_of_none.bad_fields == ["verdict"]
 

@@ -100,7 +100,7 @@ async def test_i17_other_spelling_of_a_key_is_refused(api, spelling):
 
 @pytest.mark.parametrize("bucket", ["key@media", "host:9000/media", "media.s3.amazonaws.com", "/media", "MEDIA"])
 async def test_i17_drawn_name_in_no_bucket_is_refused(api, bucket):
-    assert "is no bucket" in await outcome(api.admin.use(f"s3://{bucket}/ours/{DRAWN}"))
+    assert "is not a bucket name" in await outcome(api.admin.use(f"s3://{bucket}/ours/{DRAWN}"))
 
 
 async def test_i17_object_that_went_meanwhile_is_not_kept(api):

@@ -138,7 +138,7 @@ async def test_i13_another_target_of_a_kept_name_is_not_offered_as_the_kept_one(
     if state == "cleaned":
         delete(api, "a")
     explained = await output_of(api, "resource explain a")
-    assert "; another thing of this name was kept" in explained.splitlines()[0]
+    assert "; another resource with this name was kept" in explained.splitlines()[0]
     erased = await output_of(api, "cleanup now a --reason r -y", {"live": 5, "orphaned": 0, "cleaned": 4}[state])
     for said in explained, erased:
         assert "--cleanup HANDLER:KEY=VALUE" in said

@@ -98,10 +98,10 @@ async def test_i13_gone_after_a_doubtful_attempt_is_only_cleaned(api):
 @pytest.mark.parametrize(
     ("result", "outcome", "sentence"),
     [
-        (ReportResult.GOES_ON, "goes_on", "partly deleted, and it goes on: unpaid"),
-        (ReportResult.ACCEPTED, "accepted", "accepted, and not done yet: unpaid; again in 20m27s"),
-        (None, "not_yet", "not yet, because unpaid; again in 20m27s"),
-        (ReportResult.FAILED, "failed", "failed: unpaid; again in 20m27s"),
+        (ReportResult.GOES_ON, "goes_on", "partly deleted, and still in progress: unpaid"),
+        (ReportResult.ACCEPTED, "accepted", "accepted, and not done yet: unpaid; next attempt in 20m27s"),
+        (None, "not_yet", "not yet, because unpaid; next attempt in 20m27s"),
+        (ReportResult.FAILED, "failed", "failed: unpaid; next attempt in 20m27s"),
     ],
 )
 async def test_unfinished_cleanup_shows_handler_message(api, result, outcome, sentence):

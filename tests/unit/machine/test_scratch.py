@@ -150,9 +150,9 @@ def test_explain_names_both_graces_until_the_lease_has_ended(log):
         return story_message(log.machine.story("default", "r", log.at_ms), ReadView(log.machine, log.at_ms, 0, 0), None)
 
     made = lease(log)
-    assert told().summary.endswith("; 10s after a release (15m after expiry) it is cleaned")
+    assert told().summary.endswith("; it is cleaned 10s after a release (15m after expiry)")
     assert told().resource.expected_end.description.endswith("then 15m of grace; after a release it is 10s")
     log.release(made)
     assert (told().resource.grace_ms, "left alone for 10s" in told().summary) == (SHORT_MS, True)
     lease(log, "other", is_drawn=False)
-    assert told().summary.endswith("; 15m after the last one ends it is cleaned")
+    assert told().summary.endswith("; it is cleaned 15m after the last lease ends")

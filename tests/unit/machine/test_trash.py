@@ -65,7 +65,7 @@ def test_i13_partly_kept_resource_names_trash(log):
     orphan(log, ROW, FILE)
     log.one(log.keeping())
     clean(log, UNTIL_MS)
-    assert story(log).summary.endswith(f"what was removed: {SAID}")
+    assert story(log).summary.endswith(f"what was removed is {SAID}")
 
 
 @pytest.mark.parametrize(
