@@ -16,9 +16,9 @@ async def _yes(*_):
 
 
 def _only_the_leaf(shown, trusted):
-    from garbagetruck.cluster.access.chains import Chain, link_of
+    from garbagetruck.cluster.access.chains import Chain, build_link
 
-    return Chain((link_of(shown[0], is_trusted=shown[0] in trusted),))
+    return Chain((build_link(shown[0], is_trusted=shown[0] in trusted),))
 
 
 def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.record_lease_expiry):
@@ -137,7 +137,7 @@ MUTANTS = {
         "integration/scan/test_misread.py::test_unread_column_is_never_imported",
     ),
     "only-the-leaf-certificate-counts": (
-        "cluster.access.certificates.chain_of",
+        "cluster.access.certificates.build_chain",
         _only_the_leaf,
         "unit/api/test_chains.py::test_i12_authority_expires_while_node_runs",
     ),

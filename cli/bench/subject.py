@@ -33,7 +33,7 @@ from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
 from garbagetruck.cli.bench.load import BenchError, Span, fail_after
 from garbagetruck.cli.bench.minio import Minio
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
-from garbagetruck.cluster.access.grants import new_token, proof_line
+from garbagetruck.cluster.access.grants import format_proof_line, new_token
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2
 
@@ -135,7 +135,7 @@ class Throwaway:
         data_dir = self._folder / "cluster"
         flags = ["--data-dir", data_dir, "--base-port", str(free_base_port(NODES)), "--storage", self.storage]
         if self.token:
-            (self._folder / "grants.toml").write_text(GRANT + proof_line(self.token), encoding="ascii")
+            (self._folder / "grants.toml").write_text(GRANT + format_proof_line(self.token), encoding="ascii")
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
         (self._folder / "handlers.toml").write_text(handlers, encoding="utf-8")
         flags += ["--handlers", self._folder / "handlers.toml"]

@@ -54,7 +54,8 @@ def create_token(
         print_data("\n".join(fields.values()))
     if date or invocation.output in {Output.TABLE, Output.WIDE}:
         print_note(
-            "Keep the token secret. Its grant in the grants file needs this line:", grants.proof_line(secret, date)
+            "Keep the token secret. Its grant in the grants file needs this line:",
+            grants.format_proof_line(secret, date),
         )
 
 
@@ -82,7 +83,7 @@ def check_grants(
         raise typer.BadParameter(str(error), param_hint="FILE") from error
     except grants.GrantsError as error:
         fail(f"{file}: {error}")
-    warnings = list(islice(grants.overlaps(parsed), WARNINGS_MAX))
+    warnings = list(islice(grants.find_holder_overlaps(parsed), WARNINGS_MAX))
     for warning in warnings:
         print_note(f"Warning: {warning}")
     fields: shapes.Fields = {"grants": list(parsed.by_name), "digest": parsed.digest, "warnings": warnings}

@@ -15,10 +15,10 @@ from garbagetruck.base.files import replace_file
 from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.chains import (
     Chain,
+    build_chain,
     build_issuer_path,
-    chain_of,
+    build_link,
     find_trusted_issuers,
-    link_of,
     read_certificates,
 )
 from garbagetruck.cluster.access.expiry import Validity
@@ -107,7 +107,7 @@ def _validate_tls_files(tls: ApiTls, chain: bytes, key: bytes, authority: bytes 
     try:
         presented = read_certificates(chain)
         problem = f"api_tls.client_authority: {tls.client_authority} is not a certificate in PEM form"
-        served = chain_of(presented, read_certificates(authority))
+        served = build_chain(presented, read_certificates(authority))
         parse_authorities(authority)  # This is called only to raise if the CA file is invalid.
         problem = f"api_tls.key: {tls.key} is not a private key in PEM form without a passphrase"
         key_matches = load_pem_private_key(key, None).public_key() == presented[0].public_key()
@@ -159,7 +159,7 @@ def _why_unusable(found: Certificates, _period: int) -> str:
     return problem
 
 
-def is_for_servers_now(chain: bytes) -> bool:
+def is_valid_server_certificate(chain: bytes) -> bool:
     """Return True if the certificate chain is currently valid, and its key usage allows server authentication."""
     from cryptography import x509
 
@@ -167,23 +167,23 @@ def is_for_servers_now(chain: bytes) -> bool:
         leaf = x509.load_pem_x509_certificate(chain)
         now_ms = time.time_ns() // 1_000_000
         usages = [each.value for each in leaf.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
-        in_date = not chain_of(read_certificates(chain), []).first_invalid_at(now_ms)
+        in_date = not build_chain(read_certificates(chain), []).first_invalid_at(now_ms)
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return False
     return in_date and all(x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in each for each in usages)
 
 
 def update_saved_authorities(authorities: bytes, copy: Path) -> None:
-    """Update the node's saved copy of the client CAs. Raise `OSError` if `check_authority_stays` fails."""
+    """Update the node's saved copy of the client CAs. Raise `OSError` if `check_keeps_an_authority` fails."""
     with suppress(OSError):
         if copy.read_bytes() == authorities:
             return
-    check_authority_stays(authorities, copy)
+    check_keeps_an_authority(authorities, copy)
     with suppress(OSError):  # A full disk must not block a CA rotation. The next call retries the write.
         replace_file(copy, authorities)
 
 
-def check_authority_stays(authorities: bytes, copy: Path) -> None:
+def check_keeps_an_authority(authorities: bytes, copy: Path) -> None:
     """Raise `OSError` unless the new client CAs include at least one of the CAs that are saved in the file `copy`.
 
     The node never sees a client whose TLS handshake fails. A wrong CA file would therefore make all clients look dead,
@@ -214,7 +214,7 @@ def parse_authorities(pem: bytes | None) -> Mapping[str, Chain]:
     found: dict[str, Chain] = {}
     for each in (trusted := read_certificates(pem)):
         key = x509.SubjectKeyIdentifier.from_public_key(each.public_key()).digest.hex()
-        found.setdefault(f"{each.subject.rfc4514_string()} {key}", chain_of([each], trusted))
+        found.setdefault(f"{each.subject.rfc4514_string()} {key}", build_chain([each], trusted))
     return found
 
 
@@ -223,7 +223,7 @@ def valid_authority_ids(pem: bytes | None, wall_ms: int) -> frozenset[str]:
     return frozenset(name for name, chain in parse_authorities(pem).items() if not chain.first_invalid_at(wall_ms))
 
 
-def without_keys(pem: bytes) -> bytes:
+def strip_private_keys(pem: bytes) -> bytes:
     """Return only the certificates of a PEM file, without any private key.
 
     Raise `ValueError` if the file is invalid.
@@ -235,7 +235,7 @@ def without_keys(pem: bytes) -> bytes:
 
 def read_validities(pem: bytes) -> list[Validity]:
     """Return the validity period of each certificate in a PEM file. Raise `ValueError` if the file is invalid."""
-    return [link_of(each).validity for each in read_certificates(pem)]
+    return [build_link(each).validity for each in read_certificates(pem)]
 
 
 @lru_cache(maxsize=ISSUERS_CACHED_MAX)
@@ -245,7 +245,7 @@ def issuer_validity(chain: bytes, authorities: bytes) -> Validity | None:
     If several CAs did, use the CA that expires last. Raise `ValueError` if either PEM file is invalid.
     """
     issuers = find_trusted_issuers(read_certificates(chain), read_certificates(authorities))
-    return max((link_of(each).validity for each in issuers), default=None)
+    return max((build_link(each).validity for each in issuers), default=None)
 
 
 @lru_cache(maxsize=CLIENTS_CACHED_MAX)
@@ -259,7 +259,7 @@ def parse_client_certificate(chain: bytes, authorities: bytes | None) -> ClientC
     found = ClientCertificate()
     try:
         presented = read_certificates(chain)
-        path = chain_of(presented, read_certificates(authorities))
+        path = build_chain(presented, read_certificates(authorities))
         found = ClientCertificate(
             (), path.expires_ms, authority_missing=not path.links[-1].is_trusted, validities=path.validities
         )

@@ -67,9 +67,9 @@ def build_issuer_path(presented: list["Certificate"], trusted: list["Certificate
     return path
 
 
-def chain_of(presented: list["Certificate"], trusted: list["Certificate"]) -> Chain:
+def build_chain(presented: list["Certificate"], trusted: list["Certificate"]) -> Chain:
     """Return the names and validity dates of the peer's leaf certificate and of its chain of issuers."""
-    return Chain(tuple(link_of(each, is_trusted=each in trusted) for each in build_issuer_path(presented, trusted)))
+    return Chain(tuple(build_link(each, is_trusted=each in trusted) for each in build_issuer_path(presented, trusted)))
 
 
 def find_trusted_issuers(presented: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
@@ -77,7 +77,7 @@ def find_trusted_issuers(presented: list["Certificate"], trusted: list["Certific
     return [each for each in trusted if each in presented or any(_has_signed(each, one) for one in presented)]
 
 
-def link_of(certificate: "Certificate", *, is_trusted: bool = False) -> Link:
+def build_link(certificate: "Certificate", *, is_trusted: bool = False) -> Link:
     begins_s = certificate.not_valid_before_utc.timestamp()
     expires_s = certificate.not_valid_after_utc.timestamp()
     return Link(certificate.subject.rfc4514_string(), int(begins_s * 1_000), int(expires_s * 1_000), is_trusted)

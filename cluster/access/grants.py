@@ -101,13 +101,15 @@ class Grant:
         """Return True if the grant's role includes this verb."""
         return verb in ROLES[self.role]
 
-    def enters(self, namespace: str) -> bool:
+    def covers_namespace(self, namespace: str) -> bool:
         """Return True if the grant has access to the namespace. An empty `namespace` means the whole cluster."""
         return namespace in self.namespaces or ALL in self.namespaces
 
     def covers(self, namespace: str, resource: str = "") -> bool:
         """Return True if the grant has access to the resource. An empty `resource` means the whole namespace."""
-        return self.enters(namespace) and (not self.resources or _matches_path_pattern(resource, self.resources))
+        return self.covers_namespace(namespace) and (
+            not self.resources or _matches_path_pattern(resource, self.resources)
+        )
 
     def may_clean(self, target: str) -> bool:
         """Return True if the grant allows cleanups that delete this target."""
@@ -131,7 +133,7 @@ class Grant:
         """Return the name of the grant in `longer` that owns this holder name, or "" if there is none."""
         for each in self.longer:
             named = _matches_holder_pattern(holder, _default_holders(each.name))
-            if named and each.enters(namespace) and _matches_holder_pattern(holder, each.holders):
+            if named and each.covers_namespace(namespace) and _matches_holder_pattern(holder, each.holders):
                 return each.name
         return ""
 
@@ -186,7 +188,7 @@ def token_proof(token: str) -> str:
     return f"sha256:{hashlib.sha256(token.encode(errors='replace')).hexdigest()}"
 
 
-def proof_line(token: str, expires: date | None = None) -> str:
+def format_proof_line(token: str, expires: date | None = None) -> str:
     """Return the `proofs = [...]` line that adds this token to a grant in the grants file."""
     if expires is None:
         return f'proofs = ["{token_proof(token)}"]'
@@ -224,7 +226,7 @@ def parse_grants(content: bytes) -> Grants:
     return Grants(by_name, by_proof, digest)
 
 
-def overlaps(grants: Grants) -> Iterator[str]:
+def find_holder_overlaps(grants: Grants) -> Iterator[str]:
     """Yield a warning for each pair of grants that can use the same holder names in a namespace.
 
     There is no warning if an admin's holder names include another grant's, because an admin can end its leases anyway.
@@ -243,7 +245,7 @@ def overlaps(grants: Grants) -> Iterator[str]:
             if other is grant or pair in reported_pairs:
                 continue
             for namespace in (*grant.namespaces, *other.namespaces):
-                if all(each.enters(namespace) and each.owns(namespace, pattern) for each in (grant, other)):
+                if all(each.covers_namespace(namespace) and each.owns(namespace, pattern) for each in (grant, other)):
                     reported_pairs.add(pair)
                     yield (
                         f'{other.name} and {grant.name} share the holders "{pattern}" in namespace "{namespace}", so'

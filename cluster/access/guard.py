@@ -109,7 +109,7 @@ class AccessFacts:
 class Access:
     """Holds a node's grants and certificates, reloads them when their files change, and authenticates callers.
 
-    `load`, `refresh`, `follow_links` and `find_useless_entries` do blocking I/O, and may run on any thread.
+    `load`, `refresh`, `resolve_grant_paths` and `find_useless_entries` do blocking I/O, and may run on any thread.
     All other methods run on the node's main loop.
     """
 
@@ -179,7 +179,7 @@ class Access:
             self._install_certificates(load_certificates(self.tls))
         self.refresh()
 
-    async def follow(
+    async def reload_periodically(
         self, run_blocking: Callable[[Callable[[], None]], Awaitable[None]], has_caught_up: Callable[[], bool]
     ) -> None:
         """Reload the files periodically until cancelled. Return immediately if there are no files to monitor.
@@ -200,7 +200,7 @@ class Access:
             self._grants_problem = _log_new_problem(
                 "grants_not_taken", self._reload_grants(self._path), self._grants_problem
             )
-            self.follow_links()
+            self.resolve_grant_paths()
         if self.tls is not None:
             self._tls_problem = _log_new_problem(
                 "api_tls_not_taken", self._reload_certificates(self.tls), self._tls_problem
@@ -281,19 +281,19 @@ class Access:
         except GrantsError as error:
             return f"{path}: {error}"
         self.history.record_grants(grants, self.wall_ms())
-        self.follow_links(grants)
+        self.resolve_grant_paths(grants)
         _log.info("grants_taken", grants=len(self.grants.by_name), digest=self.grants.digest)
         return ""
 
-    def follow_links(self, new: Grants | None = None) -> None:
+    def resolve_grant_paths(self, new: Grants | None = None) -> None:
         """Resolve the symlinks in the grants' paths again. If `new` is given, make it the current grants."""
         known = self._spellings
-        routes = known.with_routes(new or self.grants).routes if known.stores else {}
+        routes = known.with_resolved_symlinks(new or self.grants).routes if known.stores else {}
         with self._update_lock:
             if new or routes != self._spellings.routes:
                 self._install_grants(new or self.grants, replace(self._spellings, routes=routes))
 
-    def take_stores(self, stores: Mapping[str, Sequence[StoreRecord]]) -> None:
+    def update_stores(self, stores: Mapping[str, Sequence[StoreRecord]]) -> None:
         """Update the known stores of each handler, and recompute the grants' targets if the stores have changed."""
         with self._update_lock:
             if stores != self._spellings.stores:
@@ -301,7 +301,7 @@ class Access:
 
     def _install_grants(self, grants: Grants, spellings: Spellings) -> None:
         """Resolve the `cleanups` entries of `grants` to canonical targets, and make the result the current grants."""
-        grants = spellings.applied(grants)
+        grants = spellings.apply_to(grants)
         proofs = grants.by_proof.items()
         self._callers_by_permanent_token = {
             Credentials(proof): Caller(each.grant) for proof, each in proofs if not each.expires_ms
@@ -311,7 +311,7 @@ class Access:
 
     def find_useless_entries(self, grants: Grants) -> list[str]:
         """Return a warning for each `cleanups` entry of these grants that would allow nothing on this node."""
-        return list(islice(self._spellings.with_routes(grants).warnings(grants), WARNINGS_MAX))
+        return list(islice(self._spellings.with_resolved_symlinks(grants).warnings(grants), WARNINGS_MAX))
 
     def _log_grant_warnings(self) -> None:
         """Log each `cleanups` entry that allows nothing, unless the previous check has already reported it."""
@@ -355,7 +355,7 @@ class Access:
             return True
         return not self.certificates.why_invalid(self.tls, self.wall_ms())
 
-    def note_removal_told(self, authorities: frozenset[str]) -> None:
+    def mark_removal_reported(self, authorities: frozenset[str]) -> None:
         """Record that the removal of these client CAs has been committed to the cluster's state."""
         self.history.mark_reported(authorities)
         self._authority_removed_ms = self.wall_ms()
@@ -447,7 +447,7 @@ class Access:
             grant = NOBODY
         return Caller(grant, problem, ends_ms, certificate_ms)
 
-    def take_request(self, grant: Grant) -> bool:
+    def allow_request(self, grant: Grant) -> bool:
         """Count one request against the grant's rate limit, and return False if the limit is exceeded.
 
         The limit is a token bucket that allows a burst of one second's worth of requests.

@@ -181,7 +181,9 @@ def missing_hosts(certificate: x509.Certificate, hosts: Sequence[str]) -> list[s
     return [each for each in hosts if each not in listed]
 
 
-def with_hosts(authority: Signed, old: x509.Certificate, hosts: Sequence[str], *, now: dt.datetime, days: int) -> bytes:
+def reissue_with_hosts(
+    authority: Signed, old: x509.Certificate, hosts: Sequence[str], *, now: dt.datetime, days: int
+) -> bytes:
     """Reissue a certificate for the same key, with `hosts` as additional DNS names. Return it in PEM."""
     builder = _certificate_builder(old.subject, old.issuer, old.public_key(), now, days)
     for extension in old.extensions:

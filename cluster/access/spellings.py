@@ -9,7 +9,7 @@ Invariants:
 - A symlink is not followed inside a root, or if another user could change it. Otherwise a tenant could widen its own
   grant.
 
-Only `trace_symlinks`, and `with_routes` which calls it, do blocking I/O. Must not know: callers, the node.
+Only `trace_symlinks`, and `with_resolved_symlinks` which calls it, do blocking I/O. Must not know: callers, the node.
 """
 
 import os
@@ -48,7 +48,7 @@ class Spellings:
     def _stores_with_prefix(self) -> list[StoreRecord]:
         return [each for stores in self.stores.values() for each in stores if each.prefix]
 
-    def with_routes(self, grants: Grants) -> "Spellings":
+    def with_resolved_symlinks(self, grants: Grants) -> "Spellings":
         """Return a copy in which the symlinks in the paths of these grants are resolved. This does blocking I/O."""
         paths = {entry: _entry_path(entry) for each in grants.by_name.values() for entry in each.cleanups}
         return replace(self, routes={entry: self.trace_symlinks(path) for entry, path in paths.items() if path})
@@ -69,7 +69,7 @@ class Spellings:
             route.append(following)
         return route
 
-    def applied(self, grants: Grants) -> Grants:
+    def apply_to(self, grants: Grants) -> Grants:
         """Return a copy of the grants in which each grant also has the canonical targets of its `cleanups` entries."""
         by_name = {name: self._apply_to_grant(grant) for name, grant in grants.by_name.items()}
         by_proof = {proof: Proven(by_name[grant.name], ends_ms) for proof, (grant, ends_ms) in grants.by_proof.items()}

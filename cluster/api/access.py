@@ -196,7 +196,7 @@ def _names_lost_in_restore(call: Call, names: Iterable[str]) -> tuple[str, ...]:
     The state cannot confirm what the caller lost, so the caller must have, or once have had, a grant for the namespace.
     """
     rights = call.rights
-    is_known = rights.grant.enters(call.namespace) or rights.former_grants(call.namespace, "")
+    is_known = rights.grant.covers_namespace(call.namespace) or rights.former_grants(call.namespace, "")
     if not (is_known and call.node.machine.was_restored_recently):
         return ()
     return tuple(each for each in names if 0 < len(each) <= RESOURCE_BYTES_MAX)
@@ -461,7 +461,7 @@ async def _find_unrenewable_leases(
         found = {
             proof: grant
             for proof, (grant, expires_ms) in grants.by_proof.items()
-            if grant.enters(namespace)
+            if grant.covers_namespace(namespace)
             and grant.can(LEASE)
             and grant.owns(namespace, holder)
             and not 0 < expires_ms <= now_ms

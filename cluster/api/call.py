@@ -229,7 +229,7 @@ class Call:
         """Raise `CallError` if the state machine would refuse the operation's arguments as invalid."""
         refused = check_operation(operation, self.node.machine.bounds)
         if refused is not None:
-            raise errors.of_refusal(refused)
+            raise errors.from_refusal(refused)
 
     def check_items(self, name: str, count: int) -> None:
         """Raise `CallError` if the request's list `name` is empty, or has too many items."""
@@ -250,7 +250,7 @@ class Call:
         if machine.cluster_id and machine.namespace(name) is not None:
             return
         if (await self.read()).machine.namespace(name) is None:
-            raise errors.of_refusal(namespaces.not_found_refusal(name))
+            raise errors.from_refusal(namespaces.not_found_refusal(name))
 
     async def catch_up(self) -> None:
         """Wait until this node has caught up with the leader, unless it has already done so since it started.
@@ -283,7 +283,7 @@ class Call:
         outcomes = await self.commit(operations)
         too_old = [each for each in outcomes if isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD]
         if too_old and len(too_old) == len(outcomes):
-            raise errors.of_refusal(too_old[0])
+            raise errors.from_refusal(too_old[0])
         return outcomes
 
     async def read(self, consistency: int = header_pb2.READ_CONSISTENCY_LINEARIZABLE) -> ReadView:
@@ -315,7 +315,7 @@ class Call:
         for position, refused in refusals:
             if items and len(items) % ITEMS_PER_SLICE == 0:
                 await self.node.budget.wait()
-            items.append(error_pb2.ItemError(index=position, status=errors.of_refusal(refused).status()))
+            items.append(error_pb2.ItemError(index=position, status=errors.from_refusal(refused).status()))
         return items
 
     def fill_header(self, header: header_pb2.ResponseHeader, node: Header) -> None:
@@ -340,7 +340,7 @@ class Call:
 def expect_outcome(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
     """Return the outcome as the expected type. Raise `CallError` if it is a refusal."""
     if isinstance(outcome, Refused):
-        raise errors.of_refusal(outcome)
+        raise errors.from_refusal(outcome)
     assert isinstance(outcome, expected), outcome
     return outcome
 

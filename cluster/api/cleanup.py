@@ -93,7 +93,7 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
     resource = view.machine.resource(call.namespace, request.resource)
     if not isinstance(resource, Resource):
         gone = "" if resource is None else f": its cleanup is over ({translate.describe_ending(resource)})"
-        raise errors.of_reason(
+        raise errors.from_reason(
             "RESOURCE_NOT_FOUND",
             f"no resource {request.resource!r} in namespace {call.namespace!r}{gone}",
             field="resource",
@@ -106,7 +106,7 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
             why = "has no cleanup"
         else:
             why = f"is {resource.state}"
-        raise errors.of_reason("CLEANUP_NOT_FOUND", f"resource {resource.name!r} {why}", field="resource")
+        raise errors.from_reason("CLEANUP_NOT_FOUND", f"resource {resource.name!r} {why}", field="resource")
     return cleanup_pb2.GetCleanupResponse(cleanup=_pending_cleanup_message(call, view, missing, resource))
 
 
@@ -245,9 +245,9 @@ async def _end_all_restore_waits(call: Call, operation: ResumeCleanups) -> None:
     if failures and has_ended_one:
         raise OutcomeUnknown(f"the wait ended in only some namespaces, so repeat the call: {failures[0].message}")
     if failures:
-        raise errors.of_refusal(failures[0])
+        raise errors.from_refusal(failures[0])
     if not has_ended_one:
-        raise errors.of_refusal(Refused(Reason.NOT_PAUSED, "no namespace has a wait after a restore to end"))
+        raise errors.from_refusal(Refused(Reason.NOT_PAUSED, "no namespace has a wait after a restore to end"))
 
 
 async def close_breaker(call: Call, request: cleanup_pb2.CloseBreakerRequest) -> cleanup_pb2.CloseBreakerResponse:
@@ -460,7 +460,7 @@ async def _finished_cleanups_page(
         return not wall_ms or since_ms <= wall_ms <= until_ms
 
     find = partial(machine.deletions, is_listed)
-    build_message = partial(translate.done_message, machine=machine)
+    build_message = partial(translate.finished_cleanup_message, machine=machine)
     return await pages.read_page(call, "", find, build_message, lambda each: each.number, after=after, size=size)
 
 

@@ -86,7 +86,7 @@ async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) ->
     call.check_items("handlers", len(request.handlers))
     machine = (await call.read()).machine
     if refusal := machine.check_feature_level((RecordStores(0, "", "", ()),)):
-        raise errors.of_refusal(refusal)
+        raise errors.from_refusal(refusal)
     members = machine.members()
     statuses = await _fetch_all_statuses(call, members)
     known = {name: None for status in statuses.values() for name, _ in status.stores}
@@ -105,7 +105,7 @@ async def transfer_leadership(
     if request.member_id:
         view = await call.read()
         if all(member.id != request.member_id for member in view.machine.members()):
-            raise errors.of_reason("MEMBER_NOT_FOUND", f"no member {request.member_id!r}", field="member_id")
+            raise errors.from_reason("MEMBER_NOT_FOUND", f"no member {request.member_id!r}", field="member_id")
     leader_id = await call.node.gateway.transfer_leadership(request.member_id, timeout_s=call.timeout_s)
     call.wrote = True  # This is set only after success, because a transfer with an unknown outcome is safe to retry.
     return cluster_pb2.TransferLeadershipResponse(leader_id=leader_id)
@@ -147,7 +147,7 @@ async def verify_snapshot(
                     next_report_s = loop.time() + PROGRESS_INTERVAL_S
                     yield _verification_progress_message(step)
     except UnknownSnapshot as error:
-        raise errors.of_reason("SNAPSHOT_NOT_FOUND", str(error), field="snapshot_id") from error
+        raise errors.from_reason("SNAPSHOT_NOT_FOUND", str(error), field="snapshot_id") from error
 
 
 async def save_snapshot(
@@ -187,7 +187,7 @@ async def _find_snapshot_member(call: Call, member_id: str) -> MemberRecord | No
         found = next((each for each in view.machine.members() if each.id == member_id), None)
         if found is not None:
             return found
-    raise errors.of_reason("MEMBER_NOT_FOUND", f"no member {member_id!r}", field="member_id")
+    raise errors.from_reason("MEMBER_NOT_FOUND", f"no member {member_id!r}", field="member_id")
 
 
 async def _check_quorum_without(call: Call, member_id: str, members: tuple[MemberRecord, ...]) -> None:
@@ -204,7 +204,7 @@ async def _check_quorum_without(call: Call, member_id: str, members: tuple[Membe
     reachable = [member.id for member in remaining if member.id in statuses]
     if len(reachable) <= len(remaining) // 2:
         silent = ", ".join(member.id for member in remaining if member.id not in statuses)
-        raise errors.of_reason(
+        raise errors.from_reason(
             "QUORUM_AT_RISK",
             f"without {member_id}, {len(reachable)} of {len(remaining)} members would answer, which is no majority:"
             f" bring back {silent} first",

@@ -237,7 +237,7 @@ def trailing_metadata(status: status_pb2.Status, leader: str) -> tuple[tuple[str
     return (details, (LEADER_METADATA, leader)) if leader else (details,)
 
 
-def of_refusal(refused: Refused) -> CallError:
+def from_refusal(refused: Refused) -> CallError:
     """Convert a refusal by the state machine to a `CallError`."""
     return CallError(
         REFUSALS[refused.reason],
@@ -248,7 +248,7 @@ def of_refusal(refused: Refused) -> CallError:
     )
 
 
-def of_operating_error(error: OperatingError, *, repeatable: bool = False) -> CallError:
+def from_operating_error(error: OperatingError, *, repeatable: bool = False) -> CallError:
     """Convert an `OperatingError` to a `CallError`. `repeatable` is True if the call is safe to retry."""
     answer = next(OPERATING_ERRORS[kind] for kind in type(error).__mro__ if kind in OPERATING_ERRORS)
     if repeatable and isinstance(error, OutcomeUnknown):
@@ -258,7 +258,7 @@ def of_operating_error(error: OperatingError, *, repeatable: bool = False) -> Ca
     return CallError(answer, str(error), retry_after_ms=retry_after_ms, metadata=metadata)
 
 
-def of_reason(
+def from_reason(
     reason: str, message: str, *, field: str = "", retry_after_ms: int = NO_RETRY, **metadata: str
 ) -> CallError:
     """Return a `CallError` for a failure that the API layer detected itself. `reason` is a key of `API_ERRORS`."""
@@ -271,26 +271,26 @@ def invalid(field: str, problem: str) -> CallError:
 
     `problem` describes what is wrong, and what is allowed. `field` is empty only if no single field is at fault.
     """
-    return of_reason("INVALID_ARGUMENT", f"{field}: {problem}" if field else problem, field=field)
+    return from_reason("INVALID_ARGUMENT", f"{field}: {problem}" if field else problem, field=field)
 
 
 def require_range(field: str, value: int, most: int, remark: str = "") -> None:
     """Raise INVALID_ARGUMENT unless `0 <= value <= most`. `remark` is appended to the error's message."""
     if not 0 <= value <= most:
         message = f"{field}: is {value}; it must be from 0 to {most}{remark}"
-        raise of_reason("INVALID_ARGUMENT", message, field=field, value=str(value), minimum="0", maximum=str(most))
+        raise from_reason("INVALID_ARGUMENT", message, field=field, value=str(value), minimum="0", maximum=str(most))
 
 
 def unknown_handler(handler: str, known: tuple[str, ...], field: str = "cleanup.handler") -> CallError:
     """Return the error for a request that names a handler which is not registered on this node."""
     message = f"{field}: no handler {handler!r} is registered; there are: {', '.join(known) or 'none'}"
-    return of_reason("UNKNOWN_HANDLER", message, field=field, handler=handler)
+    return from_reason("UNKNOWN_HANDLER", message, field=field, handler=handler)
 
 
 def handler_disabled(handler: str, reason: str) -> CallError:
     """Return the retryable error for a cleanup whose target cannot be derived, because its handler is disabled here."""
     message = f"the handler {handler!r} is disabled on this node: {reason}"
-    return of_reason("HANDLER_DISABLED", message, retry_after_ms=HANDLER_RETRY_MS, handler=handler)
+    return from_reason("HANDLER_DISABLED", message, retry_after_ms=HANDLER_RETRY_MS, handler=handler)
 
 
 def invalid_parameters(parameter: str, problem: str, remedy: str) -> CallError:

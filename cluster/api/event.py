@@ -57,7 +57,7 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
             try:
                 events = feed.read(cursor, wanted, (filter_key, rights.effective_grant))
             except EventsGone as gone:
-                raise errors.of_reason(
+                raise errors.from_reason(
                     "EVENT_INDEX_TOO_OLD",
                     f"events before index {gone.oldest_index} are gone; read the state anew, then watch from there",
                     field="from_index",

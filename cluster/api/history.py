@@ -121,7 +121,7 @@ async def _require_namespace(call: Call) -> None:
         await call.require_namespace()
     except errors.CallError:
         message = f"no namespace {call.namespace!r}; if it was deleted, search the history of all namespaces"
-        raise errors.of_reason("NAMESPACE_NOT_FOUND", message, field="namespace", namespace=call.namespace) from None
+        raise errors.from_reason("NAMESPACE_NOT_FOUND", message, field="namespace", namespace=call.namespace) from None
 
 
 def _parse_page_token(request: history_pb2.ListHistoryRequest) -> tuple[int, HistoryCursor | None]:

@@ -180,7 +180,7 @@ async def renew(call: Call, request: lease_pb2.RenewRequest) -> lease_pb2.RenewR
     require("lease_id", request.lease_id)
     outcome = await _renew_leases(call, (request.lease_id,), request.ttl_ms)
     for _, refused in outcome.refusals:
-        raise errors.of_refusal(refused)
+        raise errors.from_refusal(refused)
     return lease_pb2.RenewResponse(remaining_ms=outcome.remaining_ms[0])
 
 
@@ -226,7 +226,7 @@ async def release(call: Call, request: lease_pb2.ReleaseRequest) -> lease_pb2.Re
     require("lease_id", request.lease_id)
     outcome = await _release_leases(call, request, (request.lease_id,))
     for _, refused in outcome.refusals:
-        raise errors.of_refusal(refused)
+        raise errors.from_refusal(refused)
     return lease_pb2.ReleaseResponse()
 
 
@@ -376,7 +376,7 @@ async def get_lease(call: Call, request: lease_pb2.GetLeaseRequest) -> lease_pb2
     view = await call.read(request.consistency)
     lease = view.machine.lease(request.lease_id, view.clock_ms)
     if lease is None or lease.namespace != call.namespace:
-        raise errors.of_reason(
+        raise errors.from_reason(
             "LEASE_NOT_FOUND",
             f"no lease {request.lease_id!r} in namespace {call.namespace!r}: it never existed here, or ended too "
             "long ago",
@@ -568,7 +568,7 @@ def _adapt_to_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
     if refusal is None:
         return call.with_certificate_expiry(asked)
     if asked.existing or asked.later or asked.generation:
-        raise errors.of_refusal(refusal)
+        raise errors.from_refusal(refusal)
     return replace(asked, renewed=False)  # The lease's first renewal will mark it as a heartbeat anyway.
 
 
@@ -591,7 +591,7 @@ def _acquired_lease_message(
         elif "target" in metadata and not sees(metadata.get("owner_namespace", ""), metadata.get("owner", "")):
             message = f"the cleanup's target {metadata['target']!r} overlaps that of another resource; choose another"
             outcome = replace(outcome, message=message, metadata=(("target", metadata["target"]),))
-        raise errors.of_refusal(outcome)
+        raise errors.from_refusal(outcome)
     assert isinstance(outcome, LeaseGranted), outcome
     lease = translate.lease_message(outcome.lease)
     lease.generation = outcome.generation
@@ -662,7 +662,7 @@ async def renew_one_session(call: Call, operation: RenewSessions) -> int:
     """Renew a session, and return its remaining time in milliseconds. Raise `CallError` if the renewal is refused."""
     outcome = await _commit_renewal(call, operation, "session_ids")
     for _, refused in outcome.refusals:
-        raise errors.of_refusal(refused)
+        raise errors.from_refusal(refused)
     call.node.stream_closes.cancel_reports(operation.session_ids[0])
     return outcome.remaining_ms[0]
 
@@ -689,7 +689,7 @@ async def close_silent_session(
     operation = CloseSession(0, call.namespace, request.session_id, on_behalf=True, actor=actor, if_silent_since_ms=0)
     call.check(operation)
     if refusal := call.node.machine.check_feature_level([operation]):
-        raise errors.of_refusal(refusal)
+        raise errors.from_refusal(refusal)
     heard_ms = await silent_sessions.require_disconnected(call, request.session_id)
     operation = replace(operation, entered_ms=call.entered_ms, if_silent_since_ms=heard_ms)
     outcome = await call.submit(operation, SessionClosed)
@@ -702,7 +702,7 @@ async def get_session(call: Call, request: session_pb2.GetSessionRequest) -> ses
     view = await call.read(request.consistency)
     session = view.machine.session(request.session_id, view.clock_ms)
     if session is None or session.namespace != call.namespace:
-        raise errors.of_reason(
+        raise errors.from_reason(
             "SESSION_NOT_FOUND",
             f"no session {request.session_id!r} in namespace {call.namespace!r}: it never existed here, or ended too "
             "long ago",

@@ -27,7 +27,7 @@ async def list_namespaces(
     rest = [
         each
         for each in view.machine.namespaces()
-        if each.name > after and call.rights.effective_grant.enters(each.name)
+        if each.name > after and call.rights.effective_grant.covers_namespace(each.name)
     ]
     shown = rest[:size]
     return namespace_pb2.NamespaceServiceListResponse(
@@ -42,7 +42,7 @@ async def get_namespace(
     view = await call.read(request.consistency)
     namespace = view.machine.namespace(call.namespace)
     if namespace is None:
-        raise errors.of_refusal(namespaces.not_found_refusal(call.namespace))
+        raise errors.from_refusal(namespaces.not_found_refusal(call.namespace))
     return namespace_pb2.NamespaceServiceGetResponse(namespace=_namespace_message(namespace, view))
 
 

@@ -164,7 +164,7 @@ class _Fault(NamedTuple):
     is_count: bool = False
 
 
-def reader(kind: type[M]) -> Callable[[bytes], M]:
+def build_parser(kind: type[M]) -> Callable[[bytes], M]:
     """Return a function that parses and validates a serialized request, and raises `CallError` if it is invalid.
 
     The error is INVALID_ARGUMENT. Without this, grpc.aio would answer a malformed message with UNKNOWN, and log a

@@ -415,4 +415,4 @@ def place_error(call: Call, problem: str, *, for_folders: bool = False) -> CallE
     """Return an INVALID_ARGUMENT error for a place. Its message ends with the folders that the caller may use."""
     found = format_usable_folders(call, for_folders=for_folders)
     remedy = f"you may use: {found}" if found else "there is no root that you may use; ask the operator for one"
-    return errors.of_reason("INVALID_ARGUMENT", f"{problem}; {remedy}", field="place")
+    return errors.from_reason("INVALID_ARGUMENT", f"{problem}; {remedy}", field="place")

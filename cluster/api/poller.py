@@ -29,7 +29,7 @@ class Poller:
         self._threads: set[threading.Thread] = set()
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
+    def capture_new_threads(self) -> Iterator[None]:
         """Record the threads that start inside this block.
 
         gRPC starts its polling thread together with its first server or channel.
@@ -40,7 +40,7 @@ class Poller:
             if HAS_POLICIES and os.sched_getscheduler(0) == os.SCHED_OTHER:
                 self._threads = set(threading.enumerate()) - before
 
-    def adapt(self) -> None:
+    def update_policy(self) -> None:
         """Use `SCHED_BATCH` if the server has been under load since the previous call, and the default policy
         otherwise.
         """

@@ -37,7 +37,7 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
         return KeepResponse()
     record = call.node.machine.resource(call.namespace, request.resource)
     if isinstance(record, Tombstone) and _was_deleted_since(call, record, request.earlier_token):
-        raise errors.of_reason("GONE", "it was cleaned after the restore, before the keep was repeated")
+        raise errors.from_reason("GONE", "it was cleaned after the restore, before the keep was repeated")
     try:
         return await _repeat_keep(call, copy(request))
     except errors.CallError:

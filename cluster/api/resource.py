@@ -33,7 +33,7 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
     if resource is None:
-        raise errors.of_reason(
+        raise errors.from_reason(
             "RESOURCE_NOT_FOUND", f"no resource {request.resource!r} in namespace {call.namespace!r}", field="resource"
         )
     leases = _lease_messages(resource, view) if isinstance(resource, Resource) else []
@@ -139,10 +139,10 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
         why = "it was never tracked, or is long gone"
         if advice:
             why += f"; `{advice}` reaches further back"
-        raise errors.of_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
+        raise errors.from_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
     if story.record is not None and request.generation not in (0, story.record.generation):
         current = story.record.generation
-        raise errors.of_reason(
+        raise errors.from_reason(
             "RESOURCE_NOT_FOUND",
             f"resource {request.resource!r} is in generation {current}; earlier ones are not remembered",
             field="generation",

@@ -111,7 +111,7 @@ class Rights:
         if not self.enforced:
             return False
         self.identify()
-        return not (self.grant.can(LEASE) and self.grant.enters(namespace))
+        return not (self.grant.can(LEASE) and self.grant.covers_namespace(namespace))
 
     def is_renewal_or_keep(self, request: Any) -> bool:
         """Return True if the request renews a lease or keeps a resource, so that refusing it could cause a deletion."""
@@ -124,12 +124,14 @@ class Rights:
         """
         grant = self.grant
         is_still_allowed = (
-            grant.can(LEASE) and grant.enters(namespace) and (not holder or grant.owns(namespace, holder))
+            grant.can(LEASE) and grant.covers_namespace(namespace) and (not holder or grant.owns(namespace, holder))
         )
         if is_still_allowed and not self.caller.problem:
             return []
         known = self._access.known_grants(self._credentials)
-        return [each for each in known if each.enters(namespace) and (not holder or each.owns(namespace, holder))]
+        return [
+            each for each in known if each.covers_namespace(namespace) and (not holder or each.owns(namespace, holder))
+        ]
 
     @property
     def had_lease_grant(self) -> bool:
@@ -162,13 +164,13 @@ class Rights:
         namespace = "" if everywhere else request.namespace or DEFAULT_NAMESPACE
         if right.scope is not Scope.PART or (resource and namespace):
             self.require_access(verb, namespace, resource)
-        elif (verb and not grant.can(verb)) or (namespace and not grant.enters(namespace)):
+        elif (verb and not grant.can(verb)) or (namespace and not grant.covers_namespace(namespace)):
             self._deny_missing_access(verb, namespace, "anything")
 
     def check_rate_limit(self) -> None:
         """Count the request against the grant's rate limit, and refuse it if the limit is exceeded."""
         grant = self.grant
-        if grant.name and self.right.rated and not self._access.take_request(grant):
+        if grant.name and self.right.rated and not self._access.allow_request(grant):
             rate = grant.requests_per_second
             message = f'grant "{grant.name}" is over its requests_per_second of {rate}; slow down, or send batches'
             self.refuse(message, "RATE_LIMITED", retry_after_ms=max(100, 1_000 // rate))
@@ -203,7 +205,7 @@ class Rights:
         grant = self.grant
         if verb and not grant.can(verb):
             allowed = ROLES[grant.role] or ("see the status",)
-        elif grant.enters(namespace):
+        elif grant.covers_namespace(namespace):
             allowed = grant.resources
         else:
             allowed = tuple(f"in {each}" for each in grant.namespaces)
@@ -229,7 +231,7 @@ class Rights:
             self._counted = True
             self._access.count_refusal(self.grant.name, self._method, message)
         if self.enforced:
-            raise errors.of_reason(reason, message, **details)
+            raise errors.from_reason(reason, message, **details)
 
     def may_see(self, namespace: str, resource: str = "", holder: str = "") -> bool:
         """Return True if a response may show the resource, or a lease or session of `holder`, to the caller.
@@ -239,7 +241,7 @@ class Rights:
         grant = self.effective_grant
         if grant is EVERYTHING or grant.covers(namespace, resource):
             return True
-        return bool(holder) and grant.enters(namespace) and grant.can(LEASE) and grant.owns(namespace, holder)
+        return bool(holder) and grant.covers_namespace(namespace) and grant.can(LEASE) and grant.owns(namespace, holder)
 
     def may_see_event(self, event: Event) -> bool:
         return self.may_see(event.namespace, event.resource, event.holder if event.lease_id or event.session_id else "")

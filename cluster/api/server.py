@@ -46,7 +46,7 @@ from garbagetruck.cluster.api import (
     worker,
 )
 from garbagetruck.cluster.api.call import Backend, Call
-from garbagetruck.cluster.api.parsing import reader
+from garbagetruck.cluster.api.parsing import build_parser
 from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
@@ -174,7 +174,7 @@ _log = structlog.get_logger(__name__)
 class ApiServer:
     """The gRPC server of one node. Call `start` once, then `drain`, then `stop`. The last two are idempotent.
 
-    While the server runs, its owner must also run `follow_readiness` and `report_lockouts` as background tasks.
+    While the server runs, its owner must also run `run_health_updates` and `report_lockouts` as background tasks.
     """
 
     def __init__(self, address: str, node: Backend, observer: CallObserver, is_ready: Callable[[], bool]) -> None:
@@ -222,8 +222,8 @@ class ApiServer:
             "grpc.max_allowed_incoming_connections": limits.connections_max,
             "grpc.server_handshake_timeout_ms": limits.handshake_ms_max,
         }
-        with self._poller.starting():
-            server = aio.server(handlers=[_Routes(methods, self._handler)], options=list(options.items()))
+        with self._poller.capture_new_threads():
+            server = aio.server(handlers=[_Routes(methods, self._build_handler)], options=list(options.items()))
         port = _bind_port(server, self._address)
         if tokens:
             self.tls_port = _bind_port(server, tokens, _server_credentials(guard, clients=False))
@@ -234,12 +234,12 @@ class ApiServer:
         self._server = server
         return port
 
-    async def follow_readiness(self) -> None:
+    async def run_health_updates(self) -> None:
         """Periodically update the health status, and the scheduling of gRPC's polling thread. Runs until cancelled."""
         while True:
             await asyncio.sleep(READINESS_INTERVAL_S)
             await self._update_health()
-            self._poller.adapt()
+            self._poller.update_policy()
 
     async def report_lockouts(self) -> None:
         """Periodically report to the cluster if a TLS problem keeps holders from connecting. Runs until cancelled."""
@@ -301,7 +301,7 @@ class ApiServer:
         try:
             call.rights = Rights(self._node.access, Credentials(token and token_proof(token)), name, right)
             running = self._admit_call(call, right, streams=False)
-            call.begin(reader(type(request))(request.SerializeToString()))
+            call.begin(build_parser(type(request))(request.SerializeToString()))
             await access.authorize(call, request)
             result = response = await method(call, request)
         except errors.CallError as error:
@@ -319,11 +319,11 @@ class ApiServer:
         call.fill_header(response.header, self._node.gateway.header())
         return response
 
-    def _handler(self, name: str, row: Row) -> Any:
+    def _build_handler(self, name: str, row: Row) -> Any:
         """Build the gRPC handler for the method with this full name, of the kind that its descriptor requires."""
         method, right = row
         descriptor = descriptor_pool.Default().FindMethodByName(name)
-        parse = reader(GetMessageClass(descriptor.input_type))
+        parse = build_parser(GetMessageClass(descriptor.input_type))
         serialize = methodcaller("SerializeToString")
         serve = self._wrap_method(descriptor, method, right, parse)
         if descriptor.client_streaming:
@@ -498,10 +498,10 @@ class ApiServer:
                 error.leader = error.leader or header.leader_api or None
             else:
                 error.leader = None
-            return errors.of_operating_error(error, repeatable=repeatable)
+            return errors.from_operating_error(error, repeatable=repeatable)
         service, _, method = name.rpartition(".")
         _log.error("call_failed_by_a_bug", service=service, method=method, exc_info=error)
-        return errors.of_reason("INTERNAL", f"{method} failed because of a bug in the server; see its log")
+        return errors.from_reason("INTERNAL", f"{method} failed because of a bug in the server; see its log")
 
 
 def _rpc_kind(descriptor: Any) -> str:

@@ -61,7 +61,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     if not 0 <= request.heartbeat_ms <= DAY_MS:
         raise errors.invalid("heartbeat_ms", f"is {request.heartbeat_ms}; it must be 0 (not known) to {DAY_MS}")
     if refusal := call.node.machine.check_feature_level([_build_stream_renewal(call, request)]):
-        raise errors.of_refusal(refusal)
+        raise errors.from_refusal(refusal)
     began_s = asyncio.get_running_loop().time()
     stream_id = call.node.draw_id()
     opening = RenewSessions(call.entered_ms, call.namespace, (request.session_id,), stream_id=stream_id)
@@ -72,10 +72,10 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     stream = Watched(call.namespace, request.session_id, stream_id, ttl_ms / 1_000, on_time_s, began_s)
     own_streams = call.node.streams.own_streams
     with own_streams.serving(request.session_id):
-        if await _due_in_ms(call, stream) is None:
+        if await _renewal_due_in_ms(call, stream) is None:
             await call.read()  # The session has not been replicated to this node yet.
         try:
-            async with aclosing(_serve(call, request, stream)) as responses:
+            async with aclosing(_run_session_stream(call, request, stream)) as responses:
                 async for response in responses:
                     yield response
         except (asyncio.CancelledError, GeneratorExit):
@@ -86,7 +86,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
             raise
 
 
-async def _serve(
+async def _run_session_stream(
     call: Call, request: AttachSessionRequest, stream: Watched
 ) -> AsyncGenerator[AttachSessionResponse, None]:
     """Yield keep-alive responses, and renew the session whenever that is due, until the session has ended."""
@@ -95,13 +95,13 @@ async def _serve(
     probe_at_s = 0.0
     retry_s = RETRY_S_MIN
     allowed_s = responded_s = loop.time()
-    while (due_in_ms := await _due_in_ms(call, stream)) is not None:
+    while (due_in_ms := await _renewal_due_in_ms(call, stream)) is not None:
         if not call.rights.is_revoked(call.namespace):
             allowed_s = loop.time()
         elif loop.time() > allowed_s + DENIED_S_MAX:
             await access.authorize(call, request)
         should_probe = due_in_ms <= 0 and loop.time() >= probe_at_s
-        if should_probe or loop.time() >= min(respond_at_s, stream.probe_s(responded_s)):
+        if should_probe or loop.time() >= min(respond_at_s, stream.next_probe_s(responded_s)):
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             valid_for_s = quiet_s + LATE_S_MAX if call.node.gateway.header().leader_id else 0
             yield AttachSessionResponse(valid_for_ms=round(valid_for_s * 1_000))
@@ -118,10 +118,10 @@ async def _serve(
             retry_s = min(2 * retry_s, RETRY_S_MAX)
             with suppress(errors.CallError, OperatingError):  # The grant or the leader may return before the expiry.
                 await _renew_attached_session(call, request)
-        await asyncio.sleep(min(wait_s, min(respond_at_s, stream.probe_s(responded_s)) - loop.time()))
+        await asyncio.sleep(min(wait_s, min(respond_at_s, stream.next_probe_s(responded_s)) - loop.time()))
 
 
-async def _due_in_ms(call: Call, stream: Watched) -> int | None:
+async def _renewal_due_in_ms(call: Call, stream: Watched) -> int | None:
     """Return the time until the stream should renew its session, or None if the local state has no such session."""
     view = await call.node.gateway.read(Consistency.STALE, timeout_s=RETRY_S_MAX)
     stream.update_last_heartbeat(view)

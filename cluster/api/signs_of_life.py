@@ -89,7 +89,7 @@ class SignsOfLife:
         with suppress(Overloaded):  # The next call of this method retries.
             if removed := access.history.removed_authorities:
                 await self.add(NoteRefusal(0, DEFAULT_NAMESPACE, "", cause=LockoutCause.AUTHORITY_REMOVED)).wait()
-                access.note_removal_told(removed)
+                access.mark_removal_reported(removed)
             if not access.certificate_valid:
                 self.add(NoteRefusal(0, DEFAULT_NAMESPACE, "", cause=LockoutCause.API_CERTIFICATE))
 

@@ -35,7 +35,7 @@ async def require_disconnected(call: Call, session_id: str) -> int:
     nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
     answers = await asyncio.gather(*(_query_stream_state(call, each, session_id, stream_id) for each in nodes))
     if found := _reason_to_keep_session(dict(zip(nodes, answers, strict=True))):
-        raise errors.of_refusal(close_refusal(session.holder, *found))
+        raise errors.from_refusal(close_refusal(session.holder, *found))
     return heard_ms
 
 

@@ -137,7 +137,7 @@ def _hide_other_tenants(status: cluster_pb2.ClusterStatus, grant: Grant) -> None
     status.warning_advice.clear()
     del status.warning_details[:]
     for names in cleanup.braked, cleanup.paused_namespaces:
-        names[:] = list(filter(grant.enters, names))
+        names[:] = list(filter(grant.covers_namespace, names))
     del cleanup.breakers[:], cleanup.unknown_handlers[:]
     for node in status.nodes:
         del node.spaces[:]
@@ -362,7 +362,7 @@ def add_notices(
         may_name=lambda name: effective_grant.can(READ) and effective_grant.covers(name),
     )
     for messages, found, sees in (
-        (status.held_back, held_back, effective_grant.enters),
+        (status.held_back, held_back, effective_grant.covers_namespace),
         (
             status.finds_nothing,
             notices.nothing_found_notices(machine, with_names=effective_grant.can(READ)),
@@ -372,7 +372,7 @@ def add_notices(
         seen = [each for each in found if _may_see_notice(each, effective_grant, sees)]
         for each in sorted(seen, key=lambda each: each.severity.rank)[:NOTICES_MAX]:
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
-    for row in notices.list_overdue_cleanups(machine, clock_ms, leader, effective_grant.enters):
+    for row in notices.list_overdue_cleanups(machine, clock_ms, leader, effective_grant.covers_namespace):
         status.overdue.add(namespace=row.namespace, reason=row.reason, age_ms=row.age_ms, severity=row.severity)
 
 

@@ -88,7 +88,7 @@ class StoreReport:
             )
             problem = "do not all see the same" if self._has_majority else "are too few to agree on the"
             message = f"the voters that answer {problem} stores of the handler {handler!r}: {listing}; see `status`"
-            raise errors.of_refusal(Refused(Reason.STORES_DIFFER, message, "handlers"))
+            raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "handlers"))
         before = records[handler].stores if handler in records else ()
         changed = not {*stores} <= {*before}
         spellings = {each.spelling for each in stores}

@@ -71,7 +71,7 @@ class Watched:
     The offset only grows, so using the previous value dates a new heartbeat too early, never too late.
     """
 
-    def probe_s(self, responded_s: float) -> float:
+    def next_probe_s(self, responded_s: float) -> float:
         """Return when to send the next probe response, so that a proxy notices a killed client within `on_time_s`.
 
         Return infinity if it is already too late for that.

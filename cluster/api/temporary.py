@@ -76,7 +76,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     if machine.ownership(folder.child(ANY_NAME).resolve_cleanup(call).target).is_part:
         problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
         message = places.place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
-        raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
+        raise errors.from_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
     return temporary_pb2.FindFolderResponse(
         place=folder.to_place(),
         resource_prefix=_resource_prefix(call, folder),
@@ -267,7 +267,7 @@ async def _exists_in_store(call: Call, cleanup: CleanupSpec) -> bool | None:
 
 def _owner_unknown_error(place: temporary_pb2.Place, why: str) -> CallError:
     message = f"it is not known whether {places.location_of(place)} is permanent: {why}"
-    return errors.of_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
+    return errors.from_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
 
 
 async def _look_up_request(call: Call, request: PlaceOrTicketRequest) -> _Thing:
@@ -323,12 +323,14 @@ async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallE
         problem = f"is for {location}, which is in a root of another cluster, or in no root any more"
         return errors.invalid("ticket", f"{problem}; use the sender's cluster and namespace")
     if not was_restored or not await _may_have_lost_ticket(call, thing):
-        return errors.of_reason("GONE", "the cluster does not know this ticket: it has ended, or its resource is gone")
+        return errors.from_reason(
+            "GONE", "the cluster does not know this ticket: it has ended, or its resource is gone"
+        )
     message = (
         f"the cluster was restored, and may have lost the ticket for {location}; keep the message that carried the"
         " ticket, and have its sender `use` that location and hand it over again"
     )
-    return errors.of_reason("TICKET_LOST", message, field="ticket", location=location)
+    return errors.from_reason("TICKET_LOST", message, field="ticket", location=location)
 
 
 async def _may_have_lost_ticket(call: Call, thing: _Thing) -> bool:
@@ -393,7 +395,7 @@ def _refuse_if_another_tenant_leases(call: Call, thing: _Thing) -> None:
     if thing.cleanup is None or owner is None or thing.ownership.is_kept:
         return
     grant = call.rights.grant
-    if not grant.enters(owner.namespace) and not grant.may_scan(thing.cleanup.target):
+    if not grant.covers_namespace(owner.namespace) and not grant.may_scan(thing.cleanup.target):
         action = f"use {places.location_of(thing.place)}, which is another tenant's"
         call.rights.deny(action, grant.cleanups, **LEASED_ELSEWHERE)
 
@@ -406,7 +408,7 @@ def _is_kept_by_other_tenants(call: Call, thing: _Thing) -> bool:
     if effective_grant.may_scan(thing.cleanup.target):
         return False
     keepers = call.node.machine.namespaces_keeping(thing.cleanup.target)
-    return bool(keepers) and not any(map(effective_grant.enters, keepers))
+    return bool(keepers) and not any(map(effective_grant.covers_namespace, keepers))
 
 
 def _respond_as_untracked(call: Call, thing: _Thing) -> temporary_pb2.FindOwnerResponse:
@@ -436,12 +438,12 @@ def _require_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _T
         if found.is_kept:
             return _without_owner(thing)
         why = f"{location} belongs to another namespace than {call.namespace!r}; use it with a client of that one"
-        raise errors.of_refusal(Refused(Reason.TARGET_IN_USE, why, "place"))
+        raise errors.from_refusal(Refused(Reason.TARGET_IN_USE, why, "place"))
     if found.is_going:
         raise _gone_error(thing.place, "is gone, or is being cleaned")
     if found.contains_owned and not found.is_kept:
         why = f"{location} is not temporary, but contains temporary files; call `use` on each of those"
-        raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, why, "place"))
+        raise errors.from_refusal(Refused(Reason.TARGET_OVERLAPS, why, "place"))
     return thing
 
 
@@ -467,7 +469,7 @@ def _refuse_generated_name(call: Call, place: temporary_pb2.Place, names: str) -
 
 
 def _gone_error(place: temporary_pb2.Place, what: str) -> CallError:
-    return errors.of_reason("GONE", f"{places.location_of(place)} {what}")
+    return errors.from_reason("GONE", f"{places.location_of(place)} {what}")
 
 
 # -- Keeps -------------------------------------------------------------------------------------------------------------
@@ -543,7 +545,7 @@ async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place
         remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"
         details = {} if places.may_be_leased(call, place) else NOT_LEASED
         message = f"place: {place.path} cannot be kept: {doubt}; {remedy}"
-        raise errors.of_reason("INVALID_ARGUMENT", message, field="place", **details)
+        raise errors.from_reason("INVALID_ARGUMENT", message, field="place", **details)
 
 
 def reword_keep_refusal(call: Call, refusal: Outcome, location: str) -> Outcome:
@@ -592,7 +594,7 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
     if not call.node.machine.features.tickets:
         raise _feature_not_enabled_error(call, f"tickets need feature level {Features.tickets.level}")
     owner = _owner_to_protect(call, request, thing)
-    ticket = tickets.write(call, request.secret, thing.place)
+    ticket = tickets.encode_ticket(call, request.secret, thing.place)
     check_text("ticket", ticket, OTHER_BYTES_MAX)
     lease_id = tickets.lease_id_of(ticket)
     resource = PERMANENT_PREFIX + lease_id if owner is None else owner.name
@@ -634,4 +636,4 @@ async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> tem
 
 def _feature_not_enabled_error(call: Call, problem: str) -> CallError:
     voters = [each for each in call.node.machine.members() if each.role is not MemberRole.LEARNER]
-    return errors.of_refusal(Refused(Reason.FEATURE_NOT_ENABLED, f"{problem}; {remedy_for_low_level(voters)}"))
+    return errors.from_refusal(Refused(Reason.FEATURE_NOT_ENABLED, f"{problem}; {remedy_for_low_level(voters)}"))

@@ -39,7 +39,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True):
     handler: str
 
 
-def write(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
+def encode_ticket(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
     """Encode a ticket as text. The text starts with a checksum that also covers the cluster's id and the namespace."""
     body = msgspec.msgpack.encode(Ticket(secret, place.root, place.path, place.root_id, place.host, place.handler))
     issuer = f"{call.node.machine.cluster_id}\n{call.namespace}\n".encode()
@@ -63,7 +63,7 @@ def decode_place(call: Call, text: str) -> temporary_pb2.Place:
         raise errors.invalid("ticket", f"is incomplete; {remedy}") from None
     secret = fields.pop("secret")
     place = temporary_pb2.Place(**fields)
-    if write(call, secret, place) != text:
+    if encode_ticket(call, secret, place) != text:
         problem = f"was changed, or was made in another cluster or in another namespace than {call.namespace!r}"
         raise errors.invalid("ticket", f"{problem}; pass it on unchanged, and use the sender's cluster and namespace")
     return place

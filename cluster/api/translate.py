@@ -225,7 +225,7 @@ def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
     return chain(record.trash, repeat(0))
 
 
-def progress_of(resource: Resource, machine: Queries, clock_ms: int | None = None) -> str:
+def describe_progress(resource: Resource, machine: Queries, clock_ms: int | None = None) -> str:
     """Describe the progress of the resource's cleanup, or return "" if there is none yet.
 
     If `clock_ms` is given, also say when the next attempt is due.
@@ -262,7 +262,7 @@ def _describe_last_answer(resource: Resource, answer: HandlerAnswer | None, cloc
     return text
 
 
-def description_of(obstacle: Obstacle) -> str:
+def describe_obstacle(obstacle: Obstacle) -> str:
     """Return the obstacle's description, without the trailing colon that an empty reason leaves."""
     return obstacle.description.removesuffix(": ")
 
@@ -314,7 +314,7 @@ def resource_message(
         message.kept_by = kept_by
     if resource.claims or resource.last_error or machine.handler_answer(resource):
         message.cleanup_outcome = outcome_of(resource, machine)
-        message.outcome_detail = progress_of(resource, machine)
+        message.outcome_detail = describe_progress(resource, machine)
     if resource.trash:
         message.trash_until_wall_ms = max(resource.trash)
     return message
@@ -339,13 +339,13 @@ def cleanup_message(
         _copy_cleanup_spec(message.spec, resource.cleanup)
     if obstacle is not None:
         message.blocked_by = obstacle.kind
-        message.blocked_because = description_of(obstacle)
+        message.blocked_because = describe_obstacle(obstacle)
         message.blocked_advice.extend(obstacle.advice)
     if answer := machine.handler_answer(resource):
         message.locked = answer.is_locked
     if resource.claims or resource.last_error or answer:
         message.outcome = outcome_of(resource, machine)
-        message.outcome_detail = progress_of(resource, machine, clock_ms)
+        message.outcome_detail = describe_progress(resource, machine, clock_ms)
     return message
 
 
@@ -357,7 +357,7 @@ def _set_common_fields(
     end = machine.expected_end(resource, missing)
     expected = message.expected_end
     expected.kind = end.kind
-    expected.description = description_of(end)
+    expected.description = describe_obstacle(end)
     if end.until_ms:
         expected.at_ms = end.until_ms
         expected.at_wall_ms = machine.time_of_day(end.until_ms)
@@ -394,7 +394,7 @@ def _set_step_fields(message: resource_pb2.Resource | cleanup_pb2.Cleanup, recor
         message.step_outcomes.extend(OUTCOMES[each] for each in record.outcomes)
 
 
-def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
+def finished_cleanup_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
     """Build the `Cleanup` message for a finished cleanup."""
     message = cleanup_pb2.Cleanup()
     message.namespace = cleaned.namespace
@@ -475,9 +475,9 @@ def story_message(story: Story, view: ReadView, missing: Obstacle | None) -> res
     leases = [lease_message(each, machine) for each in story.leases]
     return resource_pb2.ExplainResponse(
         resource=None if story.record is None else resource_message(story.record, view, leases, missing),
-        summary=summary_of(story, view),
+        summary=summarize_story(story, view),
         obstacles=[
-            build_message(resource_pb2.Obstacle, each, description=description_of(each)) for each in story.obstacles
+            build_message(resource_pb2.Obstacle, each, description=describe_obstacle(each)) for each in story.obstacles
         ],
         history=[event_message(each, machine) for each in story.events],
         ended_leases=[lease_message(each, machine) for each in story.ended_leases],
@@ -487,7 +487,7 @@ def story_message(story: Story, view: ReadView, missing: Obstacle | None) -> res
     )
 
 
-def summary_of(story: Story, view: ReadView) -> str:
+def summarize_story(story: Story, view: ReadView) -> str:
     """Summarize in one sentence what has happened or will happen to the resource, and why."""
     record = story.record
     left_ms = story.embargo_until_ms - view.clock_ms
@@ -605,7 +605,7 @@ def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries)
     if resource.cleanup is None:
         return "" if story.kept_ms is None else "; it was kept, so it is not cleaned"
     if other := next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
-        return f"; after the last lease ends, it is not cleaned, because {description_of(other)}"
+        return f"; after the last lease ends, it is not cleaned, because {describe_obstacle(other)}"
     grace = _format_span(machine.grace_ms(resource))
     grace_after_release = _format_span(machine.grace_ms(copy_as_if_released(resource)))
     ordered = ""
@@ -659,7 +659,7 @@ def _summarize_tracked(resource: Resource, story: Story, view: ReadView) -> str:
         since = f"{since}; {_describe_last_answer(resource, story.answer, None)}"
     until = f", for {_format_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
     not_cleaned = "not cleaned" if first.kind is Wait.KEPT else "not cleaned yet"
-    return f"{since}; {not_cleaned} because {description_of(first)}{until}"
+    return f"{since}; {not_cleaned} because {describe_obstacle(first)}{until}"
 
 
 def _format_span(span_ms: int) -> str:

@@ -89,7 +89,7 @@ async def _forward_to_leader(call: Call, request: Message) -> Any:
         return await call.node.workers.call(request, call.rights.effective_grant, timeout_s=call.timeout_s)
     except WorkerRefused as error:
         metadata = {"handler": getattr(request, "handler", "")} if error.reason == "UNKNOWN_HANDLER" else {}
-        raise errors.of_reason(
+        raise errors.from_reason(
             error.reason, str(error), field=error.field, retry_after_ms=NO_RETRY, **metadata
         ) from error
 

@@ -438,7 +438,7 @@ class NodeParts:
             peers=self.board,
             leading=core.leadership,
             queue=core.queue,
-            on_spelled=core.access.take_stores,
+            on_spelled=core.access.update_stores,
         )
         self.mesh.set_request_handlers(
             self.forward_handler.handle,

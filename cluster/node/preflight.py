@@ -128,7 +128,7 @@ def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
     if settings.access.grants is None:
         return
     grants = parse_grants(read_grants(settings.access.grants))
-    for warning in Spellings(configured_stores(settings.handlers)).with_routes(grants).warnings(grants):
+    for warning in Spellings(configured_stores(settings.handlers)).with_resolved_symlinks(grants).warnings(grants):
         moved = " (a store that has moved keeps its original targets; `access check` takes those into account)"
         if warning.endswith(UNMATCHED):
             yield warning + moved

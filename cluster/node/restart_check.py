@@ -21,7 +21,7 @@ import structlog
 
 from garbagetruck.base.following import fingerprint_files
 from garbagetruck.base.reading import read_pem
-from garbagetruck.cluster.access.certificates import check_authority_stays, load_certificates, without_keys
+from garbagetruck.cluster.access.certificates import check_keeps_an_authority, load_certificates, strip_private_keys
 from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls_settings, raft_settings
@@ -173,7 +173,7 @@ def _api_tls_problems(settings: NodeSettings) -> Iterator[Problem | str]:
         return
     try:
         if authorities := load_certificates(tls).client_authority:
-            check_authority_stays(authorities, settings.node.data_dir / LAST_AUTHORITY)
+            check_keeps_an_authority(authorities, settings.node.data_dir / LAST_AUTHORITY)
     except OSError as error:
         yield str(error)
     if tls.serves_api:  # with an expired certificate the node would start, but no client could connect
@@ -196,6 +196,6 @@ def _read_peer_certificates(settings: NodeSettings) -> RestartFacts:
             chains.append(read_pem(files.client[0]))
         if sum(map(len, (authorities, *chains))) > PEM_BYTES_MAX:
             return RestartFacts()
-        return RestartFacts(chains=tuple(map(without_keys, chains)), authorities=without_keys(authorities))
+        return RestartFacts(chains=tuple(map(strip_private_keys, chains)), authorities=strip_private_keys(authorities))
     except (OSError, ValueError):  # one of the files is being replaced right now
         return RestartFacts()

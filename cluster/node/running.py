@@ -66,14 +66,16 @@ class Node(NodeParts):
         core = self.core
         core.access.load()
         run_blocking = self.world.threads.run_blocking
-        self.tasks.start(core.access.follow(run_blocking, lambda: core.enrolment.registered), "access-files")
+        self.tasks.start(
+            core.access.reload_periodically(run_blocking, lambda: core.enrolment.registered), "access-files"
+        )
         self._watch_stores()
         await self.world.handlers.start()
         self._started.append(self.world.handlers.stop)
         if core.access.grants.by_name:
             with contextlib.suppress(TimeoutError):  # a hanging disk must not prevent the node from starting
                 async with asyncio.timeout(REFRESH_INTERVAL_S):
-                    await run_blocking(core.access.follow_links)
+                    await run_blocking(core.access.resolve_grant_paths)
         try:
             await core.log.start(core.applier)
         except OSError as error:
@@ -235,7 +237,7 @@ class ServerNode(Node):
         )
         if all(each.is_loopback for each in settings.client_listeners.values()):
             _log.info("loopback_only", note="only this machine reaches the API; for others, set [api_tls] and [access]")
-        self.tasks.start(self.api.follow_readiness(), "follow-readiness")
+        self.tasks.start(self.api.run_health_updates(), "follow-readiness")
         self.tasks.start(self.api.report_lockouts(), "report-lockouts")
         self.tasks.start(self.board.run_periodic_checks(self.health), "routine-checks")
 

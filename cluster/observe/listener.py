@@ -25,7 +25,7 @@ from typing_extensions import override
 from garbagetruck.base.addresses import listening_host
 from garbagetruck.base.following import FilesVersion, fingerprint_files
 from garbagetruck.base.reading import pem_path, read_pem
-from garbagetruck.cluster.access.certificates import is_for_servers_now
+from garbagetruck.cluster.access.certificates import is_valid_server_certificate
 
 CONNECTIONS_MAX = 64
 CONNECTION_S_MAX = 30.0
@@ -56,7 +56,7 @@ class Certificate:
         version = fingerprint_files(self._files)
         try:
             if self._context is None or version != self._version:
-                if self._context is not None and not is_for_servers_now(read_pem(self._files[0])):
+                if self._context is not None and not is_valid_server_certificate(read_pem(self._files[0])):
                     return self._context
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
                 with pem_path(self._files[0]) as chain, pem_path(self._files[1]) as key:

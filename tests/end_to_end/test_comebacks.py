@@ -147,7 +147,7 @@ def full_node(cluster):
 
 
 def rate_used_up(cluster):
-    cluster.patch.setattr(type(cluster.api.backend.access), "take_request", lambda *_: False)
+    cluster.patch.setattr(type(cluster.api.backend.access), "allow_request", lambda *_: False)
 
 
 def handler_missing(cluster):

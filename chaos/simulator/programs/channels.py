@@ -95,7 +95,7 @@ class Transport:
         """Return the node's gRPC method handler for a method path."""
         server: ApiServer = self._server(node)
         name = path.removeprefix("/").replace("/", ".")
-        return server._handler(name, METHODS[name.removeprefix(f"{PACKAGE}.")])  # noqa: SLF001 - what gRPC would call
+        return server._build_handler(name, METHODS[name.removeprefix(f"{PACKAGE}.")])  # noqa: SLF001 - as gRPC does
 
 
 class Channel:

@@ -27,7 +27,7 @@ from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.client import Brake, Cleanup, CleanupSettings, GarbageTruckError, Refused, Resource, Truck
 from garbagetruck.client.errors import Gone, PreconditionFailed, RequestTooOld
-from garbagetruck.cluster.access.grants import proof_line
+from garbagetruck.cluster.access.grants import format_proof_line
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER
 
@@ -79,7 +79,7 @@ class Operator:
 
     def write_grant(self, name: str, role: str = "client", *, valid: bool = True) -> None:
         """Write a client's grant to the grants file. If `valid` is False, the grant is for a different access token."""
-        proof = proof_line(access_token_for(name if valid else f"another-{name}"))
+        proof = format_proof_line(access_token_for(name if valid else f"another-{name}"))
         self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\n{LIMITS[role]}\n'
         if role == "client":  # The client names its implicit session after the first holder, not the machine.
             self._lines[name] += f'holders = ["{name}-temp", "{name}"]\n'

@@ -170,7 +170,9 @@ class KubernetesFolder(OperatorFolder):
         signer = self._load_ca(issuing.API_AUTHORITY) if has_signing_key else None
         if signer is not None and issuing.is_issued_by(certificate, signer.certificate):
             now = dt.datetime.now(dt.UTC)
-            self._stage_source(file, issuing.with_hosts(signer, certificate, missing, now=now, days=CERTIFICATE_DAYS))
+            self._stage_source(
+                file, issuing.reissue_with_hosts(signer, certificate, missing, now=now, days=CERTIFICATE_DAYS)
+            )
         else:
             self.warnings.append(f"{self.path / file} lacks the name {missing[0]}, and `init` cannot sign it again")
 

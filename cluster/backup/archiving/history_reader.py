@@ -71,7 +71,7 @@ class HistoryReader(HistorySource):
             except_causes=except_causes,
             since_ms=wanted.since_wall_ms,
             until_ms=wanted.until_wall_ms or TIME_MS_MAX,
-            granted_namespaces=() if grant.enters("") else grant.namespaces,
+            granted_namespaces=() if grant.covers_namespace("") else grant.namespaces,
             granted_names=grant.resources,
         )
         async with self._read_limit:

@@ -182,7 +182,7 @@ class Dispatcher:
             return self._running[name, host] < slots_max and any(map(has_room, available))
 
         def take_while_room(namespace: str, waiting: Iterator[Resource]) -> Iterator[Resource]:
-            entering = [each for each in available if each.grant.enters(namespace)]
+            entering = [each for each in available if each.grant.covers_namespace(namespace)]
             return itertools.takewhile(lambda _: any(map(has_room, entering)), waiting)
 
         if not any_worker_has_room():
@@ -249,7 +249,7 @@ class Dispatcher:
 
     def _has_available_worker(self, line: Line) -> bool:
         workers = self._roster.hosts(line.handler).get(line.host, ())
-        return any(each.is_available and each.grant.enters(line.namespace) for each in workers)
+        return any(each.is_available and each.grant.covers_namespace(line.namespace) for each in workers)
 
     def _absent_ms_max(self, handler: str, host: str) -> int | None:
         """Return how long these cleanups may wait for a worker, or None if they need no worker.

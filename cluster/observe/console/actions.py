@@ -18,7 +18,7 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK, IN_USE_RISK, Wait
-from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
+from garbagetruck.cluster.api.errors import CallError, from_refusal, invalid
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.notices import SESSIONS_NAMED_MAX
@@ -144,7 +144,7 @@ async def plan_resume(visit: Visit, *, release_brake: bool = False) -> Plan:
     is_stopped = brake.engaged if release_brake else paused
     if not is_stopped:
         expected_state = "braked" if release_brake else "paused"
-        raise of_refusal(Refused(Reason.NOT_PAUSED, f"{where} is not {expected_state} any more"))
+        raise from_refusal(Refused(Reason.NOT_PAUSED, f"{where} is not {expected_state} any more"))
     orphans = sum_usage_by_namespace(namespaces, "orphaned", "due")
     found = await visit.fetch_rows("CleanupService.Preview", orphans, PREVIEW_ROWS_MAX, within_ms=HOUR_MS)
     # This may overcount: the preview reports only the first reason that blocks a cleanup, and there may be another.
@@ -189,7 +189,7 @@ async def plan_close_breaker(visit: Visit) -> Plan:
     status = (await visit.call("ClusterService.GetStatus")).status.cleanup
     breaker = next((each for each in status.breakers if each.handler == handler), None)
     if breaker is None:
-        raise of_refusal(Refused(Reason.NOT_PAUSED, f"the breaker of handler {handler!r} is not open"))
+        raise from_refusal(Refused(Reason.NOT_PAUSED, f"the breaker of handler {handler!r} is not open"))
     effects = (
         f"The due cleanups of handler {handler} run again at once. The cluster has {status.due:,} due in all.",
         "If the handler still fails, they use up attempts until the breaker opens again.",
@@ -327,7 +327,9 @@ async def plan_end_leases(visit: Visit) -> Plan:
     fields = {"namespace": visit.get("ns"), "holder": visit.get("holder")}
     found = await visit.call("LeaseService.ListHolders", **fields)
     if not fields["holder"] or not found.holders:
-        raise of_refusal(Refused(Reason.LEASE_NOT_FOUND, f"holder {fields['holder']!r} has no lease in this namespace"))
+        raise from_refusal(
+            Refused(Reason.LEASE_NOT_FOUND, f"holder {fields['holder']!r} has no lease in this namespace")
+        )
     (holder,) = found.holders
 
     async def run_action() -> Result:

@@ -25,7 +25,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
-from garbagetruck.cluster.api.errors import CallError, of_reason
+from garbagetruck.cluster.api.errors import CallError, from_reason
 from garbagetruck.cluster.observe.console import browsing, history, pages
 from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS
 from garbagetruck.cluster.observe.console.rendering import FOLDER, get_template_environment
@@ -234,7 +234,7 @@ class Console:
         """
         access = self._status().access
         if access is not None and access.mode == "enforce" and not visit.token:
-            raise of_reason("UNAUTHENTICATED", "log in first")
+            raise from_reason("UNAUTHENTICATED", "log in first")
         try:
             visit.who = await visit.call("AccessService.WhoAmI")
         except CallError as error:

@@ -52,7 +52,7 @@ class Job:
 
     @property
     def progress(self):
-        return translate.progress_of(self.driver.resource(), self.driver.machine)
+        return translate.describe_progress(self.driver.resource(), self.driver.machine)
 
     async def until(self, state):
         await eventually(lambda: self.cluster.state_of("r") is state)

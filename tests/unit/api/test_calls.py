@@ -263,7 +263,7 @@ async def test_a_health_watch_does_not_hold_up_a_stop(api: Stand) -> None:
 
 async def test_health_follows_readiness_service_by_service(api: Stand) -> None:
     health: Any = health_pb2_grpc.HealthStub(api.channel)
-    follower = asyncio.create_task(api.server.follow_readiness())
+    follower = asyncio.create_task(api.server.run_health_updates())
     for name in ("", "garbagetruck.v1.LeaseService", "garbagetruck.v1.EventService"):
         watch = health.Watch(health_pb2.HealthCheckRequest(service=name))
         assert (await watch.read()).status == SERVING

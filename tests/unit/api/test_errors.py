@@ -79,7 +79,7 @@ LASTING = (OperatingError, StorageLow, MemoryLow, TransferFailed, FeatureNotEnab
 
 @pytest.mark.parametrize("kind", [kind for kind in operating_errors() if kind not in LASTING])
 def test_unavailable_error_carries_retry_info(kind: type[OperatingError]) -> None:
-    told = errors.of_operating_error(kind("no", leader="127.0.0.1:7101"), repeatable=True)
+    told = errors.from_operating_error(kind("no", leader="127.0.0.1:7101"), repeatable=True)
     assert told.answer.code is grpc.StatusCode.UNAVAILABLE
     retry = error_details_pb2.RetryInfo()
     assert any(detail.Unpack(retry) for detail in told.status().details)
@@ -88,26 +88,26 @@ def test_unavailable_error_carries_retry_info(kind: type[OperatingError]) -> Non
 
 
 def test_i11_outcome_is_unknown_unless_retry_is_safe() -> None:
-    safe = errors.of_operating_error(OutcomeUnknown("?"), repeatable=True)
-    unsafe = errors.of_operating_error(OutcomeUnknown("?"), repeatable=False)
+    safe = errors.from_operating_error(OutcomeUnknown("?"), repeatable=True)
+    unsafe = errors.from_operating_error(OutcomeUnknown("?"), repeatable=False)
     assert safe.answer == (grpc.StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
     assert unsafe.answer == (grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN")
     assert not any(detail.Is(error_details_pb2.RetryInfo.DESCRIPTOR) for detail in unsafe.status().details)
-    assert errors.of_operating_error(NotSealed("late"), repeatable=False).answer.code is grpc.StatusCode.UNAVAILABLE
+    assert errors.from_operating_error(NotSealed("late"), repeatable=False).answer.code is grpc.StatusCode.UNAVAILABLE
 
 
 def test_operating_error_subclass_maps_like_parent() -> None:
     class NoLeaderYet(NoLeader):
         pass
 
-    assert errors.of_operating_error(NoLeaderYet("wait")).answer.reason == "NO_LEADER"
+    assert errors.from_operating_error(NoLeaderYet("wait")).answer.reason == "NO_LEADER"
     # So that the table's own completeness is judged by what the port declares.
     assert NoLeaderYet.__module__ != OperatingError.__module__
 
 
 def test_longest_names_fit_metadata_limit() -> None:
     long = "€" * 4_000
-    told = errors.of_refusal(
+    told = errors.from_refusal(
         Refused(
             Reason.TARGET_IN_USE, long, "cleanup", 1, (("target", long), ("owner", long), ("owner_namespace", long))
         )
@@ -120,7 +120,7 @@ def test_longest_names_fit_metadata_limit() -> None:
 
 
 def test_refusal_with_field_adds_bad_request_detail() -> None:
-    told = errors.of_refusal(Refused(Reason.LEASE_NOT_FOUND, "no lease", "lease_id"))
+    told = errors.from_refusal(Refused(Reason.LEASE_NOT_FOUND, "no lease", "lease_id"))
     assert bad_fields(told.status()) == ["lease_id"]
-    plain = errors.of_refusal(Refused(Reason.QUOTA_EXCEEDED, "too many"))
+    plain = errors.from_refusal(Refused(Reason.QUOTA_EXCEEDED, "too many"))
     assert bad_fields(plain.status()) == []

@@ -33,8 +33,8 @@ STORES = {
 
 def judged(entry, stores=STORES, **more):
     grants = parse_grants(grant("a", "client", cleanups=[str(entry)], **more).encode())
-    spellings = Spellings(stores).with_routes(grants)
-    return spellings.applied(grants).by_name["a"], " ".join(spellings.warnings(grants))
+    spellings = Spellings(stores).with_resolved_symlinks(grants)
+    return spellings.apply_to(grants).by_name["a"], " ".join(spellings.warnings(grants))
 
 
 @pytest.mark.parametrize(

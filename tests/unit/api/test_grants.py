@@ -4,11 +4,18 @@ from datetime import date
 
 import pytest
 
-from garbagetruck.cluster.access.grants import GrantsError, new_token, overlaps, parse_grants, proof_line, token_proof
+from garbagetruck.cluster.access.grants import (
+    GrantsError,
+    find_holder_overlaps,
+    format_proof_line,
+    new_token,
+    parse_grants,
+    token_proof,
+)
 from tests.unit.api.callers import grant
 
 TOKEN = new_token()
-GOOD = f'[a]\nrole = "client"\nnamespaces = ["media"]\n{proof_line(TOKEN, date(1970, 1, 2))}\n'
+GOOD = f'[a]\nrole = "client"\nnamespaces = ["media"]\n{format_proof_line(TOKEN, date(1970, 1, 2))}\n'
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -62,4 +69,4 @@ def test_digest_matches_earlier_releases():
     ],
 )
 def test_overlapping_grants_are_detected(other, count):
-    assert len(list(overlaps(parse_grants((grant("web", "client", ["a"]) + other).encode())))) == count
+    assert len(list(find_holder_overlaps(parse_grants((grant("web", "client", ["a"]) + other).encode())))) == count

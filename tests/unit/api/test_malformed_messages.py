@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.parsing import COUNTED_BYTES_MIN, ITEMS_MAX, SEARCHED_FIELDS_MAX, reader
+from garbagetruck.cluster.api.parsing import COUNTED_BYTES_MIN, ITEMS_MAX, SEARCHED_FIELDS_MAX, build_parser
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, resource_pb2
 from tests.unit.api import floods
 from tests.unit.api.callers import grant
@@ -20,7 +20,7 @@ ITEM = lease_pb2.AcquireItem(
     labels={"k": "v"},
 )
 BATCH = lease_pb2.BatchAcquireRequest(namespace="n", request_id="q", items=[ITEM, ITEM])
-READ = reader(lease_pb2.BatchAcquireRequest)
+READ = build_parser(lease_pb2.BatchAcquireRequest)
 
 
 def refused(raw: bytes) -> CallError | None:
@@ -80,7 +80,7 @@ def test_mutated_message_is_parsed_or_refused(data: st.DataObject) -> None:
 
 
 def test_error_outside_fields_names_no_field() -> None:
-    read = reader(resource_pb2.HoldRequest)
+    read = build_parser(resource_pb2.HoldRequest)
     with pytest.raises(CallError) as told:
         read(b"\xff")
     assert told.value.field == ""
@@ -96,7 +96,7 @@ def test_long_list_is_refused_before_it_is_parsed(name):
     padding = floods.delimited(1_000, bytes(COUNTED_BYTES_MIN))
     raw = padding + floods.flood(path, ITEMS_MAX + 1) + (b"" if path[-1].enum_type else b"\xff")
     with pytest.raises(CallError, match="items; at most") as caught:
-        reader(GetMessageClass(method.input_type))(raw)
+        build_parser(GetMessageClass(method.input_type))(raw)
     assert caught.value.field.replace("[0]", "") == name.partition(":")[2]
 
 

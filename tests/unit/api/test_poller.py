@@ -15,7 +15,7 @@ from garbagetruck.cluster.api.poller import Poller
 def started():
     """A poller, and a function that tells the policy of its thread."""
     poller, ended = Poller(), threading.Event()
-    with poller.starting():
+    with poller.capture_new_threads():
         (thread := threading.Thread(target=ended.wait)).start()
     yield poller, lambda: os.sched_getscheduler(thread.native_id)
     ended.set()
@@ -28,7 +28,7 @@ def test_policy_follows_the_crowd(started):
 
     for is_crowded in (False, True, True, False):
         poller.saw_crowd |= is_crowded
-        poller.adapt()
+        poller.update_policy()
         seen.append(policy())
 
     assert seen == [os.SCHED_OTHER, os.SCHED_BATCH, os.SCHED_BATCH, os.SCHED_OTHER]
@@ -40,7 +40,7 @@ def test_sandbox_may_forbid_it(started):
     poller.saw_crowd = True
 
     with mock.patch.object(os, "sched_setscheduler", side_effect=PermissionError) as forbidden:
-        poller.adapt()
+        poller.update_policy()
 
     assert (forbidden.call_count, policy()) == (1, os.SCHED_OTHER)
 
@@ -51,10 +51,10 @@ import asyncio, os, grpc
 from garbagetruck.cluster.api.poller import Poller
 
 async def main():
-    with (poller := Poller()).starting():
+    with (poller := Poller()).capture_new_threads():
         server = grpc.aio.server()
     poller.saw_crowd = True
-    poller.adapt()
+    poller.update_policy()
     print([os.sched_getscheduler(int(each)) for each in os.listdir("/proc/self/task")].count(os.SCHED_BATCH))
 
 asyncio.run(main())

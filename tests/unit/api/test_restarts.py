@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from garbagetruck.cluster.access.certificates import without_keys
+from garbagetruck.cluster.access.certificates import strip_private_keys
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.access.issuing import encoded, make_authority
 from garbagetruck.cluster.status import RestartFacts
@@ -36,4 +36,4 @@ async def test_no_node_may_stop_while_one_could_not_come_back(api, report, is_sa
 
 def test_a_key_in_the_file_of_a_certificate_is_not_sent():
     certificate, key = encoded(make_authority("tests", now=dt.datetime.now(dt.UTC), days=1))
-    assert without_keys(key + certificate) == certificate
+    assert strip_private_keys(key + certificate) == certificate

@@ -123,7 +123,7 @@ async def test_i17_object_of_another_cluster_is_not_called_permanent(api, caplog
 @pytest.mark.parametrize("root", [{"root": "s3://media"}, {"root": "/srv/other", "root_id": "0" * 32}])
 async def test_i17_ticket_of_a_cluster_with_the_same_id_is_not_gone(api, root):
     other = SimpleNamespace(node=SimpleNamespace(machine=api.gateway.machine), namespace="default")
-    ticket = tickets.write(other, bytes(16), Place(**root, path=f"other/{DRAWN}", handler="media"))
+    ticket = tickets.encode_ticket(other, bytes(16), Place(**root, path=f"other/{DRAWN}", handler="media"))
     answer = await outcome(api.admin.use(ticket))
     assert answer.startswith("INVALID_ARGUMENT")
     assert "another cluster" in answer
@@ -375,7 +375,7 @@ async def test_i17_lost_ticket_is_gone_only_if_its_thing_is_gone_or_kept(api, is
 async def test_unknown_ticket_is_gone_without_a_restore_that_could_have_lost_it(api):
     def forged(key):
         call = SimpleNamespace(node=SimpleNamespace(machine=api.gateway.machine), namespace="default")
-        return tickets.write(call, bytes(16), Place(root="s3://media", path=key, handler="media"))
+        return tickets.encode_ticket(call, bytes(16), Place(root="s3://media", path=key, handler="media"))
 
     api.bucket.objects |= {"secret/there", f"ours/{DRAWN}"}
     assert (await outcome(api.admin.use(forged(f"ours/{DRAWN}")))).startswith("GONE")

@@ -275,7 +275,7 @@ def test_authority_removal_persists_until_reported(tls, tmp_path):
     started(tls=tls)
     access = started(tls=tls)
     assert len(access.history.removed_authorities) == 1
-    access.note_removal_told(access.history.removed_authorities)
+    access.mark_removal_reported(access.history.removed_authorities)
     access.refresh()
     assert not started(tls=tls).history.removed_authorities
     assert started().history.removed_authorities, "without its port, no client with a certificate connects"

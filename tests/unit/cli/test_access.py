@@ -11,20 +11,20 @@ import pytest
 from structlog.testing import capture_logs
 
 from garbagetruck.cli.importing import importer
-from garbagetruck.cluster.access.grants import Mode, new_token, proof_line
+from garbagetruck.cluster.access.grants import Mode, format_proof_line, new_token
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.unit.api.stand import closed, stand
 from tests.unit.cli.running import as_printed, fields, output_of
 
 RESIZER, ONCALL = new_token(), new_token()
-OPERATOR = f'[oncall]\nrole = "operator"\nnamespaces = ["*"]\n{proof_line(ONCALL)}\n'
+OPERATOR = f'[oncall]\nrole = "operator"\nnamespaces = ["*"]\n{format_proof_line(ONCALL)}\n'
 GRANTS = f"""{OPERATOR}
 [resizer]
 role = "client"
 namespaces = ["default"]
 resources = ["uploads/"]
 cleanups = ["file:/uploads/"]
-{proof_line(RESIZER, dt.date(2999, 6, 15))}
+{format_proof_line(RESIZER, dt.date(2999, 6, 15))}
 """
 
 
@@ -44,7 +44,7 @@ async def test_token_comes_with_proof_and_private_file(tmp_path):
     file = tmp_path / "token"
     saved = await as_printed(f"garbagetruck access token --save {file}")
     await as_printed(f"garbagetruck access token --save {file}", 1)
-    assert proof_line(file.read_text().strip()) in saved.stderr
+    assert format_proof_line(file.read_text().strip()) in saved.stderr
     assert "gtk_" not in saved.output
     assert file.stat().st_mode & 0o777 == 0o600
 

@@ -124,7 +124,7 @@ async def test_reworded_bounds_are_durations(said, monkeypatch):
 @pytest.mark.usefixtures("_obstacles")
 @pytest.mark.parametrize("line", ["resource explain folder", "cleanup preview --within 2h"])
 async def test_reworded_obstacle_keeps_its_advice(said, monkeypatch, line):
-    monkeypatch.setattr(translate, "description_of", lambda _: "something is in the way")
+    monkeypatch.setattr(translate, "describe_obstacle", lambda _: "something is in the way")
     text = await said(line)
     assert "`garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder`" in text
     assert "`garbagetruck resource forget --reason 'given up' AT --yes folder`" in text

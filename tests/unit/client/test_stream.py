@@ -67,12 +67,12 @@ async def test_broken_stream_is_opened_again_at_once(scene, monkeypatch):
     monkeypatch.setattr("garbagetruck.client.session.stream.HEALTHY_S_MIN", 0.0)
     async with scene.session(resume=True) as session:
         await session.acquire(**thing("a"))
-        [first], due_in_ms = streams(scene.api), session_stream._due_in_ms
+        [first], due_in_ms = streams(scene.api), session_stream._renewal_due_in_ms
 
         async def ending_the_first(call, stream):
             return None if call is first else await due_in_ms(call, stream)
 
-        monkeypatch.setattr(session_stream, "_due_in_ms", ending_the_first)
+        monkeypatch.setattr(session_stream, "_renewal_due_in_ms", ending_the_first)
         await eventually(lambda: streams(scene.api) and first not in streams(scene.api))
 
 
@@ -84,7 +84,7 @@ async def test_i15_stream_leaves_a_failed_node_while_calls_succeed(scene, monkey
         if fault == "cut off":
             scene.gateway.leader_id = ""
         else:
-            monkeypatch.setattr(session_stream, "_due_in_ms", lambda *_: asyncio.Event().wait())
+            monkeypatch.setattr(session_stream, "_renewal_due_in_ms", lambda *_: asyncio.Event().wait())
             monkeypatch.setattr("garbagetruck.client.session.stream.OPEN_S_MAX", 0.0)
 
         async def is_replaced():
@@ -124,7 +124,7 @@ async def test_stream_follows_a_new_token(tmp_path, clock):
 
 async def test_streams_that_keep_ending_cause_one_warning(scene, monkeypatch, caplog):
     monkeypatch.setattr("garbagetruck.client.session.stream.HEALTHY_S_MIN", 0.0)
-    monkeypatch.setattr(session_stream, "_serve", _one_response)
+    monkeypatch.setattr(session_stream, "_run_session_stream", _one_response)
     async with scene.session(resume=True):
         await eventually(lambda: attempts(scene.api) > 10)
     assert caplog.text.count("its streams keep ending") == 1

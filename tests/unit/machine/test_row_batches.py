@@ -127,7 +127,7 @@ def test_claim_that_was_not_used_leaves_no_trace(driver):
 def test_i13_wait_after_other_progress_still_tells_of_it(driver):
     driver.one(driver.reporting(driver.claim().token, ReportResult.GOES_ON))
     driver.one(driver.postponing(because="the rest is retained"))
-    told = translate.progress_of(driver.resource(), driver.machine)
+    told = translate.describe_progress(driver.resource(), driver.machine)
     assert told == "possibly partly deleted; not yet, because the rest is retained"
 
 

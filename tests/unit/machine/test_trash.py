@@ -38,7 +38,7 @@ def story(log):
 
 
 def record(log):
-    return [translate.done_message(each, log.machine) for each in log.machine.deletions(bool, 0, 9).items]
+    return [translate.finished_cleanup_message(each, log.machine) for each in log.machine.deletions(bool, 0, 9).items]
 
 
 def test_i13_story_record_and_event_name_trash(log):
