@@ -243,7 +243,7 @@ class Backlog:
     _peak: int = 0
     _cleaned_since_s: float = math.inf
     _changed_to: int = 0
-    _find_change_time: float = -math.inf
+    _changed_s: float = -math.inf
     _hurry_until_s: float = 0.0
 
     def suspend_throttling(self, for_s: float, now_s: float) -> None:
@@ -255,14 +255,14 @@ class Backlog:
 
         `fresh` is the number of running attempts younger than `STEP_S_MAX`.
         """
-        if now_s - self._find_change_time > STILL_S:
+        if now_s - self._changed_s > STILL_S:
             self._left = math.inf
             self._peak = waiting
             self._cleaned_since_s = math.inf
             self._hurry_until_s = now_s
         if abs(waiting - self._changed_to) >= SMALL_STEP:
             self._changed_to = waiting
-            self._find_change_time = now_s
+            self._changed_s = now_s
         if waiting > self._peak:
             self.suspend_throttling(HURRY_FACTOR * (now_s - self._cleaned_since_s), now_s)
             self._peak = waiting

@@ -56,7 +56,7 @@ OFFSET $5::bigint - 1 LIMIT 1
 
 -- name: history_search
 -- $6 chooses the branch: all rows of a few names, or the next slice in the order of time. OFFSET keeps the planner from
--- reading the names by the other index. The test of the target is `history.touches`, and $13 and $14 are the grant.
+-- reading the names by the other index. `history.matches_search` tests the target; $13 and $14 are the grant.
 SELECT candidates.* FROM (
     (
         SELECT * FROM (SELECT * FROM history WHERE $6 AND resource BETWEEN $7 AND $8 OFFSET 0) AS named

@@ -128,9 +128,9 @@ async def test_requests_beyond_limit_are_refused() -> None:
 async def test_a_node_sends_its_status_to_a_peer() -> None:
     async with meshed() as (leader, _):
         board = NodeStatusBoard(NODE, lambda: STATUS, Rig().machine, leader.mesh, None)
-        assert await board.ask(record("n2", "")) == replace(STATUS, node_id="n2")
+        assert await board.fetch_status(record("n2", "")) == replace(STATUS, node_id="n2")
         with pytest.raises(PeerUnreachable):
-            await board.ask(record("n9", ""))
+            await board.fetch_status(record("n9", ""))
 
 
 async def test_i2_same_name_on_other_disk_is_no_copy() -> None:

@@ -17,7 +17,7 @@ from garbagetruck.cluster.backup.archiving.archiver import (
     StorageConfirmation,
 )
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.namespaces import pause
+from garbagetruck.cluster.machine.namespaces import pause_cleanups
 from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.machine.state import State
@@ -104,7 +104,7 @@ class Queue:
         (pausing,) = operations
         assert isinstance(pausing, PauseCleanups)
         assert check_operation(pausing, self._state.bounds) is None
-        return (pause(self._state, pausing),)
+        return (pause_cleanups(self._state, pausing),)
 
 
 class Flaky(MemoryStorage):

@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.backup.archiving.archiver import format_rollback_message
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.namespaces import pause, resume
+from garbagetruck.cluster.machine.namespaces import pause_cleanups, resume_cleanups
 from garbagetruck.cluster.machine.operations import PauseCleanups, ResumeCleanups
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Span
@@ -52,7 +52,7 @@ async def test_i1_i3_rollback_report_survives_other_pauses(
     async with running(after):
         after.archiver.started_leading(1)
         for reason in ("", "we look into it", "é" * 512):
-            pause(state, PauseCleanups(0, "", "", "ops", reason))
+            pause_cleanups(state, PauseCleanups(0, "", "", "ops", reason))
             await eventually(lambda: format_rollback_message(Span(1, 30, 1)) in state.cleanups_pause_reason)
             assert reason[:100] in state.cleanups_pause_reason
 
@@ -65,7 +65,7 @@ async def test_i1_i3_rollback_is_known_after_log_compaction(vault: Vault) -> Non
         before.archiver.started_leading(1)
         await before.until_archived()
     after.log.applied, after.log.first = 60, 50
-    pause(
+    pause_cleanups(
         after.state,
         PauseCleanups(0, "", "", "storage", f"{format_rollback_message(Span(1, 30, 1))}; stop this cluster"),
     )
@@ -75,7 +75,7 @@ async def test_i1_i3_rollback_is_known_after_log_compaction(vault: Vault) -> Non
         assert "put back to an earlier time" in after.progress.failure
         assert holds_cleanups(after)
         state = after.state
-        resume(state, ResumeCleanups(0, "", "", "ops", "it looks fine"))
+        resume_cleanups(state, ResumeCleanups(0, "", "", "ops", "it looks fine"))
         await eventually(lambda: state.cleanups_paused or after.progress.archived_index > 30)
         assert state.cleanups_pause_reason.startswith(format_rollback_message(Span(1, 30, 1)))
     assert await after.spans() == [Span(1, 30, 1)]

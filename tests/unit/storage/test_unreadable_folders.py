@@ -42,5 +42,5 @@ def test_i16_unreadable_record_does_not_make_a_root_new(tmp_path):
     (root := tmp_path / "root").mkdir()
     folder = os.open(root, os.O_RDONLY)
     with pytest.raises(OSError, match="symbolic links"):
-        Markers(tmp_path / "data").problem(str(root), folder)
+        Markers(tmp_path / "data").find_problem(str(root), folder)
     os.close(folder)
