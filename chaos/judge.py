@@ -13,19 +13,19 @@ VIOLATIONS_MAX = 50
 """The maximum number of violations that are reported for one run."""
 
 CHECKERS: Sequence[Callable[[History], Iterable[str]]] = (
-    objects.in_use_is_never_deleted,
-    leases.acknowledged_is_never_lost,
-    nodes.one_history,
-    nodes.one_leader_for_each_term,
-    nodes.time_is_fair,
-    objects.every_orphan_is_reclaimed,
-    objects.what_is_called_cleaned_is_gone,
-    leases.tokens_are_monotonic,
-    leases.a_retry_is_one_operation,
-    leases.nothing_ends_early,
-    linearizability.linearizable,
-    nodes.no_zombie_leader,
-    nodes.usage_is_bounded,
+    objects.check_nothing_in_use_is_deleted,
+    leases.check_no_lease_is_lost,
+    nodes.check_digests_match,
+    nodes.check_one_leader_per_term,
+    nodes.check_cluster_time_is_not_fast,
+    objects.check_orphans_are_deleted_in_time,
+    objects.check_cleaned_objects_are_gone,
+    leases.check_tokens_increase,
+    leases.check_retries_are_idempotent,
+    leases.check_no_lease_ends_early,
+    linearizability.check_linearizable,
+    nodes.check_isolated_nodes_serve_nothing,
+    nodes.check_usage_is_bounded,
 )
 
 
@@ -53,9 +53,9 @@ def find_undecided_reasons(history: History) -> list[str]:
         doubts.append("no lease was acquired")
     if not any(True for _ in history.records_of(Gone)):
         doubts.append("nothing was deleted")
-    if not nodes.indexes_compared(history):
+    if not nodes.count_compared_indexes(history):
         doubts.append("no two nodes were seen at the same index, so their states could not be compared")
-    doubts.extend(linearizability.undecided(history))
+    doubts.extend(linearizability.find_undecided_resources(history))
     return doubts
 
 

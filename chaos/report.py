@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.chaos.checkers.linearizability import shared_looks
-from garbagetruck.chaos.checkers.nodes import indexes_compared
+from garbagetruck.chaos.checkers.linearizability import count_reads_with_several_leases
+from garbagetruck.chaos.checkers.nodes import count_compared_indexes
 from garbagetruck.chaos.checkers.objects import lateness_ms
 from garbagetruck.chaos.history import (
     Attempt,
@@ -96,8 +96,8 @@ def compute_statistics(history: History) -> dict[str, Any]:
         ),
         "stood_still_ms": sum((each.ended_ns - each.began_ns) // NS_PER_MS for each in history.records_of(Standstill)),
         "terms": len({each.term for each in samples}),
-        "shared_looks": shared_looks(history),
-        "indexes_compared": indexes_compared(history),
+        "count_reads_with_several_leases": count_reads_with_several_leases(history),
+        "count_compared_indexes": count_compared_indexes(history),
         "checks_of_its_own": sum(1 for _ in history.records_of(Finding)),
         "resident_mb_max": max((each.resident_bytes for each in usages), default=0) >> 20,
         "data_mb_max": max((each.journal_bytes for each in usages), default=0) >> 20,

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.chaos.checkers.nodes import indexes_compared
+from garbagetruck.chaos.checkers.nodes import count_compared_indexes
 from garbagetruck.chaos.checkers.objects import LATENESS_MS_MAX, kept_keys
 from garbagetruck.chaos.history import Attempt, Finding, History, Verb
 from garbagetruck.chaos.judge import decide_verdict, find_undecided_reasons, find_violations
@@ -162,7 +162,7 @@ async def _drain(
     cleanup_timeout_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
     await poll_until(cleanup_timeout_s, lambda: permanent_keys.issuperset(object_folder.keys), poll_s=POLL_S)
     await poll_until(
-        COMPARISON_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S
+        COMPARISON_TIMEOUT_S, lambda: count_compared_indexes(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S
     )
     status = await cluster.status(await cluster.leader())
     dead = status.cleanup.dead_letter if status is not None else -1

@@ -13,7 +13,7 @@ from typing import Never
 
 import grpc.aio
 
-from garbagetruck.chaos.checkers.latency import Latency, latency_of
+from garbagetruck.chaos.checkers.latency import Latency, measure_latency
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
@@ -134,7 +134,7 @@ class Stage:
         """Let the clients work for `seconds`, and return the latency of their acquires during that time."""
         since_ns = self._now_ns()
         await asyncio.sleep(seconds)
-        return latency_of(self._history, since_ns, self._now_ns())
+        return measure_latency(self._history, since_ns, self._now_ns())
 
     async def wait_for_progress(self) -> None:
         """Wait until a newly sent client call succeeds. Record a failed check after `PROGRESS_S_MAX` without one."""

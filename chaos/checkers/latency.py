@@ -31,13 +31,13 @@ class Latency:
     p99_ms: float
 
     @property
-    def told(self) -> str:
+    def summary(self) -> str:
         """The quantiles and the number of samples, formatted for a report."""
         failed = f", of which {self.failed} failed" if self.failed else ""
         return f"p50 {self.p50_ms:.1f} ms, p99 {self.p99_ms:.1f} ms of {self.samples}{failed}"
 
     @property
-    def calm(self) -> bool:
+    def is_usable_baseline(self) -> bool:
         """True if the span has enough samples, no failures and a low p99, so that it can serve as a baseline."""
         return self.samples >= SAMPLES_MIN and not self.failed and self.p99_ms <= BUSY_MS_MAX
 
@@ -53,7 +53,7 @@ class Latency:
         return self.p50_ms <= p50_ms_max and self.p99_ms <= p99_ms_max
 
 
-def latency_of(history: History, from_ns: int, to_ns: int) -> Latency:
+def measure_latency(history: History, from_ns: int, to_ns: int) -> Latency:
     """Measure the latency of the acquires that began and ended between `from_ns` and `to_ns`."""
     finished = [
         each

@@ -7,7 +7,7 @@ only once (I6).
 from collections import Counter
 from collections.abc import Iterator
 
-from garbagetruck.chaos.checkers.promises import promises_of
+from garbagetruck.chaos.checkers.promises import build_lease_model
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
 from garbagetruck.chaos.model import NS_PER_MS, Promise, find_misordered_tokens
 
@@ -22,7 +22,7 @@ LIVENESS_VERBS = frozenset({Verb.READ, Verb.RENEW, Verb.RENEW_SESSION})
 """The calls whose responses show whether a lease is still live."""
 
 
-def acknowledged_is_never_lost(history: History) -> Iterator[str]:
+def check_no_lease_is_lost(history: History) -> Iterator[str]:
     """Report each lease that the cluster refused, for example as unknown, while its holder could rely on it (I2)."""
     for attempt, promise in _find_refusals_of_valid_leases(history):
         if attempt.reason not in ENDED_REASONS | TRY_AGAIN_REASONS:
@@ -30,7 +30,7 @@ def acknowledged_is_never_lost(history: History) -> Iterator[str]:
             yield f"I2: {what}, and {attempt.node} refuses it: {attempt.reason}"
 
 
-def nothing_ends_early(history: History) -> Iterator[str]:
+def check_no_lease_ends_early(history: History) -> Iterator[str]:
     """Report each lease that the cluster declared ended while its holder could still rely on it (I7)."""
     for attempt, promise in _find_refusals_of_valid_leases(history):
         if attempt.reason in ENDED_REASONS:
@@ -39,15 +39,15 @@ def nothing_ends_early(history: History) -> Iterator[str]:
             yield f"I7: {what} {left_ms:.0f} ms too early, or more"
 
 
-def tokens_are_monotonic(history: History) -> Iterator[str]:
+def check_tokens_increase(history: History) -> Iterator[str]:
     """Report fencing tokens that are duplicated or out of order (I5).
 
     A lease that was requested after another lease was acknowledged must have the higher token.
     """
-    return find_misordered_tokens(promises_of(history).by_lease.values())
+    return find_misordered_tokens(build_lease_model(history).by_lease.values())
 
 
-def a_retry_is_one_operation(history: History) -> Iterator[str]:
+def check_retries_are_idempotent(history: History) -> Iterator[str]:
     """Report each acquire request whose retries created more than one lease (I6).
 
     All responses to a request must name the same lease and token, and no read may show two leases of one request.
@@ -69,7 +69,7 @@ def a_retry_is_one_operation(history: History) -> Iterator[str]:
 
 def _find_refusals_of_valid_leases(history: History) -> Iterator[tuple[Attempt, Promise]]:
     """Yield (call, lease) for each read or renewal that was refused while the holder could rely on the lease."""
-    promises = promises_of(history)
+    promises = build_lease_model(history)
     leases_by_session: dict[str, list[Promise]] = {}
     for promise in promises.by_lease.values():
         leases_by_session.setdefault(promise.session_id, []).append(promise)

@@ -8,7 +8,7 @@ reaches its step limit, the run is undecided and does not pass.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from garbagetruck.chaos.checkers.promises import Promises, promises_of
+from garbagetruck.chaos.checkers.promises import Promises, build_lease_model
 from garbagetruck.chaos.checkers.search import STEPS_MAX, Act, Call, Calls, SearchOutcome, SearchResult, search
 from garbagetruck.chaos.history import NEVER_NS, Attempt, History, Outcome, Verb
 from garbagetruck.chaos.model import NS_PER_MS, Promise
@@ -22,7 +22,7 @@ ENDING_VERBS = frozenset({Verb.RELEASE, Verb.KEEP})
 """The calls with which a holder ends its lease."""
 
 
-def linearizable(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[str]:
+def check_linearizable(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[str]:
     """Report each resource whose calls are not linearizable.
 
     There must be an order of the calls that explains all responses, and in which each call takes effect between its
@@ -33,28 +33,28 @@ def linearizable(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[st
             yield f"not linearizable: no order of the calls to {key} explains {found.stuck}"
 
 
-def undecided(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[str]:
+def find_undecided_resources(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[str]:
     """Report each resource whose linearizability search reached its step limit without a result."""
     for key, found in _search_each_resource(history, steps_max):
         if found.verdict is SearchOutcome.UNDECIDED:
             yield f"whether the calls to {key} are linearizable: the search ended after {found.steps} steps"
 
 
-def shared_looks(history: History) -> int:
+def count_reads_with_several_leases(history: History) -> int:
     """Count the reads that returned several leases. Such reads make the linearizability check more meaningful."""
     return sum(len(each.seen) > 1 for each in history.records_of(Attempt))
 
 
 def _search_each_resource(history: History, steps_max: int) -> Iterator[tuple[str, SearchResult]]:
     """Run the search for each resource that has a call other than a granted acquire, and yield (key, result)."""
-    for key, calls in sorted(calls_of(history).items()):
+    for key, calls in sorted(group_calls_by_resource(history).items()):
         if any(each.act is not Act.STARTS for each in calls.answered):
             yield key, search(calls, steps_max=steps_max)
 
 
-def calls_of(history: History) -> dict[str, Calls]:
+def group_calls_by_resource(history: History) -> dict[str, Calls]:
     """Convert a history into the input of the search: the calls of each resource, by the resource's key."""
-    promises = promises_of(history)
+    promises = build_lease_model(history)
     resources: dict[str, Calls] = defaultdict(Calls)
     _add_acquires(promises, resources)
     _add_possible_end_times(history, promises, resources)

@@ -28,7 +28,7 @@ SAMPLES_MIN = 40
 """The fewest usage samples that a process or node needs for its growth to be checked."""
 
 
-def one_history(history: History) -> Iterator[str]:
+def check_digests_match(history: History) -> Iterator[str]:
     """Report nodes whose state digests differ at the same applied index (I3)."""
     first: dict[int, StatusSample] = {}
     for sample in history.records_of(StatusSample):
@@ -39,7 +39,7 @@ def one_history(history: History) -> Iterator[str]:
             yield f"I3: at index {sample.applied_index}, {sample.node} and {other.node} have different digests"
 
 
-def one_leader_for_each_term(history: History) -> Iterator[str]:
+def check_one_leader_per_term(history: History) -> Iterator[str]:
     """Report each term in which two nodes claimed to be the leader (I3)."""
     leaders: dict[int, str] = {}
     for sample in history.records_of(StatusSample):
@@ -47,7 +47,7 @@ def one_leader_for_each_term(history: History) -> Iterator[str]:
             yield f"I3: {leaders[sample.term]} and {sample.node} both led in term {sample.term}"
 
 
-def time_is_fair(history: History) -> Iterator[str]:
+def check_cluster_time_is_not_fast(history: History) -> Iterator[str]:
     """Report if cluster time ran faster than the observer's clock, within a term or between terms (I7)."""
     # The times of a status request and its response bound how far cluster time was ahead of the observer's clock.
     lead_ms_max: dict[int, float] = {}
@@ -66,7 +66,7 @@ def time_is_fair(history: History) -> Iterator[str]:
         lead_ms_min[sample.term] = min(at_most, lead_ms_min.get(sample.term, at_most))
 
 
-def no_zombie_leader(history: History) -> Iterator[str]:
+def check_isolated_nodes_serve_nothing(history: History) -> Iterator[str]:
     """Report each write or linearizable read that a node served although it could reach no majority (I8)."""
     for fault in history.records_of(Disturbance):
         if not fault.cut_off:
@@ -81,7 +81,7 @@ def no_zombie_leader(history: History) -> Iterator[str]:
                 yield f"I8: {attempt.node} {what} {after_ms:.0f} ms after it was cut off from every majority"
 
 
-def usage_is_bounded(history: History) -> Iterator[str]:
+def check_usage_is_bounded(history: History) -> Iterator[str]:
     """Report steady growth of a process's memory, descriptors or threads, or of a node's data folder."""
     samples: dict[tuple[str, str], list[int]] = defaultdict(list)
     for usage in history.records_of(UsageSample):
@@ -98,7 +98,7 @@ def usage_is_bounded(history: History) -> Iterator[str]:
             yield f"{name} of {whose} grew from {early} to {late}"
 
 
-def indexes_compared(history: History) -> int:
+def count_compared_indexes(history: History) -> int:
     """Count the applied indexes at which several nodes were sampled, so that their digests could be compared."""
     nodes: dict[int, set[str]] = defaultdict(set)
     for sample in history.records_of(StatusSample):

@@ -10,7 +10,7 @@ be a violation at the times of both scans.
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from garbagetruck.chaos.checkers.promises import Promises, promises_of
+from garbagetruck.chaos.checkers.promises import Promises, build_lease_model
 from garbagetruck.chaos.history import (
     NEVER_NS,
     Attempt,
@@ -36,9 +36,9 @@ _Span = tuple[int, int]
 """A time span as (start, end), in nanoseconds."""
 
 
-def in_use_is_never_deleted(history: History) -> Iterator[str]:
+def check_nothing_in_use_is_deleted(history: History) -> Iterator[str]:
     """Report each object that was deleted while a holder could rely on a lease on it, or after it was kept (I1)."""
-    promises = promises_of(history)
+    promises = build_lease_model(history)
     for gone in history.records_of(Gone):
         if gone.key in history.foreign:
             yield f"I1: {gone.key}, which no lease ever named, was deleted"
@@ -54,12 +54,12 @@ def in_use_is_never_deleted(history: History) -> Iterator[str]:
                 yield f"I1: {gone.key} ({gone.object_id}) was deleted after {promise.client} had taken it off the books"
 
 
-def every_orphan_is_reclaimed(history: History) -> Iterator[str]:
+def check_orphans_are_deleted_in_time(history: History) -> Iterator[str]:
     """Report each orphaned object that was deleted too late, or not at all (I4).
 
     After the last lease and the grace have ended, the cluster has `LATENESS_MS_MAX` plus the duration of any faults.
     """
-    promises = promises_of(history)
+    promises = build_lease_model(history)
     gone = {each.object_id: each for each in history.records_of(Gone)}
     left = {each.object_id: each for each in history.records_of(Left)}
     faults = _list_fault_spans(history)
@@ -80,7 +80,7 @@ def every_orphan_is_reclaimed(history: History) -> Iterator[str]:
             yield f"I4: {written.key} ({written.object_id}) {what} {late_ms:.0f} ms late, outages not counted"
 
 
-def what_is_called_cleaned_is_gone(history: History) -> Iterator[str]:
+def check_cleaned_objects_are_gone(history: History) -> Iterator[str]:
     """Report each object that still existed after its cleanup was announced as done (I13).
 
     An object is ignored if it was written under a lease that is newer than the cleanup's claim.
@@ -113,7 +113,7 @@ def lateness_ms(history: History) -> list[float]:
 
     Lateness is measured from the latest possible end of the object's leases, plus the grace.
     """
-    promises = promises_of(history)
+    promises = build_lease_model(history)
     written = {each.object_id: each for each in history.records_of(Written)}
     faults = _list_fault_spans(history)
     found = []

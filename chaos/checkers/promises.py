@@ -47,7 +47,7 @@ class Promises(LeaseModel):
         return (ended_ns, ended_ns) if ended_ns < expiry[1] else expiry
 
 
-def promises_of(history: History) -> Promises:
+def build_lease_model(history: History) -> Promises:
     """Build the model of all leases from a history.
 
     A successful renewal also proves that the lease was live at all times since it was granted.

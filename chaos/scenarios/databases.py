@@ -102,8 +102,8 @@ async def _check_clients_unaffected(
     term = await stage.term()
     calm_s = min(CALM_S, outage_s)
     before = await stage.measure_latency(calm_s)
-    if not before.calm or await stage.term() != term:
-        stage.abort_as_undecided(f"the machine is too busy even without a fault ({before.told}), so the fault")
+    if not before.is_usable_baseline or await stage.term() != term:
+        stage.abort_as_undecided(f"the machine is too busy even without a fault ({before.summary}), so the fault")
     async with stage.with_fault(fault):
         during, lag = await asyncio.gather(stage.measure_latency(outage_s), measure_worst_lag(stage.cluster, outage_s))
     await check_backup_catches_up(stage)
@@ -115,10 +115,10 @@ async def _check_clients_unaffected(
     if must_warn:
         stage.check(f"the status warned: {lag.warning}", holds=bool(lag.warning))
     await check_password_not_leaked(stage)
-    if not after.calm:
-        stage.abort_as_undecided(f"the machine was too busy afterwards ({after.told}), so the fault")
+    if not after.is_usable_baseline:
+        stage.abort_as_undecided(f"the machine was too busy afterwards ({after.summary}), so the fault")
     stage.check_timing(
-        f"I10: acquires took {before.told}; during the fault {during.told}; after it {after.told}",
+        f"I10: acquires took {before.summary}; during the fault {during.summary}; after it {after.summary}",
         holds=during.within_noise_of(before, after),
     )
     term_now = await stage.term()

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import KW_ONLY, dataclass
 
 from garbagetruck.chaos.simulator.history_check import HistoryCheck
-from garbagetruck.chaos.simulator.remote_storage import at_once
+from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.chaos.simulator.restore_check import FOUNDER, RestoreCheck
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
 from garbagetruck.cluster.backup.recovery.restore import first_snapshot_pieces
@@ -33,14 +33,14 @@ class ArchiveCheck:
     """Compares the backup storage with the entries that the nodes have applied.
 
     `known` returns the highest index that any node has applied. `payload_at` returns the payload of the entry at an
-    index. `digest_behind` returns the digest of the nodes' state after that entry, or None if it is unknown.
+    index. `digest_after` returns the digest of the nodes' state after that entry, or None if it is unknown.
     """
 
     storage: MemoryStorage
     _: KW_ONLY
     known: Callable[[], int]
     payload_at: Callable[[int], bytes | None]
-    digest_behind: Callable[[int], int | None]
+    digest_after: Callable[[int], int | None]
     fail: Callable[[str], None]
 
     def __post_init__(self) -> None:
@@ -51,7 +51,7 @@ class ArchiveCheck:
         self.restores = 0
         self.archived_index = 0
 
-    def look(self) -> None:
+    def check_restore(self) -> None:
         """Restore from the storage's current content, and check the resulting state."""
         self._compare_entries()
         source = find_restore_source(self.storage)
@@ -63,27 +63,27 @@ class ArchiveCheck:
         if source.last_index != furthest:
             self.fail(f"I2: a restore ends at entry {source.last_index}, but the storage has entries up to {furthest}")
         state, succession = self._rebuild_state(source)
-        known = self.digest_behind(source.last_index)
+        known = self.digest_after(source.last_index)
         found = Queries(state).digest()
         if known is not None and known != found:
             self.fail(f"I3: a restore gives another state behind {source.last_index} than the nodes had")
         RestoreCheck(state, succession, self.fail).run()
 
-    def began_again(self, incarnation: int, index: int) -> None:
+    def on_cluster_restored(self, incarnation: int, index: int) -> None:
         """Record that the cluster was restored as a new incarnation, whose log continues after `index`."""
         self._incarnation = incarnation
         self._compared = index
         self.archived_index = 0
-        self.history.began_again(incarnation)
+        self.history.on_cluster_restored(incarnation)
 
     def has_all_up_to(self, index: int) -> bool:
         """Return True if all entries up to `index` are archived and covered by the history of cleanups."""
         self._compare_entries()
         return min(self.archived_index, self.history.recorded_index) >= index
 
-    def judge_end(self, known: int) -> None:
+    def check_at_end(self, known: int) -> None:
         """Check at the end of a run that a restore works, and that all entries up to the index `known` are archived."""
-        self.look()
+        self.check_restore()
         if self.archived_index < known:
             self.fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
 
@@ -98,10 +98,10 @@ class ArchiveCheck:
 
     def _compare_entries(self) -> None:
         """Compare the newly archived entries with those that the nodes applied, and update `archived_index`."""
-        for span in at_once(self.storage.archive.spans(self._incarnation)):
+        for span in run_without_loop(self.storage.archive.spans(self._incarnation)):
             last_index = min(span.last_index, self.known())
             for index in range(max(span.first_index, self._compared + 1), last_index + 1):
-                entry = at_once(_first_entry(self.storage.archive.read(self._incarnation, index, index)))
+                entry = run_without_loop(_first_entry(self.storage.archive.read(self._incarnation, index, index)))
                 if entry.payload != (self.payload_at(index) or b""):
                     self.fail(f"I3: entry {index} is archived with another payload than the nodes applied")
             self._compared = max(self._compared, last_index)
@@ -110,19 +110,23 @@ class ArchiveCheck:
 
 def find_restore_source(storage: MemoryStorage, before: int = INCARNATION_MAX) -> StoredSource | None:
     """Return the backup that a restore would choose among the incarnations below `before`, or None if there is none."""
-    reserved = [each for each in at_once(storage.incarnations.list_reservations()) if each.incarnation.number < before]
+    reserved = [
+        each for each in run_without_loop(storage.incarnations.list_reservations()) if each.incarnation.number < before
+    ]
     if not reserved:
         return None
     try:
-        found = at_once(make_restore_plan(storage, reserved, NOW))
-        return at_once(read_stored_source(storage, found, NOW, location="memory", skips={}, level=LEVEL_NEWEST))
+        found = run_without_loop(make_restore_plan(storage, reserved, NOW))
+        return run_without_loop(
+            read_stored_source(storage, found, NOW, location="memory", skips={}, level=LEVEL_NEWEST)
+        )
     except NothingToRestore:
         return None
 
 
 def build_restored_snapshot(storage: MemoryStorage, source: StoredSource, succession: Succession) -> list[bytes]:
     """Build the snapshot with which a restored cluster starts, and return its chunks."""
-    return at_once(
+    return run_without_loop(
         _collect_pieces(first_snapshot_pieces(storage, source, succession, index=source.last_index + 1, skips={}))
     )
 

@@ -49,7 +49,7 @@ class Ending:
         """
         world = self._world
         operator = self._operator
-        left_over = self._oracle.left_over
+        left_over = self._oracle.find_leftovers
         if not self.wait(are_episodes_over):
             world.fail("I4: the operator cannot finish, long after the last fault")
         if not self.wait(lambda: all(each.is_idle for each in programs)):
@@ -92,10 +92,10 @@ class Ending:
             self._world.fail("I4: a change of the members has not finished, long after the last fault")
         if len(applied := self._applied_by_node()) < len(self._hosts):
             self._world.fail(f"I4: only the nodes {sorted(applied)} are running, long after the last fault")
-        self._check.cluster.oracle.judge_end(applied, self._applied[-1 - LAG_S])
+        self._check.cluster.oracle.check_at_end(applied, self._applied[-1 - LAG_S])
         if (archive := self._check.archive) is not None:
-            archive.judge_end(self._applied[-1 - ARCHIVE_LAG_S])
-            archive.history.judge_end(self._applied[-1 - ARCHIVE_LAG_S])
+            archive.check_at_end(self._applied[-1 - ARCHIVE_LAG_S])
+            archive.history.check_at_end(self._applied[-1 - ARCHIVE_LAG_S])
 
     def _applied_by_node(self) -> dict[str, int]:
         return {node.name: node.applier.applied_index for node in filter(None, map(node_of, self._hosts))}

@@ -110,7 +110,7 @@ class Fleet:
         self._application.bitten["fleet"] += 1
         self._apart.update(MEMBERS)
         self._spans = [
-            self._oracle.spare(f"fleet/{name}", "its holder was cut off with all others") for name in MEMBERS
+            self._oracle.forbid_cleanup(f"fleet/{name}", "its holder was cut off with all others") for name in MEMBERS
         ]
         self._call_later(last_s, self._reconnect_most)
 

@@ -7,7 +7,7 @@ history must contain nothing else.
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from garbagetruck.chaos.simulator.remote_storage import at_once
+from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.cluster.backup.archiving.recorder import PUT_BACK
 from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.machine import Machine
@@ -30,23 +30,23 @@ class HistoryCheck:
     @property
     def recorded_index(self) -> int:
         """The log index up to which the history covers the current incarnation, or 0."""
-        extent = at_once(self._history.extent())
+        extent = run_without_loop(self._history.extent())
         return extent.position.index if extent and extent.position.incarnation == self._incarnation else 0
 
-    def applied(self, index: int, endings: Sequence[Ending], machine: Machine) -> None:
+    def record_endings(self, index: int, endings: Sequence[Ending], machine: Machine) -> None:
         """Record the cleanups that the entry at `index` finished. Call this once for each entry."""
         now_ms = machine.time_of_day(machine.clock_ms)
         self._clock_went_back |= now_ms < self._now_ms
         self._now_ms = now_ms
         self._endings += [((self._incarnation, index), now_ms, each) for each in endings]
 
-    def began_again(self, incarnation: int) -> None:
+    def on_cluster_restored(self, incarnation: int) -> None:
         """Record that the cluster was restored. The history must keep its rows, and declare a gap for missing ones."""
         self._incarnation = incarnation
 
-    def judge_end(self, known: int) -> None:
+    def check_at_end(self, known: int) -> None:
         """Check at the end of a run that the history is correct, and covers all entries up to the index `known`."""
-        extent = at_once(self._history.extent())
+        extent = run_without_loop(self._history.extent())
         if extent is None or self.recorded_index < known:
             self._fail(f"I4: the history covers {self.recorded_index} of {known} entries, long after the last fault")
             return
@@ -76,10 +76,10 @@ class HistoryCheck:
 
     def _read_all_rows(self) -> list[HistoryRow]:
         """Return all rows of the stored history, fetching one page after another."""
-        page = at_once(self._history.search(Search()))
+        page = run_without_loop(self._history.search(Search()))
         rows = page.rows
         while page.next_after is not None:
-            page = at_once(self._history.search(Search(), page.next_after))
+            page = run_without_loop(self._history.search(Search(), page.next_after))
             rows += page.rows
         return rows
 

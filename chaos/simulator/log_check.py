@@ -57,7 +57,7 @@ class LogCheck:
             storage,
             known=lambda: cluster.oracle.applied_max,
             payload_at=lambda index: cluster.oracle.payload_at(index),  # noqa: PLW0108 - a restore replaces the oracle
-            digest_behind=self._digest_after,
+            digest_after=self._digest_after,
             fail=self._world.fail,
         )
 
@@ -73,18 +73,18 @@ class LogCheck:
         """Check the state of a node that has just loaded a snapshot."""
         self._leases.check_restored_digest(node.name, node.applier.applied_index, node.machine.digest())
 
-    def began_again(self, state: State, index: int) -> None:
+    def on_cluster_restored(self, state: State, index: int) -> None:
         """Notify all oracles that the cluster was restored from a backup to `state`, the state after entry `index`."""
         cluster = self.cluster
         now_ns = self._world.now_ns
         lost_tokens = range(state.next_token(), cluster.incarnation << TOKEN_COUNTER_BITS)
         lost_from_ns = min((at_ns for each, at_ns in self._applied_at.items() if each > index), default=now_ns)
-        self._application.restored(lost_from_ns, lost_tokens)
-        self._leases.began_again(lost_tokens)
+        self._application.on_cluster_restored(lost_from_ns, lost_tokens)
+        self._leases.on_cluster_restored(lost_tokens)
         if self._workers is not None:
-            self._workers.began_again()
+            self._workers.on_cluster_restored()
         assert self.archive is not None, "a run with a restore has a storage"
-        self.archive.began_again(cluster.incarnation, index + 1)
+        self.archive.on_cluster_restored(cluster.incarnation, index + 1)
         cluster.oracle = cluster.oracle.after_restore(index + 1)
         self._last_index = index + 1
         self._last_event_index = state.event_index
@@ -94,13 +94,13 @@ class LogCheck:
         machine = node.machine
         index = node.applier.applied_index
         digest = machine.digest()
-        self._leases.applied(node.name, index, digest)
+        self._leases.check_digest(node.name, index, digest)
         if index <= self._last_index:
             return
         self._last_index = index
         self._applied_at[index] = self._world.now_ns
         if self.archive is not None:
-            self.archive.history.applied(index, applied.endings, machine)
+            self.archive.history.record_endings(index, applied.endings, machine)
         payload = self.cluster.oracle.payload_at(index)
         assert payload is not None
         batch = decode_batch(payload)
@@ -109,12 +109,12 @@ class LogCheck:
             kinds += " refused"
         self._world.note(f"apply {index} epoch={batch.epoch} at={batch.at_ms} [{kinds}] digest={digest:016x}")
         if applied.refused is None and not any(isinstance(each, EnterEpoch) for each in batch.operations):
-            self._leases.stamped(batch.at_ms, self._stamped_at[payload])
+            self._leases.check_batch_time(batch.at_ms, self._stamped_at[payload])
         self._dispatch_events(machine, batch.operations)
         for ending in applied.endings:
             self._world.note(f"the cleanup of {ending.target} ends: {ending.outcome}")
             if ending.outcome in (End.DELETED, End.ALREADY_GONE):
-                self._application.called_cleaned(key_of_target(ending.target))
+                self._application.check_reported_cleaned(key_of_target(ending.target))
             if ending.outcome is End.ALREADY_GONE:
                 self._application.check_reported_already_gone(key_of_target(ending.target), ending.generation)
 
@@ -125,19 +125,19 @@ class LogCheck:
             self._last_event_index = event.index
             if event.type is EventType.LEASE_ACQUIRED:
                 acquire = acquires[event.lease_id]
-                self._leases.created(
+                self._leases.check_lease_created(
                     acquire.request_id, event.lease_id, is_timer=not (acquire.session_id or acquire.renewed)
                 )
             elif event.type is EventType.LEASE_EXPIRED:
                 self._world.note(f"the lease of {event.holder} on {event.resource} expires")
-                self._leases.expired(event.lease_id, event.holder)
+                self._leases.check_lease_expired(event.lease_id, event.holder)
             elif "brake" in event.type:
                 self._world.note(f"{event.type} {event.namespace}: {event.detail}")
             if self._workers is not None:
                 self._workers.on_event(event, machine)
         for holders in machine._state.expired_holders.values():  # noqa: SLF001 - visible here even if no brake is on
             for holder in holders:
-                self._leases.counted_as_cut_off(holder)
+                self._leases.check_counted_as_cut_off(holder)
 
     def _digest_after(self, index: int) -> int | None:
         """Return the digest of the nodes' state after the entry at `index`, or None if it is unknown."""
@@ -152,7 +152,7 @@ class LogCheck:
         """Check the backup storage and the nodes' archiving errors, and schedule the next check."""
         if self.archive is None:
             return
-        self.archive.look()
+        self.archive.check_restore()
         for node in filter(None, map(node_of, self.cluster.hosts.values())):
             # The simulator never rolls back a disk, so a node that reports a rollback has a bug.
             storage = node.parts.storage

@@ -1,7 +1,7 @@
 """An asyncio event loop without a thread, selector or clock of its own. The simulator's `World` drives it.
 
-Callbacks run only within `turn`. Tasks and futures have deterministic hashes, so that sets of them have the same order
-in every run.
+Callbacks run only within `run_once`. Tasks and futures have deterministic hashes, so that sets of them have the same
+order in every run.
 """
 
 import asyncio
@@ -133,7 +133,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     ) -> Any:
         return self.call_at(self._monotonic_s() + delay, callback, *arguments, context=context)
 
-    def turn(self, timers_due: bool) -> float:
+    def run_once(self, timers_due: bool) -> float:
         """Run one iteration of the loop, and return the time of the next timer, or infinity if there is none.
 
         The iteration runs the ready callbacks, and also the due timers if `timers_due` is set.

@@ -112,7 +112,7 @@ class SimulatedNode(RaftNode):
             joined=host.founders is None,
         )
         self.parts = Node(
-            self._context.settings.of(host.name, host.known_members), identity, self._make_world(), TUNING
+            self._context.settings.for_node(host.name, host.known_members), identity, self._make_world(), TUNING
         )
         core = self.parts.core
         self.gateway = self.parts.gateway
@@ -282,7 +282,7 @@ def node_of(host: Host) -> SimulatedNode | None:
     return node
 
 
-def leads(host: Host) -> bool:
+def runs_leader(host: Host) -> bool:
     """Return True if the host runs a node that has started, is not paused, and considers itself the leader."""
     node = node_of(host)
     return node is not None and host.is_up and node.is_listening and node.leadership.leading

@@ -67,18 +67,18 @@ class Oracle:
 
     # -- clients ------------------------------------------------------------------------------------------------------
 
-    def attempted(self, request_id: str) -> None:
+    def record_attempt(self, request_id: str) -> None:
         """Record that a client is sending an attempt of an acquire request."""
         self._first_sent_ns.setdefault(request_id, self.now_ns())
         self._attempts[request_id] += 1
 
-    def not_applied(self, request_id: str, error: str) -> None:
+    def record_not_applied(self, request_id: str, error: str) -> None:
         """Record that an acquire attempt failed with an error which guarantees that it is never applied (I11)."""
         self._attempts[request_id] -= 1
         if request_id in self._created and not self._attempts[request_id]:
             self.fail(f"I11: lease {self._created[request_id]} was created, although its request failed with {error}")
 
-    def acquired(
+    def record_acquire(
         self,
         *,
         request_id: str,
@@ -119,14 +119,14 @@ class Oracle:
             if removal.key == key and first_sent_ns <= removal.at_ns < lease.until_ns and removal.token > token:
                 self._fail_removed_in_use(removal, lease)
 
-    def renewed(self, lease_id: str, sent_ns: int, remaining_ms: int) -> None:
+    def record_renewal(self, lease_id: str, sent_ns: int, remaining_ms: int) -> None:
         if lease := self.model.by_lease.get(lease_id):
             lease.lifetime.extend(sent_ns, remaining_ms)
 
-    def session_renewed(self, session_id: str, sent_ns: int, remaining_ms: int) -> None:
+    def record_session_renewal(self, session_id: str, sent_ns: int, remaining_ms: int) -> None:
         self.model.sessions[session_id].extend(sent_ns, remaining_ms)
 
-    def denied(self, lease_id: str) -> None:
+    def record_denial(self, lease_id: str) -> None:
         """Record that a lease's renewal was just denied because of missing permissions or credentials."""
         if lease := self.model.by_lease.get(lease_id):
             lease.lifetime.deny(self.now_ns())
@@ -134,7 +134,7 @@ class Oracle:
     def record_session_denial(self, session_id: str) -> None:
         self.model.sessions[session_id].deny(self.now_ns())
 
-    def releasing(self, named: str) -> None:
+    def record_release(self, named: str) -> None:
         """Record that a client stops relying on a lease, whether or not its release succeeds.
 
         `named` is the id of the lease, or of the request that acquired it.
@@ -148,10 +148,10 @@ class Oracle:
         for lease in self.model.by_key.get(key, ()):
             lease.release(self.now_ns())
 
-    def closing(self, session_id: str) -> None:
+    def record_session_close(self, session_id: str) -> None:
         self.model.sessions[session_id].close(self.now_ns())
 
-    def told_ended(self, lease_id: str, what: str) -> None:
+    def check_reported_end(self, lease_id: str, what: str) -> None:
         """Record that the cluster reported a lease as ended, and fail if its holder may still rely on it (I7).
 
         `what` describes the report, which is a refusal, an event or a linearizable read.
@@ -162,7 +162,7 @@ class Oracle:
             left_ms = (lease.until_ns - self.now_ns()) / NS_PER_MS
             self.fail(f"I7: lease {lease_id} on {lease.key} was ended {left_ms:.3f} ms too early, or more ({what})")
 
-    def session_told_ended(self, session_id: str, what: str) -> None:
+    def check_reported_session_end(self, session_id: str, what: str) -> None:
         """Fail if the cluster reported a session as ended while its holder may still rely on it (I7)."""
         session = self.model.sessions[session_id]
         left_ns = min(session.until_ns, session.closed_ns) - self.now_ns()
@@ -173,7 +173,7 @@ class Oracle:
         """Return True if the lease's holder may rely on the lease now."""
         return lease_id in self.model.by_lease and self.model.by_lease[lease_id].is_relied_on_at(self.now_ns())
 
-    def spare(self, key: str, why: str, until_ns: int = NEVER_NS) -> Span:
+    def forbid_cleanup(self, key: str, why: str, until_ns: int = NEVER_NS) -> Span:
         """Forbid cleanups of `key` to begin from now until `until_ns`. An earlier attempt may still take effect."""
         span = Span(why, self.now_ns(), until_ns)
         self.spared.setdefault(key, []).append(span)
@@ -181,7 +181,7 @@ class Oracle:
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
-    def removed(self, key: str, object_token: int, token: int, asked_ns: int | None = None) -> None:
+    def check_removal(self, key: str, object_token: int, token: int, asked_ns: int | None = None) -> None:
         """Check the deletion of an object that a cleanup has just removed from the store.
 
         `object_token` is the fencing token with which the object was written, and `token` is the cleanup's. `asked_ns`
@@ -223,7 +223,7 @@ class Oracle:
 
     # -- the cluster, from outside ------------------------------------------------------------------------------------
 
-    def created(self, request_id: str, lease_id: str, *, is_timer: bool = False) -> None:
+    def check_lease_created(self, request_id: str, lease_id: str, *, is_timer: bool = False) -> None:
         """Check a lease that an applied entry has created (I6, I11). A ticket's lease has an empty `request_id`."""
         if is_timer:
             self.timers.add(lease_id)
@@ -235,18 +235,18 @@ class Oracle:
         if first != lease_id:
             self.fail(f"I6: request {request_id} made two leases, {first} and {lease_id}")
 
-    def expired(self, lease_id: str, holder: str) -> None:
+    def check_lease_expired(self, lease_id: str, holder: str) -> None:
         """Check a lease that an applied entry has expired, and record its holder as silent unless it was a timer."""
-        self.told_ended(lease_id, "by its event")
+        self.check_reported_end(lease_id, "by its event")
         if lease_id not in self.timers:
             self._silent.add(holder)
 
-    def counted_as_cut_off(self, holder: str) -> None:
+    def check_counted_as_cut_off(self, holder: str) -> None:
         """Fail if the brakes count this holder as possibly cut off, although only its timers have expired."""
         if holder not in self._silent:
             self.fail(f"I4: {holder} counts towards the brake, although only its timers have expired")
 
-    def began_again(self, lost_tokens: Container[int]) -> None:
+    def on_cluster_restored(self, lost_tokens: Container[int]) -> None:
         """Reset the expectations that a restore from a backup invalidates.
 
         The restored cluster lacks the leases with `lost_tokens`, and may lack any recent request, session, denial or
@@ -262,7 +262,7 @@ class Oracle:
             each.clear()
         self._least_lead_ns = None
 
-    def applied(self, node: str, index: int, digest: int) -> None:
+    def check_digest(self, node: str, index: int, digest: int) -> None:
         """Check that a node's state digest after the entry at `index` equals that of the other nodes (I3)."""
         first, who = self._digests.setdefault(index, (digest, node))
         if first != digest:
@@ -279,7 +279,7 @@ class Oracle:
         if known and self._digests[known][0] != digest:
             self.fail(f"I3: {node} loaded a snapshot at index {index}, and its digest differs from that at {known}")
 
-    def stamped(self, clock_ms: int, stamped_at_ns: int) -> None:
+    def check_batch_time(self, clock_ms: int, stamped_at_ns: int) -> None:
         """Check that the timestamp of a committed batch has not gained on real time (I7).
 
         `clock_ms` is the cluster time that the batch was given at the real time `stamped_at_ns`. Call this in log
@@ -292,7 +292,7 @@ class Oracle:
         self._least_lead_ns = lead_ns if self._least_lead_ns is None else min(lead_ns, self._least_lead_ns)
         self._stamps.append((stamped_at_ns, clock_ms))
 
-    def no_majority(self, from_ns: int, to_ns: int, allowance_ms: int) -> None:
+    def check_time_without_majority(self, from_ns: int, to_ns: int, allowance_ms: int) -> None:
         """Check that cluster time stood still during a period in which no node could reach a majority (I7).
 
         Call this only after all batches from around that period have been recorded.

@@ -49,7 +49,7 @@ LATE_MS = (500.0, 6_000.0)
 ResultT = TypeVar("ResultT")
 
 
-def at_once(call: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run_without_loop(call: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a coroutine of the in-memory backend without an event loop, and return its result. It must never suspend."""
     try:
         call.send(None)
@@ -77,7 +77,7 @@ class StorageLink:
 
         def execute_at_storage() -> None:
             try:
-                answer: Callable[[], None] = partial(answered.set_result, at_once(call()))
+                answer: Callable[[], None] = partial(answered.set_result, run_without_loop(call()))
             except StorageError as error:
                 answer = partial(answered.set_exception, error)
             if self._network.can_reach(REMOTE_STORAGE, name) and not self._should_inject_fault(UNANSWERED_SHARE):

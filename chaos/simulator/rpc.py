@@ -27,23 +27,23 @@ class Witness:
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
 
-    def sent(self, request: Any) -> Callable[[Any], None]:
+    def on_request_sent(self, request: Any) -> Callable[[Any], None]:
         """Record that a client is sending a request. Return the callback to call with the node's response or error."""
         oracle = self._oracle
         sent_ns = self._oracle.now_ns()
         request = deepcopy(request)  # The client may modify a batch for its retry while this attempt is in flight.
         for request_id in _acquire_request_ids(request):
-            oracle.attempted(request_id)
+            oracle.record_attempt(request_id)
         match request:
             case lease_pb2.RenewRequest() | lease_pb2.BatchRenewRequest():
                 oracle.timers.difference_update(_renewed_lease_ids(request))
             case lease_pb2.ReleaseRequest():
-                oracle.releasing(request.lease_id)
+                oracle.record_release(request.lease_id)
             case lease_pb2.BatchReleaseRequest():
                 for each in (*request.lease_ids, *request.acquire_request_ids):
-                    oracle.releasing(each)
+                    oracle.record_release(each)
             case session_pb2.CloseSessionRequest():
-                oracle.closing(request.session_id)
+                oracle.record_session_close(request.session_id)
             case resource_pb2.ForgetRequest() if request.force:
                 oracle.record_release_of_all(request.resource)
             case resource_pb2.UnholdRequest() if request.hold_id == REFUSED_HOLD:
@@ -57,7 +57,7 @@ class Witness:
 
         return on_answer
 
-    def attached(self, session_id: str) -> None:
+    def on_stream_response(self, session_id: str) -> None:
         """Record that a node has sent a response on a session's stream."""
         self._oracle.attached.add(session_id)
 
@@ -65,13 +65,13 @@ class Witness:
         error = error_from_rpc(failure)
         if not may_have_effect(failure):
             for request_id in _acquire_request_ids(request):
-                self._oracle.not_applied(request_id, error.reason)
+                self._oracle.record_not_applied(request_id, error.reason)
         if isinstance(request, lease_pb2.RenewRequest):
             self._on_renewal_failed(request.lease_id, error)
         elif isinstance(request, lease_pb2.GetLeaseRequest) and isinstance(error, ENDED):
-            self._oracle.told_ended(request.lease_id, "read as unknown")
+            self._oracle.check_reported_end(request.lease_id, "read as unknown")
         elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, ENDED):
-            self._oracle.session_told_ended(request.session_id, error.reason)
+            self._oracle.check_reported_session_end(request.session_id, error.reason)
         elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, DENIED):
             self._oracle.record_session_denial(request.session_id)
 
@@ -84,18 +84,18 @@ class Witness:
                 for request_id, result in zip(_acquire_request_ids(request), response.results, strict=True):
                     self._on_batch_item_result(request_id, result, sent_ns)
             case lease_pb2.RenewResponse():
-                oracle.renewed(request.lease_id, sent_ns, response.remaining_ms)
+                oracle.record_renewal(request.lease_id, sent_ns, response.remaining_ms)
             case lease_pb2.BatchRenewResponse():
                 for lease_id, remaining_ms in zip(request.lease_ids, response.remaining_ms, strict=True):
-                    oracle.renewed(lease_id, sent_ns, remaining_ms)
+                    oracle.record_renewal(lease_id, sent_ns, remaining_ms)
                 for each in response.errors:
                     self._on_renewal_failed(request.lease_ids[each.index], error_from_status(each.status))
             case lease_pb2.GetLeaseResponse() if response.lease.state != lease_pb2.LEASE_STATE_ACTIVE:
-                oracle.told_ended(request.lease_id, f"read as ended at {response.header.node_id}")
+                oracle.check_reported_end(request.lease_id, f"read as ended at {response.header.node_id}")
             case session_pb2.OpenSessionResponse():
-                oracle.session_renewed(response.session.id, sent_ns, response.session.remaining_ms)
+                oracle.record_session_renewal(response.session.id, sent_ns, response.session.remaining_ms)
             case session_pb2.RenewSessionResponse():
-                oracle.session_renewed(request.session_id, sent_ns, response.remaining_ms)
+                oracle.record_session_renewal(request.session_id, sent_ns, response.remaining_ms)
             case temporary_pb2.KeepResponse() if request.earlier_token:
                 oracle.repeated_ns[request.resource] = oracle.now_ns()
 
@@ -103,10 +103,10 @@ class Witness:
         if result.HasField("lease"):
             self._on_lease_granted(request_id, result.lease, sent_ns)
         elif isinstance(error := error_from_status(result.error), errors.Refused):
-            self._oracle.not_applied(request_id, error.reason)
+            self._oracle.record_not_applied(request_id, error.reason)
 
     def _on_lease_granted(self, request_id: str, lease: lease_pb2.Lease, sent_ns: int) -> None:
-        self._oracle.acquired(
+        self._oracle.record_acquire(
             request_id=request_id,
             lease_id=lease.id,
             key=lease.resource,
@@ -118,9 +118,9 @@ class Witness:
 
     def _on_renewal_failed(self, lease_id: str, error: errors.GarbageTruckError) -> None:
         if isinstance(error, ENDED):
-            self._oracle.told_ended(lease_id, error.reason)
+            self._oracle.check_reported_end(lease_id, error.reason)
         elif isinstance(error, DENIED):
-            self._oracle.denied(lease_id)
+            self._oracle.record_denial(lease_id)
 
 
 def _acquire_request_ids(request: Any) -> list[str]:

@@ -42,7 +42,7 @@ class DrawnSettings:
     storage: StorageSection
     access: AccessSection = field(default_factory=AccessSection)
 
-    def of(self, name: str, others: Iterable[str]) -> NodeSettings:
+    def for_node(self, name: str, others: Iterable[str]) -> NodeSettings:
         """Return the full settings of the node `name`, with itself and `others` as the cluster's members."""
         return NodeSettings(
             cluster=ClusterSection(id=CLUSTER_ID, members=tuple(map(member_settings, sorted({name, *others})))),

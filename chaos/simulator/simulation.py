@@ -118,18 +118,18 @@ class Simulation:
         self._ending = Ending(application, hosts, self._operator, self._members, self._check)
 
     def run(self) -> Result:
-        with self._running():
+        with self._simulated_environment():
             self._start()
             self._world.run_until(QUIT_S * NS_PER_S)
-            self._settle()
+            self._finish_run()
             return self._build_result()
 
     @contextmanager
-    def _running(self) -> Iterator[None]:
+    def _simulated_environment(self) -> Iterator[None]:
         """Install the simulated clock, transport and logging for the block, and close all processes afterwards."""
         world = self._world
         with (
-            virtual_time(world.running_s, world.random("pysyncobj")),
+            virtual_time(world.running_clock_s, world.random("pysyncobj")),
             self._transport.installed(),
             _capture_client_logs(world),
         ):
@@ -173,14 +173,14 @@ class Simulation:
         if self._fleet is not None:
             self._fleet.start()
 
-    def _settle(self) -> None:
+    def _finish_run(self) -> None:
         """Wait for the run to finish, and check the final state and the cluster time during outages."""
         self._ending.finish_run(lambda: self._episodes.is_over, self._programs.values())
         if not self._world.failures and MEMBERS not in self._plan.parts and self._cluster.incarnation == 1:
             clock = self._settings.clock
             allowance_ms = 2 * clock.step_ms + clock.tick_ms + 50
             for from_ns, to_ns in self._faults.windows:
-                self.oracle.no_majority(from_ns, to_ns, allowance_ms)
+                self.oracle.check_time_without_majority(from_ns, to_ns, allowance_ms)
 
     # -- The parts ----------------------------------------------------------------------------------------------------
 
@@ -215,9 +215,10 @@ class Simulation:
                 lambda name: self._cluster.get_voter_view(name),  # noqa: PLW0108 - `_cluster` is not set yet
             ),
             hand_off_ms=HAND_OFF_MS,
-            settings=raft_settings(self._settings.of(names[0], names)),
+            settings=raft_settings(self._settings.for_node(names[0], names)),
         )
-        cluster.wires.tap = lambda *frame: cluster.oracle.said(*frame)  # noqa: PLW0108 - a restore replaces the oracle
+        # The oracle is looked up for each message, because a restore replaces it.
+        cluster.wires.tap = lambda *frame: cluster.oracle.check_message(*frame)  # noqa: PLW0108 - see above
         cluster.hosts.update({name: Host(cluster, name, founders=names) for name in names})
         return cluster
 
@@ -242,8 +243,8 @@ class Simulation:
 
     def _on_object_removed(self, key: str, object_token: int, token: int, asked_ns: int) -> None:
         """Report a deletion to both oracles, and kill the leader after each step of the first multi-step cleanup."""
-        self.oracle.removed(key, object_token, token, asked_ns)
-        self._application.oracle.removed(key, token)
+        self.oracle.check_removal(key, object_token, token, asked_ns)
+        self._application.oracle.check_removal(key, token)
         earlier = self.oracle.order.earlier.get(key)
         if earlier is not None and self._world.now_ns < self._application.quit_ns:
             self._interrupted_list = self._interrupted_list or key

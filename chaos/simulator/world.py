@@ -88,7 +88,7 @@ class Process:
         else:
             action()
 
-    def turn(self) -> bool:
+    def run_once(self) -> bool:
         """Run one iteration of the event loop, unless the process is stopped.
 
         Return True if more callbacks are ready.
@@ -97,7 +97,7 @@ class Process:
             return False
         timers_due = self._timers_due
         self._timers_due = False
-        timer_s = self.loop.turn(timers_due)
+        timer_s = self.loop.run_once(timers_due)
         if timer_s < self._alarm_s:
             self._alarm_s = timer_s
             self.world.after(max(0, self.clock.real_ns(timer_s) - self.world.now_ns), partial(self._on_alarm, timer_s))
@@ -164,7 +164,7 @@ class World:
         self._order = self.random("order")
         self._running: Process | None = None
 
-    def running_s(self) -> float:
+    def running_clock_s(self) -> float:
         """Return the clock reading of the process that is running, or the simulated time if no process is running."""
         return self.now_ns / NS_PER_S if self._running is None else self._running.clock.monotonic_s()
 
@@ -212,7 +212,7 @@ class World:
                 if process is not last:  # Switching the running loop costs a system call.
                     _set_running_loop(process.loop)
                     last = process
-                if not process.turn():
+                if not process.run_once():
                     del runnable[place]
                     process.loop.is_idle = True
                 self._running = None

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import grpc.aio
 
-from garbagetruck.chaos.checkers.promises import promises_of
+from garbagetruck.chaos.checkers.promises import build_lease_model
 from garbagetruck.chaos.history import Attempt, Finding, Outcome, Verb
 from garbagetruck.chaos.model import Promise
 from garbagetruck.chaos.workload.caller import NAMESPACES, REQUEST_LABEL, RecordingCaller, RunContext, namespace_of
@@ -27,7 +27,7 @@ async def check_final_leases(context: RunContext, seed: int) -> None:
     }
     at_ns = context.now_ns()
     # This runs in a thread, so that the observers on the event loop keep running.
-    promises = await asyncio.to_thread(promises_of, context.history)
+    promises = await asyncio.to_thread(build_lease_model, context.history)
     valid_leases = [each for each in promises.by_lease.values() if each.is_relied_on_at(at_ns)]
     semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
 

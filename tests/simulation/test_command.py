@@ -20,7 +20,7 @@ def test_passing_seed_exits_zero_and_writes_history(tmp_path: Path, capsys: pyte
 def test_violation_prints_seed_and_repeat_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(Oracle, "created", lambda self, *_, **__: self.fail("planted"))
+    monkeypatch.setattr(Oracle, "check_lease_created", lambda self, *_, **__: self.fail("planted"))
     assert main(["--seeds", "2", "--start", "5", "--faults", "kill"]) == EXIT_VIOLATED
     out = capsys.readouterr().out
     assert "seed 5 violated" in out

@@ -62,7 +62,7 @@ def planted(monkeypatch: pytest.MonkeyPatch) -> Planted:
     monkeypatch.setattr(SimulatedNode, "on_applied", on_applied)
     monkeypatch.setattr(SimulatedNode, "on_machine_restored", on_machine_restored)
     monkeypatch.setattr(SimulatedNode, "on_progress", lambda self: None)  # which calls any difference a false alarm
-    monkeypatch.setattr(Oracle, "applied", lambda self, node, index, digest: None)
+    monkeypatch.setattr(Oracle, "check_digest", lambda self, node, index, digest: None)
     return planted
 
 

@@ -38,9 +38,9 @@ def short_runs(monkeypatch):
     monkeypatch.setattr(plan, "SIZES", [plan.ONE])
     monkeypatch.setattr(simulation, "QUIT_S", 6)
     monkeypatch.setattr(simulation, "PROGRAMS", ("p1", "p2"))
-    monkeypatch.setattr(Workers, "_draw_step", lambda self: None)
+    monkeypatch.setattr(Workers, "_choose_fault_step", lambda self: None)
     monkeypatch.setattr(episodes, "BETWEEN_S", (1.0, 1.0))
-    monkeypatch.setattr(Simulation, "_settle", lambda self: self._ending.wait(lambda: self._episodes.is_over))
+    monkeypatch.setattr(Simulation, "_finish_run", lambda self: self._ending.wait(lambda: self._episodes.is_over))
 
 
 def has_line(result, pattern):
@@ -108,8 +108,8 @@ def test_i14_job_has_its_effect(kinds, effect):
 def test_i15_a_stream_keeps_the_session_of_a_stopped_program(monkeypatch):
     def stop_for_two_ttls(self):
         for each in self._programs.values():
-            self._after(1.0, each.process.pause)
-            self._after(1.0 + 2 * program.TTL_S, each.process.resume)
+            self._call_later(1.0, each.process.pause)
+            self._call_later(1.0 + 2 * program.TTL_S, each.process.resume)
             each.note_cut(0 if each.resume else 1.0 + 2 * program.TTL_S, looks_like_exit=True)
 
     monkeypatch.setattr(program, "WORK_S", (16.0,))

@@ -22,7 +22,7 @@ class Rig:
 
     def lease(self, lease_id: str = "l1", *, token: int = 5, remaining_ms: int = 100, session_id: str = "") -> None:
         """Sent ten milliseconds ago, acknowledged now, on key `k`."""
-        self.oracle.acquired(
+        self.oracle.record_acquire(
             request_id=f"request-{lease_id}",
             lease_id=lease_id,
             key="k",
@@ -52,98 +52,98 @@ def test_the_oracle_shares_no_code_with_the_cluster(module) -> None:
 def test_removal_just_before_lease_end_is_violation(rig: Rig) -> None:
     rig.lease()
     rig.later(89.9)
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.check_removal("k", 5, 9)
     assert [violation[:2] for violation in rig.violations] == ["I1"]
 
 
 def test_lease_protection_counts_from_call_send_time(rig: Rig) -> None:
     rig.lease()
     rig.later(90.0)
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.check_removal("k", 5, 9)
     assert not rig.violations
 
 
 def test_removal_before_late_ack_is_violation(rig: Rig) -> None:
-    rig.oracle.removed("k", 1, 9)
+    rig.oracle.check_removal("k", 1, 9)
     rig.lease(token=5)
     assert [violation[:2] for violation in rig.violations] == ["I1"]
 
 
 def test_removal_of_older_generation_is_allowed(rig: Rig) -> None:
-    rig.oracle.removed("k", 1, 4)
+    rig.oracle.check_removal("k", 1, 4)
     rig.lease(token=5)
     assert not rig.violations
 
 
 def test_already_ended_lease_protects_nothing(rig: Rig) -> None:
-    rig.oracle.removed("k", 1, 9)
+    rig.oracle.check_removal("k", 1, 9)
     rig.lease(token=5, remaining_ms=0)
-    rig.oracle.told_ended("l1", "x")
+    rig.oracle.check_reported_end("l1", "x")
     assert not rig.violations
 
 
 def test_renewal_extends_and_release_ends_protection(rig: Rig) -> None:
     rig.lease()
     rig.later(80)
-    rig.oracle.renewed("l1", rig.now_ns, 100)
+    rig.oracle.record_renewal("l1", rig.now_ns, 100)
     rig.later(50)
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.check_removal("k", 5, 9)
     assert len(rig.violations) == 1
-    rig.oracle.releasing("l1")
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.record_release("l1")
+    rig.oracle.check_removal("k", 5, 9)
     assert len(rig.violations) == 1
 
 
 def test_session_renewal_protects_its_leases(rig: Rig) -> None:
-    rig.oracle.session_renewed("s", rig.now_ns, 100)
+    rig.oracle.record_session_renewal("s", rig.now_ns, 100)
     rig.lease(session_id="s", remaining_ms=50)
     rig.later(99)
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.check_removal("k", 5, 9)
     assert len(rig.violations) == 1
-    rig.oracle.closing("s")
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.record_session_close("s")
+    rig.oracle.check_removal("k", 5, 9)
     assert len(rig.violations) == 1
 
 
 def test_removal_requested_outside_hold_is_allowed(rig: Rig) -> None:
     asked_ns = rig.now_ns
     rig.later(10)
-    rig.oracle.spare("k", "a hold was on it", rig.now_ns + 10 * MS)
+    rig.oracle.forbid_cleanup("k", "a hold was on it", rig.now_ns + 10 * MS)
     rig.later(10)
-    rig.oracle.removed("k", 1, 9, asked_ns)
-    rig.oracle.removed("k", 1, 9)
+    rig.oracle.check_removal("k", 1, 9, asked_ns)
+    rig.oracle.check_removal("k", 1, 9)
     assert not rig.violations
 
 
 def test_removal_requested_during_hold_is_violation(rig: Rig) -> None:
-    rig.oracle.spare("k", "a hold was on it", rig.now_ns + 20 * MS)
+    rig.oracle.forbid_cleanup("k", "a hold was on it", rig.now_ns + 20 * MS)
     rig.later(10)
     asked_ns = rig.now_ns
     rig.later(10)
-    rig.oracle.removed("k", 1, 9, asked_ns)
+    rig.oracle.check_removal("k", 1, 9, asked_ns)
     assert [violation[:2] for violation in rig.violations] == ["I1"]
 
 
 def _spared(rig: Rig) -> None:
-    rig.oracle.spare("k", "a hold was on it")
-    rig.oracle.removed("k", 1, 9)
+    rig.oracle.forbid_cleanup("k", "a hold was on it")
+    rig.oracle.check_removal("k", 1, 9)
 
 
 def _foreign(rig: Rig) -> None:
     rig.oracle.foreign.add("f")
-    rig.oracle.removed("f", 1, 9)
+    rig.oracle.check_removal("f", 1, 9)
 
 
 def _timer_counts(rig: Rig) -> None:
     for holder, is_timer in (("renews", False), ("leaves a timer", True)):
-        rig.oracle.created("", holder, is_timer=is_timer)
-        rig.oracle.expired(holder, holder)
-        rig.oracle.counted_as_cut_off(holder)
+        rig.oracle.check_lease_created("", holder, is_timer=is_timer)
+        rig.oracle.check_lease_expired(holder, holder)
+        rig.oracle.check_counted_as_cut_off(holder)
 
 
 def _session_too_early(rig: Rig) -> None:
-    rig.oracle.session_renewed("s", rig.now_ns, 100)
-    rig.oracle.session_told_ended("s", "x")
+    rig.oracle.record_session_renewal("s", rig.now_ns, 100)
+    rig.oracle.check_reported_session_end("s", "x")
 
 
 def _one_token(rig: Rig) -> None:
@@ -153,12 +153,12 @@ def _one_token(rig: Rig) -> None:
 
 def _lease_too_early(rig: Rig) -> None:
     rig.lease()
-    rig.oracle.told_ended("l1", "x")
+    rig.oracle.check_reported_end("l1", "x")
 
 
 def _other_digest(rig: Rig) -> None:
-    rig.oracle.applied("n1", 3, 1)
-    rig.oracle.applied("n2", 3, 2)
+    rig.oracle.check_digest("n1", 3, 1)
+    rig.oracle.check_digest("n2", 3, 2)
 
 
 def _tokens_back(rig: Rig) -> None:
@@ -169,36 +169,36 @@ def _tokens_back(rig: Rig) -> None:
 
 def _two_answers(rig: Rig) -> None:
     rig.lease("l1", token=5)
-    rig.oracle.acquired(request_id="request-l1", lease_id="l2", key="k", token=6, sent_ns=0, remaining_ms=1)
+    rig.oracle.record_acquire(request_id="request-l1", lease_id="l2", key="k", token=6, sent_ns=0, remaining_ms=1)
 
 
 def _two_effects(rig: Rig) -> None:
     for lease_id in ("l1", "l2"):
-        rig.oracle.attempted("r")
-        rig.oracle.created("r", lease_id)
+        rig.oracle.record_attempt("r")
+        rig.oracle.check_lease_created("r", lease_id)
 
 
 def _late_effect(rig: Rig) -> None:
-    rig.oracle.attempted("r")
-    rig.oracle.not_applied("r", "NotSealed")
-    rig.oracle.created("r", "l1")
+    rig.oracle.record_attempt("r")
+    rig.oracle.record_not_applied("r", "NotSealed")
+    rig.oracle.check_lease_created("r", "l1")
 
 
 def _early_effect(rig: Rig) -> None:
-    rig.oracle.attempted("r")
-    rig.oracle.created("r", "l1")
-    rig.oracle.not_applied("r", "NotSealed")
+    rig.oracle.record_attempt("r")
+    rig.oracle.check_lease_created("r", "l1")
+    rig.oracle.record_not_applied("r", "NotSealed")
 
 
 def _fast(rig: Rig) -> None:
-    rig.oracle.stamped(1_000, rig.now_ns)
-    rig.oracle.stamped(1_102, rig.now_ns + 100 * MS)
+    rig.oracle.check_batch_time(1_000, rig.now_ns)
+    rig.oracle.check_batch_time(1_102, rig.now_ns + 100 * MS)
 
 
 def _runs_alone(rig: Rig) -> None:
-    rig.oracle.stamped(1_000, rig.now_ns)
-    rig.oracle.stamped(3_000, rig.now_ns + 2_100 * MS)
-    rig.oracle.no_majority(rig.now_ns + 50 * MS, rig.now_ns + 2_050 * MS, 500)
+    rig.oracle.check_batch_time(1_000, rig.now_ns)
+    rig.oracle.check_batch_time(3_000, rig.now_ns + 2_100 * MS)
+    rig.oracle.check_time_without_majority(rig.now_ns + 50 * MS, rig.now_ns + 2_050 * MS, 500)
 
 
 BREACHES: dict[str, tuple[str, Callable[[Rig], None]]] = {
@@ -207,7 +207,7 @@ BREACHES: dict[str, tuple[str, Callable[[Rig], None]]] = {
     "what is held is removed": ("I1", _spared),
     "a lease is said to be over too early": ("I7", _lease_too_early),
     "a session is said to be over too early": ("I7", _session_too_early),
-    "what was made later is removed": ("I5", lambda rig: rig.oracle.removed("other", 9, 8)),
+    "what was made later is removed": ("I5", lambda rig: rig.oracle.check_removal("other", 9, 8)),
     "one token is issued twice": ("I5", _one_token),
     "tokens go back": ("I5", _tokens_back),
     "a request is answered twice, and differently": ("I6", _two_answers),
@@ -228,33 +228,33 @@ def test_every_breach_is_found(rig: Rig, what: str) -> None:
 
 
 def test_clock_may_stop_without_majority(rig: Rig) -> None:
-    rig.oracle.stamped(1_000, rig.now_ns)
-    rig.oracle.stamped(1_500, rig.now_ns + 2_100 * MS)
-    rig.oracle.no_majority(rig.now_ns + 50 * MS, rig.now_ns + 2_050 * MS, 500)
+    rig.oracle.check_batch_time(1_000, rig.now_ns)
+    rig.oracle.check_batch_time(1_500, rig.now_ns + 2_100 * MS)
+    rig.oracle.check_time_without_majority(rig.now_ns + 50 * MS, rig.now_ns + 2_050 * MS, 500)
     assert not rig.violations
 
 
 def test_i11_another_attempt_may_make_the_lease(rig: Rig) -> None:
-    rig.oracle.attempted("r")
-    rig.oracle.attempted("r")
-    rig.oracle.not_applied("r", "NotSealed")
-    rig.oracle.created("r", "l1")
+    rig.oracle.record_attempt("r")
+    rig.oracle.record_attempt("r")
+    rig.oracle.record_not_applied("r", "NotSealed")
+    rig.oracle.check_lease_created("r", "l1")
     assert not rig.violations
 
 
 @pytest.mark.parametrize("named", ["l1", "request-l1"])
 def test_release_may_overtake_its_acquire(rig: Rig, named: str) -> None:
-    rig.oracle.releasing(named)
+    rig.oracle.record_release(named)
     rig.lease()
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.check_removal("k", 5, 9)
     assert not rig.violations
 
 
 @pytest.mark.parametrize(("lost_tokens", "found"), [(range(5, 9), []), (range(6, 9), ["I1"])])
 def test_restore_voids_only_the_leases_that_it_lost(rig, lost_tokens, found):
     rig.lease()
-    rig.oracle.began_again(lost_tokens)
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.on_cluster_restored(lost_tokens)
+    rig.oracle.check_removal("k", 5, 9)
     assert [violation[:2] for violation in rig.violations] == found
 
 
@@ -262,16 +262,16 @@ def test_restore_voids_only_the_leases_that_it_lost(rig, lost_tokens, found):
 def test_timely_denied_renewal_extends_protection(rig, denied_ms, renewed, found):
     rig.lease()
     rig.later(denied_ms)
-    rig.oracle.denied("l1")
+    rig.oracle.record_denial("l1")
     if renewed:
-        rig.oracle.renewed("l1", rig.now_ns, 100)
+        rig.oracle.record_renewal("l1", rig.now_ns, 100)
     rig.later(1_000)
-    rig.oracle.removed("k", 5, 9)
+    rig.oracle.check_removal("k", 5, 9)
     assert [violation[:3] for violation in rig.violations] == found
 
 
 def test_out_of_order_step_is_violation(rig):
     rig.oracle.order.register(["a", "b", "c"])
     for key in "acb":
-        rig.oracle.removed(key, 5, 9)
+        rig.oracle.check_removal(key, 5, 9)
     assert rig.violations == ["I1: c was removed out of order, before b"]

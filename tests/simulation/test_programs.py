@@ -24,8 +24,8 @@ def oracle(violations):
 @pytest.mark.parametrize("is_excused", [False, True])
 def test_i15_removal_under_running_block_is_violation(oracle, violations, is_excused):
     oracle.blocks.append(Block("p1", [PHOTO], lambda: is_excused))
-    oracle.removed("album/other")
-    oracle.removed(PHOTO)
+    oracle.check_removal("album/other")
+    oracle.check_removal(PHOTO)
     assert violations == ([] if is_excused else [f"I15: {PHOTO} was deleted under a running block of p1"])
 
 
@@ -47,14 +47,14 @@ def test_i15_removal_under_running_block_is_violation(oracle, violations, is_exc
 def test_i14_the_last_certain_intent_decides(oracle, violations, confirmed, erased, must):
     oracle.confirmations += [Intent(PHOTO, [PHOTO], *times) for times in confirmed]
     oracle.erasures += [Intent("album", ["album"], *times, ends_all=True) for times in erased]
-    assert oracle.left_over(named=()) == ([PHOTO] if must == "go" else [])
-    oracle.removed(PHOTO)
+    assert oracle.find_leftovers(named=()) == ([PHOTO] if must == "go" else [])
+    oracle.check_removal(PHOTO)
     assert len(violations) == (must == "stay")
 
 
 def test_i14_a_deleted_thing_cannot_be_confirmed(oracle, violations):
     oracle.confirmations.append(Intent("gone", ["gone"], 1))
-    oracle.confirmed(oracle.confirmations[0], 2)
+    oracle.record_confirmation(oracle.confirmations[0], 2)
     assert violations == ["I14: gone was deleted, and then confirmed"]
 
 
@@ -62,7 +62,7 @@ def test_i14_a_deleted_thing_cannot_be_confirmed(oracle, violations):
 def test_i14_a_name_erases_only_its_own_keep(oracle, violations, name, ends_all, is_kept):
     oracle.confirmations += [Intent(each, [PHOTO], 1, 2) for each in "ab"]
     oracle.erasures.append(Intent(name, [PHOTO], 3, 4, ends_all=ends_all))
-    oracle.removed(PHOTO)
+    oracle.check_removal(PHOTO)
     assert len(violations) == is_kept
 
 
@@ -70,7 +70,7 @@ def test_i14_a_name_erases_only_its_own_keep(oracle, violations, name, ends_all,
 def test_i14_keep_without_a_lease_is_erased_with_the_one_that_it_renews(oracle, violations, name, is_kept):
     oracle.confirmations += [Intent("a", [PHOTO], 1, 2), Intent("its path", [PHOTO], 3, 4, renews=True)]
     oracle.erasures.append(Intent(name, [PHOTO], 5, 6))
-    oracle.removed(PHOTO)
+    oracle.check_removal(PHOTO)
     assert len(violations) == is_kept
 
 
@@ -80,15 +80,15 @@ def test_i14_keep_without_a_lease_is_erased_with_the_one_that_it_renews(oracle, 
 def test_i14_a_restore_may_undo_a_later_keep_but_no_commit(oracle, violations, backup_ns, is_committed, is_kept):
     oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 2))
     oracle.commit([PHOTO] if is_committed else [])
-    oracle.restored(backup_ns, range(8, 9))
-    oracle.removed(PHOTO)
+    oracle.on_cluster_restored(backup_ns, range(8, 9))
+    oracle.check_removal(PHOTO)
     assert len(violations) == is_kept
 
 
 @pytest.mark.parametrize(("lost_tokens", "left"), [(range(7, 9), []), (range(8, 9), [PHOTO])])
 def test_i4_a_restore_may_leave_only_what_its_backup_lacks(oracle, lost_tokens, left):
-    oracle.restored(1, lost_tokens)
-    assert oracle.left_over(named=()) == left
+    oracle.on_cluster_restored(1, lost_tokens)
+    assert oracle.find_leftovers(named=()) == left
 
 
 @pytest.mark.parametrize(
@@ -104,56 +104,56 @@ def test_i4_a_restore_may_leave_only_what_its_backup_lacks(oracle, lost_tokens, 
 )
 def test_i1_a_live_ticket_protects(oracle, violations, ticket, backup_ns, is_protected):
     oracle.tickets.append(Ticket(**{"thing": "album", "expires_ns": 5, "answered_ns": 0} | ticket))
-    oracle.restored(backup_ns, range(0))
-    oracle.called_gone(PHOTO, oracle.tickets[0], 0, "gone")
-    oracle.removed(PHOTO)
+    oracle.on_cluster_restored(backup_ns, range(0))
+    oracle.check_reported_gone(PHOTO, oracle.tickets[0], 0, "gone")
+    oracle.check_removal(PHOTO)
     assert len(violations) == 2 * is_protected + (backup_ns < 0), "a lost ticket protects nothing, but is not gone"
 
 
 @pytest.mark.parametrize(("generation", "is_wrong"), [(0, True), (7, True), (9, False)])
 def test_i15_a_deleted_thing_is_not_granted(oracle, violations, generation, is_wrong):
-    oracle.removed("gone", 8)
-    oracle.granted(Block("p1", ["gone"], lambda: False), generation)
+    oracle.check_removal("gone", 8)
+    oracle.check_block_start(Block("p1", ["gone"], lambda: False), generation)
     assert len(violations) == is_wrong
 
 
 @pytest.mark.parametrize(("began_ns", "is_wrong"), [(1, True), (3, False)])
 def test_i17_a_thing_in_use_is_not_gone(oracle, violations, began_ns, is_wrong):
     oracle.blocks.append(Block("p1", [PHOTO], lambda: False, began_ns=began_ns))
-    oracle.called_gone(PHOTO, None, 2, "gone")
+    oracle.check_reported_gone(PHOTO, None, 2, "gone")
     assert len(violations) == is_wrong
 
 
 @pytest.mark.parametrize(("deliveries", "is_wrong"), [(1, True), (2, False)])
 def test_i12_no_limit_refuses_a_ticket_once(oracle, violations, deliveries, is_wrong):
-    oracle.turned_away(Ticket(PHOTO, expires_ns=5, answered_ns=0, deliveries=deliveries), "an alarm")
+    oracle.check_take_over_refusal(Ticket(PHOTO, expires_ns=5, answered_ns=0, deliveries=deliveries), "an alarm")
     assert len(violations) == is_wrong
 
 
 def test_i14_a_repeated_keep_outlasts_a_restore(oracle, violations):
     oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 2, outlasts_restore=lambda: True))
-    oracle.restored(1, range(0))
-    oracle.called_gone(PHOTO, None, 3, "gone")
-    oracle.removed(PHOTO)
+    oracle.on_cluster_restored(1, range(0))
+    oracle.check_reported_gone(PHOTO, None, 3, "gone")
+    oracle.check_removal(PHOTO)
     assert len(violations) == 2
 
 
 def test_i14_a_kept_name_must_be_readable(oracle, violations):
     oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 3))
-    oracle.reader_refused(PHOTO, 2, "too early")
-    oracle.reader_refused(PHOTO, 4, "an embargo")
+    oracle.check_read_refusal(PHOTO, 2, "too early")
+    oracle.check_read_refusal(PHOTO, 4, "an embargo")
     assert violations == [f"I14: {PHOTO} is kept, and cannot be read: an embargo"]
 
 
 def test_i13_what_is_called_cleaned_must_be_gone(oracle, violations):
-    oracle.called_cleaned("gone")
-    oracle.called_cleaned(PHOTO)
+    oracle.check_reported_cleaned("gone")
+    oracle.check_reported_cleaned(PHOTO)
     assert violations == [f"I13: {PHOTO} was called cleaned, and is still in the application's store"]
 
 
 def test_leftovers_named_by_status_are_allowed(oracle):
-    assert oracle.left_over(named=["album"]) == []
-    assert oracle.left_over(named=["alb"]) == [PHOTO]
+    assert oracle.find_leftovers(named=["album"]) == []
+    assert oracle.find_leftovers(named=["alb"]) == [PHOTO]
 
 
 @pytest.mark.long

@@ -81,8 +81,8 @@ def test_i14_own_resource_does_not_excuse_a_refused_repeat(result_of, monkeypatc
         key = await handed_over(running)
         await backup_ends(running)
         async with running.truck.use(f"{BUCKET}/{key}", ttl=program.TTL_S) as held:
-            with temporary._running(running, held, running.now_ns) as block:
-                await temporary._keep(running, held, block, is_maker=False)
+            with temporary._track_block(running, held, running.now_ns) as block:
+                await temporary._keep_and_report(running, held, block, is_maker=False)
         if has_bug:
             spoil_repeats(monkeypatch, generation=0)
         await restore_is_over(running)
@@ -123,7 +123,7 @@ def test_i4_block_that_works_through_a_restore_ends_its_ticket(result_of, monkey
     async def job(running):
         await handed_over(running)
         with monkeypatch.context() as patch:
-            patch.setattr(temporary, "_work", restore_is_over)
+            patch.setattr(temporary, "_use_temporary", restore_is_over)
             if has_bug:
                 patch.setattr(Leasing, "end_ticket", lambda *_: asyncio.sleep(0))
             await temporary.take_over(running)

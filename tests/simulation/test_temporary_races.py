@@ -38,7 +38,7 @@ def outcome_of(monkeypatch):
         monkeypatch.setattr(program, "WORKERS", 1)
         monkeypatch.setattr(program, "TIMEOUTS_S", (5.0,))
         monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
-        monkeypatch.setattr(Simulation, "_settle", lambda self: self._ending.wait(lambda: outcomes))
+        monkeypatch.setattr(Simulation, "_finish_run", lambda self: self._ending.wait(lambda: outcomes))
         monkeypatch.setitem(JOBS, "temp", once)
         assert simulate(1, ("temp", fault)).violations == ()
         return outcomes[0]

@@ -31,7 +31,7 @@ import garbagetruck
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.addresses import member_settings
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode, leads
+from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode, runs_leader
 from garbagetruck.chaos.simulator.plan import THREE
 from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.program import connect
@@ -161,7 +161,7 @@ class Bucket(BatchHandler):
 class Defaults:
     """The settings of each node."""
 
-    def of(self, name, others):
+    def for_node(self, name, others):
         members = tuple(map(member_settings, sorted(others)))
         return NodeSettings(
             cluster=ClusterSection(id=CLUSTER_ID, members=members), node=NodeSection(id=name, data_dir=DATA_DIR)
@@ -171,10 +171,10 @@ class Defaults:
 class Unwatched:
     """Takes the place of the oracle that sees the clients' calls."""
 
-    def attached(self, session_id):
+    def on_stream_response(self, session_id):
         pass
 
-    def sent(self, request):
+    def on_request_sent(self, request):
         return lambda answer: None
 
 
@@ -203,10 +203,10 @@ class Stage:
             wires=SimulatedTcp(self.world, network),
             peer_wires=SimulatedTcp(self.world, network, "peer-wire"),
             make_node=lambda *arguments: SimulatedNode(environment, *arguments),
-            oracle=RaftOracle(self.world.fail, lambda name: (1, cluster.hosts[name].node.replica.seen)),
-            settings=raft_settings(Defaults().of(THREE[0], THREE)),
+            oracle=RaftOracle(self.world.fail, lambda name: (1, cluster.hosts[name].node.replica.voter_view)),
+            settings=raft_settings(Defaults().for_node(THREE[0], THREE)),
         )
-        cluster.wires.tap = cluster.oracle.said
+        cluster.wires.tap = cluster.oracle.check_message
         cluster.hosts.update({name: Host(cluster, name, founders=THREE) for name in THREE})
         self.hosts = list(cluster.hosts.values())
         self.transport = Transport(self.world, network, self.hosts, THREE, Unwatched())
@@ -220,7 +220,7 @@ class Stage:
             host.clock.set_drift(0)
             host.start()
         self.run(asyncio.sleep(0))
-        leader, follower, _ = sorted(self.hosts, key=leads, reverse=True)
+        leader, follower, _ = sorted(self.hosts, key=runs_leader, reverse=True)
         self.roles |= {leader.name: "leader", follower.name: "follower"}
         self.run(self._connect(str(member_settings(leader.name).api)))
 
@@ -243,7 +243,7 @@ class Stage:
 
         self._catch_up(Work())
         self.work = work = Work()
-        with self._counting("turn"), self._counting("deliver"):
+        with self._counting("run_once"), self._counting("deliver"):
             self.run(repeat())
         self._catch_up(work)
         self.work = None
@@ -309,11 +309,11 @@ def count_row(name):
     """Each row has a cluster of its own. `idle_second` is what is subtracted from the others."""
     stage = Stage()
     with (
-        virtual_time(stage.world.running_s, stage.world.random("pysyncobj")),
+        virtual_time(stage.world.running_clock_s, stage.world.random("pysyncobj")),
         stage.transport.installed(),
         mock.patch("garbagetruck.chaos.simulator.nodes.TUNING", Tuning()),
         mock.patch("garbagetruck.chaos.simulator.remote_storage.DELAY_MS", DELAY_MS),
-        mock.patch.object(time, "monotonic", stage.world.running_s),
+        mock.patch.object(time, "monotonic", stage.world.running_clock_s),
         ExitStack() as stack,
     ):
         stack.callback(stage.world.close_all)

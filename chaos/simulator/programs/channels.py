@@ -139,7 +139,7 @@ class Channel:
         def call(request: Any, *, metadata: Pairs, wait_for_ready: bool) -> Stream:
             def serve(node: SimulatedNode, write: Callable[[Any], Awaitable[None]]) -> Any:
                 async def send_response(response: Any) -> None:
-                    self._transport.witness.attached(request.session_id)
+                    self._transport.witness.on_stream_response(request.session_id)
                     await write(response)
 
                 context = Context(node.process.loop.time, None, metadata, send_response)
@@ -163,7 +163,7 @@ class Channel:
                     return b"", ()
                 context = Context(node.process.loop.time, node.process.loop.time() + timeout_s, metadata)
                 serve = partial(self._transport.handler(node, path).unary_unary, encoded, context)
-                on_answer = self._transport.witness.sent(request)
+                on_answer = self._transport.witness.on_request_sent(request)
                 response = await self._send_request(host, node, serve, on_answer)
                 return response, context.trailers
         except TimeoutError:

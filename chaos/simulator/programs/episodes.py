@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from garbagetruck.base.units import MIB
-from garbagetruck.chaos.simulator.nodes import leads, node_of
+from garbagetruck.chaos.simulator.nodes import node_of, runs_leader
 from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.faults import BETWEEN_S, LAST_S, RESET, ProgramFaults
 from garbagetruck.chaos.simulator.programs.operator import Operator, retry_until_answered
@@ -219,7 +219,7 @@ class Episodes:
 
     def _choose_host(self) -> Host:
         """Choose a random host, preferring the leader because only the leader runs cleanups."""
-        return self._chance.choice([*self._hosts, *filter(leads, self._hosts * len(self._hosts))])
+        return self._chance.choice([*self._hosts, *filter(runs_leader, self._hosts * len(self._hosts))])
 
     async def _wait_and_follow_advice(self) -> bool:
         """Wait while a fault lasts, and transfer the leadership whenever `status` advises it.
@@ -239,7 +239,7 @@ class Episodes:
 
     def _is_store_recorded(self) -> bool:
         """Return True if a leader has recorded the store's identity, without which it cannot detect a wrong store."""
-        leaders = (node_of(host) for host in self._hosts if leads(host))
+        leaders = (node_of(host) for host in self._hosts if runs_leader(host))
         records = (node.machine.stores().get(STORE) for node in leaders if node is not None)
         return any(each and each.stores for each in records)
 

@@ -55,7 +55,7 @@ class ProgramFaults:
         return [each for each in free if each.name not in self.troubled]
 
     def start(self) -> None:
-        self._after(self._chance.uniform(*BETWEEN_S), self._inject_next)
+        self._call_later(self._chance.uniform(*BETWEEN_S), self._inject_next)
 
     def _inject_next(self) -> None:
         """Inject a random fault that ends before the programs quit, and schedule the next fault."""
@@ -76,10 +76,10 @@ class ProgramFaults:
         if kind in CUTS:
             program.note_cut(last_s, looks_like_exit=kind == RESET)
         end_fault = getattr(self, kind)(program)
-        self._after(last_s, end_fault)
-        self._after(last_s, partial(self.troubled.remove, program.name))
+        self._call_later(last_s, end_fault)
+        self._call_later(last_s, partial(self.troubled.remove, program.name))
 
-    def _after(self, delay_s: float, action: Callable[[], object]) -> None:
+    def _call_later(self, delay_s: float, action: Callable[[], object]) -> None:
         self._world.after(int(delay_s * NS_PER_S), action)
 
     # -- Each method injects one kind of fault, and returns the callback that ends it ---------------------------------
@@ -95,7 +95,7 @@ class ProgramFaults:
     def silence(self, program: Program) -> Callable[[], None]:
         """Pause or disconnect the program, and let its streams time out after `PING_S`."""
         if program.troubled_until_ns > program.now_ns + PING_S * NS_PER_S:
-            self._after(PING_S, partial(self._transport.reset_streams, program.name))
+            self._call_later(PING_S, partial(self._transport.reset_streams, program.name))
         return self._pause_or_disconnect(program)
 
     def reset_client(self, program: Program) -> Callable[[], None]:

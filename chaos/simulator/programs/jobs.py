@@ -259,7 +259,7 @@ async def forget(program: Program) -> None:
         program.oracle.written[file] = token
         raise
     if program.oracle.restored_ns < asked_ns:
-        program.application.leases.spare(file, "it was forgotten")
+        program.application.leases.forbid_cleanup(file, "it was forgotten")
 
 
 async def _acquire_and_write(program: Program, files: list[str], **terms: Any) -> Lease:

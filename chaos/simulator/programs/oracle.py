@@ -121,7 +121,7 @@ class ApplicationOracle:
     restored_ns: int = -1
     _removed_by: dict[str, int] = field(default_factory=dict)
 
-    def removed(self, thing: str, token: int = 0) -> None:
+    def check_removal(self, thing: str, token: int = 0) -> None:
         """Check that an object which a cleanup just deleted was not in use, kept, or protected by a ticket.
 
         `token` is the fencing token of the cleanup's claim.
@@ -135,7 +135,7 @@ class ApplicationOracle:
         if any(_is_at_or_below(thing, [each.thing]) and self._is_ticket_valid(each) for each in self.tickets):
             self.fail(f"I1: {thing} was deleted under a ticket")
 
-    def granted(self, block: Block, generation: int) -> None:
+    def check_block_start(self, block: Block, generation: int) -> None:
         """Check that a block does not begin on a deleted object.
 
         `generation` is that of its lease, or 0 without one.
@@ -144,7 +144,7 @@ class ApplicationOracle:
         if thing not in self.existing and self._removed_by.get(thing, 0) > generation and not block.is_excused():
             self.fail(f"I15: {thing} was deleted, and then granted to {block.program}")
 
-    def called_gone(self, thing: str, ticket: Ticket | None, asked_ns: int, why: str) -> None:
+    def check_reported_gone(self, thing: str, ticket: Ticket | None, asked_ns: int, why: str) -> None:
         """Check that `use` or `take_over` was right to refuse an object or a ticket as gone."""
         is_kept = any(each.answered_ns <= asked_ns for each in _intents_covering(thing, self.confirmations))
         if ticket is None:
@@ -159,7 +159,7 @@ class ApplicationOracle:
         if ticket is None and thing in self.existing and not all(each.is_excused() for each in users):
             self.fail(f"I17: {thing} is in use, and is called gone: {why}")
 
-    def turned_away(self, ticket: Ticket, why: str) -> None:
+    def check_take_over_refusal(self, ticket: Ticket, why: str) -> None:
         """Fail if an alarm or quota refused the first attempt to take over a valid ticket (I12).
 
         A ticket is exempt from these limits for only one lease, so later attempts may be refused.
@@ -186,7 +186,7 @@ class ApplicationOracle:
         is_live = ticket.answered_ns <= self.now_ns() < ticket.expires_ns and not ticket.may_have_ended
         return is_live and not ticket.is_lost and not self.may_lose_keep(ticket.thing)
 
-    def confirmed(self, confirmation: Intent, now_ns: int) -> None:
+    def record_confirmation(self, confirmation: Intent, now_ns: int) -> None:
         """Record that a keep was acknowledged, and check that its objects still exist."""
         confirmation.answered_ns = now_ns
         self._check_still_exist(confirmation.things)
@@ -201,7 +201,7 @@ class ApplicationOracle:
             if thing not in self.existing and self._must_exist(thing):
                 self.fail(f"I14: {thing} was deleted, and then confirmed")
 
-    def reader_refused(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
+    def check_read_refusal(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
         """Fail if a reader was refused a kept resource as unknown or being cleaned (I14).
 
         A keep that a restore may have lost counts only if the client repeated it, at `repeated_ns`, before the read.
@@ -211,7 +211,7 @@ class ApplicationOracle:
         if any(_certainly_follows(each, _intents_covering(name, self.erasures)) for each in known):
             self.fail(f"I14: {name} is kept, and cannot be read: {why}")
 
-    def called_cleaned(self, thing: str) -> None:
+    def check_reported_cleaned(self, thing: str) -> None:
         """Fail if an object that the cluster reports as cleaned still exists (I13)."""
         if thing in self.existing:
             self.fail(f"I13: {thing} was called cleaned, and is still in the application's store")
@@ -221,7 +221,7 @@ class ApplicationOracle:
         if self._removed_by.get(thing, 0) > generation:
             self.fail(f"I13: {thing} was deleted by its cleanup, and is called already gone")
 
-    def restored(self, backup_ns: int, lost_tokens: range) -> None:
+    def on_cluster_restored(self, backup_ns: int, lost_tokens: range) -> None:
         """Record that the cluster was restored from a backup that covers the time up to `backup_ns`."""
         self.lost_tokens = lost_tokens
         self.restored_ns = self.now_ns()
@@ -249,7 +249,7 @@ class ApplicationOracle:
             _is_at_or_below(place, things) for place in others
         )
 
-    def left_over(self, named: Collection[str]) -> list[str]:
+    def find_leftovers(self, named: Collection[str]) -> list[str]:
         """Return the objects that still exist but should be deleted by the end of the run (rule 3).
 
         `named` lists the objects and folders that `status` reports as blocked, which may remain.

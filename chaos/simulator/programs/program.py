@@ -272,7 +272,7 @@ class Program:
 
     def forbid_cleanup_for(self, thing: str, why: str, last_s: float) -> None:
         """Tell the lease oracle that no cleanup of the object may begin during the next `last_s`."""
-        self.application.leases.spare(thing, why, self.now_ns + int(last_s * NS_PER_S))
+        self.application.leases.forbid_cleanup(thing, why, self.now_ns + int(last_s * NS_PER_S))
 
     def as_operator(self) -> Truck:
         """Return a new client in this process that has the operator's permissions."""
@@ -325,11 +325,13 @@ class Program:
             if unkeep and block is None and not intent.may_be_undone:
                 oracle.erasures.remove(intent)
             if existing and block is None and isinstance(error, ResourceBeingCleaned | ResourceNotFound):
-                oracle.reader_refused(resource, asked_ns, error.message, self.application.leases.repeated_ns[resource])
+                oracle.check_read_refusal(
+                    resource, asked_ns, error.message, self.application.leases.repeated_ns[resource]
+                )
             raise
         if keep:
             world.note(f"{self.name} has confirmed {resource}")
-            oracle.confirmed(intent, world.now_ns)
+            oracle.record_confirmation(intent, world.now_ns)
 
     def must_have_repeated_keep(self, keep: Intent, since_ns: int) -> bool:
         """Return True if this program must have repeated a keep after a restore.

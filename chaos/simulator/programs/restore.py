@@ -11,7 +11,7 @@ from garbagetruck.chaos.simulator.log_check import LogCheck
 from garbagetruck.chaos.simulator.member_operator import MemberOperator
 from garbagetruck.chaos.simulator.raft.host import Cluster, Host
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, FOLDER
-from garbagetruck.chaos.simulator.remote_storage import at_once
+from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Succession
 from garbagetruck.cluster.machine.restoring import read_without_succession
@@ -58,7 +58,7 @@ class Disaster:
         storage = self._check.storage
         founder, *others = self._hosts
         assert storage is not None, "a run with a restore has a storage"
-        at_once(storage.incarnations.reserve(RESTORED, by="a restore"))
+        run_without_loop(storage.incarnations.reserve(RESTORED, by="a restore"))
         source = find_restore_source(storage, before=RESTORED.number)
         assert source is not None, "the disaster has waited for a backup"
         cluster.world.note(f"{founder.name} is restored at entry {source.last_index} of {self.applied_index}")
@@ -74,7 +74,7 @@ class Disaster:
             storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id)
         )
         state, _ = read_without_succession(reassemble_chunks(pieces))
-        self._check.began_again(state, source.last_index)
+        self._check.on_cluster_restored(state, source.last_index)
         self._write_snapshot(founder, pieces, source.last_index + 1, source.term)
         for host in self._hosts:
             host.start()

@@ -50,10 +50,10 @@ async def temp(program: Program) -> None:
     make_temporary = program.chance.choice((truck.temp_file, truck.temp_dir))
     async with make_temporary(folder, ttl=TTL_S) as held:
         assert held.lease is not None, "a new thing has a lease"
-        with _running(program, held, asked_ns) as block:
+        with _track_block(program, held, asked_ns) as block:
             for thing in block.things:
                 program.write(thing, held.lease)
-            await _work(program, held, block, is_maker=True)
+            await _use_temporary(program, held, block, is_maker=True)
 
 
 async def use(program: Program) -> None:
@@ -65,8 +65,8 @@ async def use(program: Program) -> None:
     url = f"{BUCKET}/{thing}/" if is_folder else f"{BUCKET}/{thing}"
     with _report_if_gone(program, thing):
         async with program.truck.use(url, ttl=TTL_S) as held:
-            with _running(program, held, asked_ns) as block:
-                await _work(program, held, block)
+            with _track_block(program, held, asked_ns) as block:
+                await _use_temporary(program, held, block)
 
 
 async def take_over(program: Program) -> None:
@@ -97,8 +97,8 @@ async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
     try:
         with _report_if_gone(program, ticket.thing, ticket):
             async with open_ticket(ticket.text, ttl=TTL_S) as held:
-                with _running(program, held, asked_ns) as block:
-                    await _work(program, held, block)
+                with _track_block(program, held, asked_ns) as block:
+                    await _use_temporary(program, held, block)
                     if is_explicit and program.chance.happens(RETRIES_LATER):
                         return
                     ticket.may_have_ended = True
@@ -108,7 +108,7 @@ async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
                         await asyncio.sleep(program.chance.choice(STEP_S))
     except (StorageLow, MemoryLow, QuotaExceeded) as error:
         if held is None:
-            program.oracle.turned_away(ticket, error.message)
+            program.oracle.check_take_over_refusal(ticket, error.message)
         raise
     ticket.has_ended = lambda: program.stopped_ns < asked_ns and program.oracle.restored_ns < done_ns
 
@@ -123,7 +123,7 @@ async def keep_found(program: Program) -> None:
     async with program.truck.use(f"{BUCKET}/{thing}", ttl=TTL_S) as held:
         # The block is always excused, because a lease on the album makes the photo temporary.
         block = Block(program.name, [thing], lambda: True)
-        await _keep(program, held, block, is_maker=False)
+        await _keep_and_report(program, held, block, is_maker=False)
 
 
 @contextmanager
@@ -134,12 +134,12 @@ def _report_if_gone(program: Program, thing: str, ticket: Ticket | None = None) 
     try:
         yield
     except (ResourceNotFound, ResourceBeingCleaned) as error:
-        program.oracle.called_gone(thing, ticket, asked_ns, error.message)
+        program.oracle.check_reported_gone(thing, ticket, asked_ns, error.message)
         raise
 
 
 @contextmanager
-def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
+def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
     """Register a block on a temporary object with the oracle, for the duration of the `with` statement."""
     oracle = program.oracle
     lease = held.lease
@@ -155,19 +155,19 @@ def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[
         return is_warned or is_lost() or oracle.may_lose_keep(thing)
 
     block = Block(program.name, things, is_excused, session_id)
-    oracle.granted(block, lease.generation if lease else 0)
+    oracle.check_block_start(block, lease.generation if lease else 0)
     with program.track_block(block, f"{thing} with {lease and lease.fencing_token}"):
         yield block
 
 
-async def _work(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool = False) -> None:
+async def _use_temporary(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool = False) -> None:
     """Keep or hand over the object up to twice, at random, and then simulate the job's work."""
     for _ in range(program.chance.randrange(3)):
         await asyncio.sleep(program.chance.choice(STEP_S))
         if block.things[0] not in program.store.objects:
             raise JobFailed("it is not there")
         if program.chance.happens(KEEP_SHARE):
-            await _keep(program, held, block, is_maker=is_maker)
+            await _keep_and_report(program, held, block, is_maker=is_maker)
             continue
         try:
             await _hand_over(program, held, block.things[0])
@@ -176,7 +176,7 @@ async def _work(program: Program, held: AsyncTemporary, block: Block, *, is_make
     await program.simulate_work(held.lease)
 
 
-async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool) -> None:
+async def _keep_and_report(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool) -> None:
     """Keep a temporary object, and report the keep to the oracle.
 
     A restore cannot undo the keep if the program stays up to repeat it, or if the backup has no record of the object.
@@ -198,7 +198,7 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
         oracle.confirmations.remove(intent)
         raise
     program.note(f"has confirmed {block.things[0]}")
-    return oracle.confirmed(intent, program.now_ns)
+    return oracle.record_confirmation(intent, program.now_ns)
 
 
 async def _hand_over(program: Program, held: AsyncTemporary, thing: str) -> None:

@@ -63,7 +63,7 @@ class WorkerOracle:
             used_an_attempt = _count_failures(machine, event) > self._failures_before.pop(event.token)
             self._check_claim_end(event, used_an_attempt)
 
-    def began_again(self) -> None:
+    def on_cluster_restored(self) -> None:
         """Let every open claim count as an attempt, because a restored cluster cannot know whether a worker began
         it.
         """

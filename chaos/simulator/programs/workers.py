@@ -12,7 +12,7 @@ from typing_extensions import override
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.nodes import leads
+from garbagetruck.chaos.simulator.nodes import runs_leader
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
 from garbagetruck.chaos.simulator.programs.program import Application, connect
 from garbagetruck.chaos.simulator.programs.stores import DATABASE, ROOTS, BucketRegistry
@@ -91,7 +91,7 @@ class Workers:
     def start(self) -> None:
         for name in WORKERS:
             self._start_worker(name)
-        self._call_later(self.chance.uniform(*BETWEEN_S), self._draw_step)
+        self._call_later(self.chance.uniform(*BETWEEN_S), self._choose_fault_step)
 
     def schedule_fault_if_due(self, name: str, step: Step) -> bool:
         """Schedule a fault and return True if the next fault is waiting for a worker to reach this step.
@@ -109,13 +109,13 @@ class Workers:
         self._latest[name] = Worker(self, name)
         self._latest[name].start()
 
-    def _draw_step(self) -> None:
+    def _choose_fault_step(self) -> None:
         """Choose the cleanup step at which the next fault hits a worker."""
         self._awaited = self.chance.choice(list(Step))
         if self._awaited is Step.IDLE:
             idle = [name for name, worker in self._latest.items() if worker.reader.holds_no_task]
             if not any(self.schedule_fault_if_due(name, Step.IDLE) for name in idle):
-                self._call_later(BETWEEN_S[0], self._draw_step)
+                self._call_later(BETWEEN_S[0], self._choose_fault_step)
 
     def _inject_fault(self, name: str, step: Step) -> None:
         """Inject a random fault into a worker, schedule its end, and sometimes kill the leader too."""
@@ -125,9 +125,9 @@ class Workers:
         self.application.bitten[f"{mishap}_{step}"] += 1
         self._call_later(last_s, self._begin_fault(mishap, self._latest[name].process, self.transport.network))
         self._call_later(last_s, partial(self._troubled.remove, name))
-        self._call_later(self.chance.uniform(*BETWEEN_S), self._draw_step)
+        self._call_later(self.chance.uniform(*BETWEEN_S), self._choose_fault_step)
         if self.chance.happens(KILLS_LEADER):
-            for host in [each for each in self._hosts if leads(each)]:
+            for host in [each for each in self._hosts if runs_leader(each)]:
                 self.application.bitten["leader_killed_too"] += 1
                 host.kill()
                 self._call_later(LEADER_DOWN_S, host.start)

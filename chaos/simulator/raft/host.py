@@ -33,7 +33,7 @@ class Cluster(Surroundings):
     def get_voter_view(self, name: str) -> tuple[int, VoterView | None]:
         """Return the generation of the host `name`, and its node's view of the voters, or None if no node runs."""
         host = self.hosts[name]
-        voters = None if host.node is None else host.node.replica.seen
+        voters = None if host.node is None else host.node.replica.voter_view
         return host.generation, voters
 
 

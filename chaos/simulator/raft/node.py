@@ -133,7 +133,7 @@ class SimulatedReplica(Replica):
         self._call_on_main_loop(self._on_raft_thread_exited, error)
 
     @property
-    def seen(self) -> VoterView:
+    def voter_view(self) -> VoterView:
         """The voter configuration as the Raft thread currently sees it."""
         if self._engine is None:
             return VoterView(0, {}, is_certain=False)
@@ -278,7 +278,7 @@ class RaftNode(LogListener):
     def on_status(self, status: LogStatus) -> None:
         if status.applied_index > self.checksums.index:
             RaftNode.on_entries(self, (), status.applied_index)
-        if self.name in status.voters and self.replica.seen.is_certain:
+        if self.name in status.voters and self.replica.voter_view.is_certain:
             self._cluster.oracle.electorate.check_voters_at(self.name, status.applied_index, status.voters)
         if status.role is not self.role:
             self.role = status.role

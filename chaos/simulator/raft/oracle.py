@@ -123,7 +123,7 @@ class RaftOracle:
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
-    def said(self, source: str, target: str, frame: bytes) -> None:
+    def check_message(self, source: str, target: str, frame: bytes) -> None:
         """Check a Raft message that `source` has written to its connection to `target`."""
         name = source
         generation, seen = self._get_voter_view(source)
@@ -178,7 +178,7 @@ class RaftOracle:
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def judge_end(self, applied: dict[str, int], known: int | None = None) -> None:
+    def check_at_end(self, applied: dict[str, int], known: int | None = None) -> None:
         """Check at the end of a run that every node has applied all entries, or all up to `known` if that is given."""
         for name, index in sorted(applied.items()):
             if index < (self.applied_max if known is None else known):

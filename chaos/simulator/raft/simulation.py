@@ -60,7 +60,7 @@ class RaftSimulation:
             self._world.fail,
             lambda name: self._cluster.get_voter_view(name),  # noqa: PLW0108 - `_cluster` is not set yet
         )
-        self._wires.tap = self._oracle.said
+        self._wires.tap = self._oracle.check_message
         heartbeat_ms = self._chance.choice((50, 100, 100))
         self._cluster = Cluster(
             world=self._world,
@@ -119,7 +119,7 @@ class RaftSimulation:
 
     def run(self) -> Result:
         """Run the simulation to its end, and return the result."""
-        with virtual_time(self._world.running_s, self._world.random("pysyncobj")):
+        with virtual_time(self._world.running_clock_s, self._world.random("pysyncobj")):
             try:
                 return self._run()
             finally:
@@ -176,7 +176,7 @@ class RaftSimulation:
         applied = {host.name: host.node.checksums.index for host in self._hosts if host.node is not None}
         if len(applied) < len(self._hosts):
             self._world.fail(f"I4: only the nodes {sorted(applied)} are running, long after the last fault")
-        self._oracle.judge_end(applied)
+        self._oracle.check_at_end(applied)
         if self._operator.is_busy:
             self._world.fail("I4: a change of the voters has not finished, long after the last fault")
         if self._oracle.acknowledgements == self._acknowledged_by_recovery:

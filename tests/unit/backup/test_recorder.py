@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from garbagetruck.chaos.simulator.history_check import HistoryCheck
-from garbagetruck.chaos.simulator.remote_storage import at_once
+from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.cluster.backup.archiving import backlog, recorder
 from garbagetruck.cluster.backup.archiving.recorder import Recorder
 from garbagetruck.cluster.machine.machine import Machine
@@ -40,7 +40,7 @@ class Cluster:
         self.log.pass_time(1)
         self.vault = Vault()
         self.storage = MemoryStorage(self.vault, "c")
-        at_once(self.storage.incarnations.reserve(FIRST, by="n1"))
+        run_without_loop(self.storage.incarnations.reserve(FIRST, by="n1"))
         self.now_s = 0
 
     def delete(self, *names):
@@ -62,7 +62,7 @@ class Cluster:
 
     @property
     def extent(self):
-        return at_once(self.storage.history.extent())
+        return run_without_loop(self.storage.history.extent())
 
     @property
     def rows(self):
@@ -138,7 +138,7 @@ async def test_leader_records_outcomes_with_wall_time(cluster):
     await cluster.run(1, follower)
     assert cluster.names == []
     await cluster.run(1, leader, follower)
-    (row,) = at_once(cluster.storage.history.search(Search())).rows
+    (row,) = run_without_loop(cluster.storage.history.search(Search())).rows
     assert (row.at_ms, row.target, row.outcome, row.labels) == (deleted_ms, "file:/a", "deleted", {"team": "a"})
     assert (cluster.extent.begins_at_ms, cluster.extent.position.at_ms) == (BEGAN_MS + 1_001, cluster.log.wall_ms)
     assert [each.recorder.facts().backlog_bytes for each in (leader, follower)] == [0, 0]
@@ -151,13 +151,13 @@ async def test_history_may_begin_in_the_millisecond_of_an_ending_that_it_lacks(c
     cluster.log.one(cluster.log.reporting(cluster.log.claim("a").token, name="a"))
     for index, payload in enumerate(cluster.log.payloads[follower.index :], start=follower.index + 1):
         applied = follower.machine.apply(payload)
-        check.applied(index, applied.endings, follower.machine)
+        check.record_endings(index, applied.endings, follower.machine)
     assert applied.endings
     leader, ended_ms = Node(cluster, leads=True), cluster.log.wall_ms
     cluster.log.pass_time(0)
     await cluster.run(1, leader)
     assert (cluster.names, cluster.extent.begins_at_ms) == ([], ended_ms)
-    check.judge_end(leader.index)
+    check.check_at_end(leader.index)
     assert failures == []
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
-from garbagetruck.chaos.simulator.remote_storage import at_once
+from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.storage.memory import KeptArchive, MemoryStorage, Vault
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, Writer
 from tests.support.machine_driver import MachineDriver
@@ -24,16 +24,16 @@ class Stand:
         self.payloads = [None, *[b""] * LOGS_OWN, *self.driver.payloads]
         """By index."""
         self.storage = MemoryStorage(self.vault, "c1")
-        at_once(self.storage.incarnations.reserve(LIFE, by="n1"))
+        run_without_loop(self.storage.incarnations.reserve(LIFE, by="n1"))
         writer = Writer(LIFE, 1)
-        at_once(self.storage.archive.begin_span(writer, 1))
+        run_without_loop(self.storage.archive.begin_span(writer, 1))
         entries = [ArchivedEntry(index, 1, each or b"", 0) for index, each in enumerate(self.payloads) if index]
-        at_once(self.storage.archive.append(writer, entries))
+        run_without_loop(self.storage.archive.append(writer, entries))
         self.archive_check = ArchiveCheck(
             self.storage,
             known=lambda: self.end,
             payload_at=lambda index: self.payloads[index],
-            digest_behind=self.digests.get,
+            digest_after=self.digests.get,
             fail=self.failures.append,
         )
 
@@ -52,34 +52,34 @@ def stand() -> Stand:
 
 
 def test_intact_archive_restores_without_failure(stand: Stand) -> None:
-    stand.archive_check.judge_end(stand.end)
+    stand.archive_check.check_at_end(stand.end)
     assert (stand.failures, stand.archive_check.restores) == ([], 1)
 
 
 def test_i3_detects_wrong_archived_payload(stand: Stand) -> None:
     stand.payloads[stand.end] = b"what was applied"
-    stand.archive_check.look()
+    stand.archive_check.check_restore()
     assert stand.failures == [f"I3: entry {stand.end} is archived with another payload than the nodes applied"]
 
 
 def test_i3_detects_wrong_restored_state(stand: Stand) -> None:
     stand.digests[stand.end] += 1
-    stand.archive_check.look()
+    stand.archive_check.check_restore()
     assert stand.failures == [f"I3: a restore gives another state behind {stand.end} than the nodes had"]
 
 
 def test_i4_detects_unarchived_entry(stand: Stand) -> None:
-    stand.archive_check.judge_end(stand.end + 1)
+    stand.archive_check.check_at_end(stand.end + 1)
     assert stand.failures == [f"I4: of {stand.end + 1} entries {stand.end} are archived, long after the last fault"]
 
 
 def test_unapplied_entry_is_compared_later(stand: Stand) -> None:
     """The log's thread may be ahead of the loop that applies."""
     known = stand.payloads.pop()
-    stand.archive_check.look()
+    stand.archive_check.check_restore()
     assert stand.failures == []
     stand.payloads.append(b"another" if known is None else known[::-1])
-    stand.archive_check.look()
+    stand.archive_check.check_restore()
     assert len(stand.failures) == 1
 
 
@@ -89,8 +89,8 @@ def test_empty_storage_reports_no_failure() -> None:
         MemoryStorage(Vault(), "c1"),
         known=lambda: 0,
         payload_at=lambda _index: None,
-        digest_behind=lambda _index: None,
+        digest_after=lambda _index: None,
         fail=failures.append,
     )
-    archive_check.look()
+    archive_check.check_restore()
     assert (failures, archive_check.restores) == ([], 0)

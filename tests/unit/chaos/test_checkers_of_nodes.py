@@ -3,12 +3,12 @@
 from garbagetruck.chaos.checkers.nodes import (
     LAG_MS_MAX,
     STEP_DOWN_MS_MAX,
-    indexes_compared,
-    no_zombie_leader,
-    one_history,
-    one_leader_for_each_term,
-    time_is_fair,
-    usage_is_bounded,
+    check_cluster_time_is_not_fast,
+    check_digests_match,
+    check_isolated_nodes_serve_nothing,
+    check_one_leader_per_term,
+    check_usage_is_bounded,
+    count_compared_indexes,
 )
 from garbagetruck.chaos.history import Outcome, Verb
 from garbagetruck.chaos.judge import CHECKERS, decide_verdict, find_undecided_reasons, find_violations
@@ -21,26 +21,26 @@ def test_i3_detects_digest_mismatch() -> None:
     story.seen("n1", 7, "aa")
     story.seen("n2", 7, "aa")
     story.seen("n2", 8, "bb")
-    assert list(one_history(story.history)) == []
-    assert indexes_compared(story.history) == 1
+    assert list(check_digests_match(story.history)) == []
+    assert count_compared_indexes(story.history) == 1
     story.seen("n3", 8, "cc")
-    assert len(list(one_history(story.history))) == 1
+    assert len(list(check_digests_match(story.history))) == 1
 
 
 def test_i3_detects_state_change_after_restart() -> None:
     story = Story()
     story.seen("n1", 7, "aa")
     story.seen("n1", 7, "bb")
-    assert len(list(one_history(story.history))) == 1
+    assert len(list(check_digests_match(story.history))) == 1
 
 
 def test_i3_detects_two_leaders_in_one_term() -> None:
     story = Story()
     story.seen("n1", 7, "aa", term=3, role="leader")
     story.seen("n2", 7, "aa", term=4, role="leader")
-    assert list(one_leader_for_each_term(story.history)) == []
+    assert list(check_one_leader_per_term(story.history)) == []
     story.seen("n3", 7, "aa", term=4, role="leader")
-    assert len(list(one_leader_for_each_term(story.history))) == 1
+    assert len(list(check_one_leader_per_term(story.history))) == 1
 
 
 def test_i7_detects_cluster_time_running_fast() -> None:
@@ -53,11 +53,11 @@ def test_i7_detects_cluster_time_running_fast() -> None:
     # It stood still for a while, and may go on from there, with the step that was granted, and under another leader.
     fair.told_time(6_900, 9_300, 11_200)
     fair.told_time(7_000, 11_200, 11_400, term=2)
-    assert list(time_is_fair(fair.history)) == []
+    assert list(check_cluster_time_is_not_fast(fair.history)) == []
     fast.told_time(9_000, 9_300, 9_400)
-    assert len(list(time_is_fair(fast.history))) == 1
+    assert len(list(check_cluster_time_is_not_fast(fast.history))) == 1
     added.told_time(9_300 + 900 + LAG_MS_MAX + 1, 9_200, 9_300, term=2)
-    assert len(list(time_is_fair(added.history))) == 1
+    assert len(list(check_cluster_time_is_not_fast(added.history))) == 1
 
 
 def test_i7_stale_leader_time_is_no_violation() -> None:
@@ -66,7 +66,7 @@ def test_i7_stale_leader_time_is_no_violation() -> None:
     story.told_time(30_000, 30_000, 30_010, node="n2", term=2)
     story.told_time(1_250, 30_000, 30_010, node="n1", term=1)
     story.told_time(30_100, 30_100, 30_110, node="n2", term=2)
-    assert list(time_is_fair(story.history)) == []
+    assert list(check_cluster_time_is_not_fast(story.history)) == []
 
 
 def test_i8_detects_ack_without_majority() -> None:
@@ -76,9 +76,11 @@ def test_i8_detects_ack_without_majority() -> None:
     story.attempt(Verb.RENEW, 10_000, 10_100, node="n2")
     story.attempt(Verb.RENEW, 10_000, 10_100, Outcome.NOT_APPLIED, node="n1", reason="NO_LEADER")
     story.attempt(Verb.RENEW, 19_000, 20_100, node="n1")
-    assert list(no_zombie_leader(story.history)) == [], "at once, elsewhere, refused, or answered after the end"
+    assert list(check_isolated_nodes_serve_nothing(story.history)) == [], (
+        "at once, elsewhere, refused, or answered after the end"
+    )
     story.attempt(Verb.READ, 1_000 + STEP_DOWN_MS_MAX, 10_000, node="n1")
-    assert len(list(no_zombie_leader(story.history))) == 1
+    assert len(list(check_isolated_nodes_serve_nothing(story.history))) == 1
 
 
 def test_detects_unbounded_resource_usage() -> None:
@@ -88,9 +90,9 @@ def test_detects_unbounded_resource_usage() -> None:
         growing.usage(second, descriptors=40 + 5 * second)
     for second in range(8):
         young.usage(second, descriptors=40 + 50 * second)
-    assert list(usage_is_bounded(flat.history)) == []
-    assert list(usage_is_bounded(young.history)) == []
-    (found,) = usage_is_bounded(growing.history)
+    assert list(check_usage_is_bounded(flat.history)) == []
+    assert list(check_usage_is_bounded(young.history)) == []
+    (found,) = check_usage_is_bounded(growing.history)
     assert found.startswith("descriptors of n1 (pid 1) grew")
 
 
@@ -98,7 +100,7 @@ def test_detects_journal_growth_across_restarts() -> None:
     story = Story()
     for second in range(80):
         story.usage(second, pid=second // 20, journal_bytes=second << 20)
-    (found,) = usage_is_bounded(story.history)
+    (found,) = check_usage_is_bounded(story.history)
     assert found.startswith("journal_bytes of n1 grew")
 
 

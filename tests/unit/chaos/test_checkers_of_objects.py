@@ -4,11 +4,11 @@ import pytest
 
 from garbagetruck.chaos.checkers.objects import (
     LATENESS_MS_MAX,
-    every_orphan_is_reclaimed,
-    in_use_is_never_deleted,
+    check_cleaned_objects_are_gone,
+    check_nothing_in_use_is_deleted,
+    check_orphans_are_deleted_in_time,
     kept_keys,
     lateness_ms,
-    what_is_called_cleaned_is_gone,
 )
 from garbagetruck.chaos.history import Outcome, Verb
 from tests.unit.chaos.telling import Story
@@ -24,11 +24,11 @@ def story() -> Story:
 
 
 def in_use(story: Story) -> list[str]:
-    return list(in_use_is_never_deleted(story.history))
+    return list(check_nothing_in_use_is_deleted(story.history))
 
 
 def orphans(story: Story) -> list[str]:
-    return list(every_orphan_is_reclaimed(story.history))
+    return list(check_orphans_are_deleted_in_time(story.history))
 
 
 def test_i1_accepts_deletion_after_ttl(story: Story) -> None:
@@ -222,10 +222,10 @@ def test_i4_kept_resource_is_no_orphan(story: Story, outcome: Outcome) -> None:
 def test_i13_only_newer_object_may_outlast_cleanup(story, present_ms, claim_token, violations):
     story.cleaned("a", 100, token=claim_token)
     story.gone("a", present_ms, 150)
-    assert len(list(what_is_called_cleaned_is_gone(story.history))) == violations
+    assert len(list(check_cleaned_objects_are_gone(story.history))) == violations
 
 
 def test_i13_detects_leftover_reported_as_cleaned(story):
     story.cleaned("a", 100, token=2)
     story.left("a", 300)
-    assert [*what_is_called_cleaned_is_gone(story.history)] == ["I13: a#1 was there 200 ms after it was called cleaned"]
+    assert [*check_cleaned_objects_are_gone(story.history)] == ["I13: a#1 was there 200 ms after it was called cleaned"]

@@ -1,7 +1,7 @@
 """What a span of acquires took, and whether it is more than noise."""
 
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.chaos.checkers.latency import NOISE_MS, SAMPLES_MIN, Latency, latency_of
+from garbagetruck.chaos.checkers.latency import NOISE_MS, SAMPLES_MIN, Latency, measure_latency
 from garbagetruck.chaos.history import Outcome, Verb
 from tests.unit.chaos.telling import Story
 
@@ -12,7 +12,7 @@ def acquires(story: Story, from_ms: int, took_ms: int, count: int = 100) -> None
 
 
 def span(story: Story, from_ms: int, to_ms: int) -> Latency:
-    return latency_of(story.history, from_ms * NS_PER_MS, to_ms * NS_PER_MS)
+    return measure_latency(story.history, from_ms * NS_PER_MS, to_ms * NS_PER_MS)
 
 
 def test_quantiles_cover_only_acquires_in_span() -> None:
@@ -61,8 +61,8 @@ def test_slow_failing_or_sparse_span_is_not_calm() -> None:
     acquires(story, 4_000, 5)
     story.attempt(Verb.ACQUIRE, 4_000, 4_900, Outcome.UNKNOWN)
     acquires(story, 6_000, 5, SAMPLES_MIN - 1)
-    assert span(story, 0, 900).calm
-    assert not any(span(story, begins, begins + 1_900).calm for begins in (1_000, 4_000, 6_000))
+    assert span(story, 0, 900).is_usable_baseline
+    assert not any(span(story, begins, begins + 1_900).is_usable_baseline for begins in (1_000, 4_000, 6_000))
 
 
 def test_too_few_samples_are_never_within_noise() -> None:

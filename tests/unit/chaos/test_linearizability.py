@@ -5,7 +5,7 @@ import random
 import pytest
 
 from garbagetruck.chaos.checkers import linearizability, search
-from garbagetruck.chaos.checkers.linearizability import linearizable, undecided
+from garbagetruck.chaos.checkers.linearizability import check_linearizable, find_undecided_resources
 from garbagetruck.chaos.history import Outcome, Verb
 from garbagetruck.chaos.judge import decide_verdict, find_undecided_reasons, find_violations
 from garbagetruck.chaos.simulator.result import RunOutcome
@@ -23,8 +23,8 @@ def story() -> Story:
 
 
 def found_in(story: Story) -> list[str]:
-    assert list(undecided(story.history)) == []
-    return list(linearizable(story.history))
+    assert list(find_undecided_resources(story.history)) == []
+    return list(check_linearizable(story.history))
 
 
 # -- what is right -----------------------------------------------------------------------------------------------------
@@ -196,11 +196,11 @@ def test_many_concurrent_calls_are_checked_quickly(seed: int) -> None:
 def test_exhausted_search_is_undecided(story: Story) -> None:
     for number in range(20):
         story.acquired(f"M{number}", "a", 20, 500, token=6)
-    found = search.search(linearizability.calls_of(story.history)["a"], steps_max=0)
+    found = search.search(linearizability.group_calls_by_resource(story.history)["a"], steps_max=0)
     assert found.verdict is search.SearchOutcome.UNDECIDED
     story.looked("a", 600, 610, "L")
-    assert list(linearizable(story.history, steps_max=0)) == []
-    (doubt,) = undecided(story.history, steps_max=0)
+    assert list(check_linearizable(story.history, steps_max=0)) == []
+    (doubt,) = find_undecided_resources(story.history, steps_max=0)
     assert "the search ended after" in doubt
     assert decide_verdict([], [doubt]) is RunOutcome.UNDECIDED
 
