@@ -19,14 +19,14 @@ Options:
 Everyday commands:
   up         Start a trial cluster on this machine.
   run        Run COMMAND with a temporary folder as its TMPDIR.
-  status     Show the cluster at a glance, and what is held back.
+  status     Show the cluster's health, and any held-back cleanups.
   resource   Show, explain, hold, forget and import resources.
   lease      Acquire, renew, release and show leases.
   cleanup    Show, pause, retry and discard cleanups.
   trash      List, restore and purge the files in a root's trash.
   scan       Find files or objects that nothing refers to.
   worker     Run a handler's cleanups on this machine.
-  watch      Print events as they happen, one a line.
+  watch      Print events as they happen, one per line.
   docs       Print a page of the manual, or list the pages.
   version    Print the version.
 
@@ -44,7 +44,7 @@ Commands for operators:
   snapshot   Back up the cluster, and restore it after a disaster.
 
 Commands that test GarbageTruck itself:
-  bench      Measure a cluster.
+  bench      Benchmark a cluster.
   chaos      Inject faults into test clusters, and check the invariants.
 
   Examples:
@@ -53,6 +53,7 @@ Commands that test GarbageTruck itself:
     garbagetruck resource explain uploads/42
     garbagetruck docs tutorial
 
-  Every flag has a variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as
-  --endpoints, GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease acquire`.
+  Every flag has an environment variable: GARBAGETRUCK_ENDPOINTS for a shared
+  flag such as --endpoints, GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease
+  acquire`.
 """

@@ -248,7 +248,7 @@ def digest_bytes(digest: int) -> bytes:
 def status_warnings(
     members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus], leader_id: str
 ) -> list[AnyWarning]:
-    """Return a warning for each problem with the nodes, except those that `notices.alarms` reports."""
+    """Return a warning for each problem with the nodes, except those that `notices.critical_warnings` reports."""
     found: list[AnyWarning] = [
         WarningDetail(member.id, WarningReason.NODE_UNREACHABLE, f"{member.id} ({member.api}) does not answer")
         for member in members

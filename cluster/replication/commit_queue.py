@@ -175,7 +175,7 @@ class CommitQueue:
     - `low_on_space` and `low_on_memory` return the ids of the nodes whose disk or memory is almost full.
     - `not_enabled` returns a refusal for operations that need a higher feature level than the cluster has.
     - `meter` is called when a batch is sealed. It returns a callback, which is called when that batch is applied.
-    - `after_rest` is `TurnBudget.after_rest`, which pauses bulk work so that the event loop can accept new calls.
+    - `after_rest` is `TurnBudget.call_after_pause`, which pauses bulk work so that the event loop can accept new calls.
     """
 
     def __init__(

@@ -52,7 +52,7 @@ class MachineSnapshots(StateMachine):
         executor: Executor,
         call_after_pause: Callable[[Callable[[], None]], None],
     ) -> None:
-        """Create the adapter. `executor` encodes the captured rows, and `after_rest` is `TurnBudget.after_rest`."""
+        """Create the adapter. `executor` encodes the captured rows, and `after_rest` is `TurnBudget.call_after_pause`."""
         self._after_rest = call_after_pause
         self._machine = machine
         self._applier = applier
