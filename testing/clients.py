@@ -76,7 +76,9 @@ class Clients(Observer):
 
     def crash(self, holder: str | None) -> None:
         """Stop the heartbeats of this holder's sessions, or of all sessions if `holder` is None."""
-        self._run_on_live_sessions(lambda each: each.crash("the test has crashed its holder"), holder)
+        self._run_on_live_sessions(
+            lambda each: each.crash("the test has simulated a crash of the session's holder"), holder
+        )
 
     def _run_on_live_sessions(self, act: Callable[[Session], Coroutine[Any, Any, None]], holder: str | None) -> None:
         for session, loop in self.sessions.copy().items():

@@ -212,7 +212,9 @@ class TestNode(Node):
             known = self._handlers.find(each.settings.name)
             changes_targets = known is not None and known.handler.scheme != each.handler.scheme
             if changes_targets and self.machine.is_handler_in_use(name):
-                raise ClusterError(f"a resource names the handler {name!r} already; set it before the first lease")
+                raise ClusterError(
+                    f"a resource already uses the handler {name!r}; set the handler before the first lease"
+                )
         await self._handlers.add_or_replace(new_handlers)
         self._tables = tables
 

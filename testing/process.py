@@ -53,7 +53,7 @@ class NodeProcess:
                 raise EOFError  # noqa: TRY301 - handled below, like an `EOFError` from `receive`
             pipe.send(request)
             while isinstance(message := pipe.receive(), Call):
-                assert answer is not None, "only `advance` runs cleanups"
+                assert answer is not None, "the node must call cleanup functions only during `advance`"
                 pipe.send(answer(message))
         except BaseException as error:
             self.stop()

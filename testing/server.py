@@ -84,7 +84,7 @@ class Server:
         if isinstance(request, messages.Reset):
             await self._reset(request.base_folder)
             return
-        assert node is not None, "the first request is a reset"
+        assert node is not None, "the first request must be a reset"
         match request:
             case messages.Handle():
                 await node.handle(request)

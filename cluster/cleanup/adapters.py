@@ -191,7 +191,7 @@ def check_handlers(
     faults: list[HandlerSettingsError] = []
     markers = Markers(data_dir, cluster_id=cluster_id)
     registry = build_registry(handlers.values(), run_blocking=run_directly, markers=markers, faults=faults)
-    remedy = "correct it, or the handler's table"
+    remedy = "fix that problem, or correct the handler's settings"
     found = registry.check() if look else ()
     environment_problems = [Problem(f"handlers.{name}", problem, remedy) for name, problem in found]
     return (*map(to_config_problem, faults), *environment_problems)

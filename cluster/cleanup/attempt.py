@@ -168,7 +168,7 @@ class Attempt:
     """The operation that the pipeline should propose next for this attempt."""
 
     def __init__(self, resource: Resource, registered: Registered, context: AttemptContext) -> None:
-        assert resource.cleanup is not None, "a due resource has a cleanup"
+        assert resource.cleanup is not None, "a resource that is due must have a cleanup"
         self.handler = registered.handler
         self.parameters = dict(resource.cleanup.parameters)
         self.observe_parameters = self.parameters
@@ -239,7 +239,9 @@ class Attempt:
                     identity = str(identity)
                 self._choose_operation(identity)
             case None:
-                self._choose_operation(CleanupResult.failed("not observed: the handler gave no valid identity"))
+                self._choose_operation(
+                    CleanupResult.failed("not observed: the handler returned no valid identity for the target")
+                )
             case NotStarted():
                 return False
             case WrongStore():
@@ -283,7 +285,10 @@ class Attempt:
                 self.operation = self._build_claim(found)
             self._observation = found
         elif isinstance(found, CleanupResult):
-            because = f"its target is kept, and its handler cannot say whether to keep the rest: {found.error}"
+            because = (
+                "its target is kept, and its handler failed to check whether the resource's other targets should be "
+                f"kept too: {found.error}"
+            )
             self._postpone(NotYet(because))
         elif was_target_found(found) and self._has_steps_left_to_delete():
             self._postpone(NotYet(STILL_UNDECIDED))
@@ -314,14 +319,14 @@ class Attempt:
         try:
             target = self._context.registry.canonical_target(self._spec.handler, self.parameters)
         except InvalidParametersError as error:
-            refusal = f"this node's handler does not take the parameters: {error}"
+            refusal = f"this node's handler rejects the cleanup's parameters: {error}"
             return CleanupResult.failed(refusal, retryable=False)
         except (HandlerFaultError, HandlerDisabledError, UnknownHandlerError) as error:
             return CleanupResult.failed(str(error))
         if target == self._spec.target:
             return None
         refusal = (
-            f"{TARGET_MOVED}, or the handler is configured otherwise than at the acquire; to clean at "
+            f"{TARGET_MOVED}, or the handler is configured differently than at lease time; to clean at "
             "the new target, run `garbagetruck cleanup retry --retarget`: "
             f"this node's handler would touch {target}, and the cluster committed {self._spec.target}"
         )
@@ -377,14 +382,14 @@ class Attempt:
             case KeepCleanup(because=because, whole=whole), CleanupReported(state=state):
                 self._log_keep(state, because, whole=whole)
             case _:
-                raise AssertionError(f"{self.operation!r} was answered with {outcome!r}")
+                raise AssertionError(f"{self.operation!r} had the unexpected outcome {outcome!r}")
         return Next.FREE
 
     # -- under the claim --------------------------------------------------------------------------------------
 
     @property
     def _granted_claim(self) -> CleanupClaimed:
-        assert self._claim is not None, "it is claimed"
+        assert self._claim is not None, "the claim must have been granted"
         return self._claim
 
     def needs_cleaning(self, *, is_in_time: bool) -> bool:
@@ -419,7 +424,7 @@ class Attempt:
         resource = self._resource
         claim = self._granted_claim
         spec = self._spec
-        assert isinstance(self._observation, str), "it needs cleaning"
+        assert isinstance(self._observation, str), "the target must have been observed before it is cleaned"
         kept = nearest_kept(spec.target.rpartition("/")[0])
         target = self._context.registry.get_current_target(spec)
         within_kept = target.removesuffix(spec.target.removeprefix(kept)) if kept else ""
@@ -491,7 +496,7 @@ class Attempt:
         """Return the error message for a `clean` call that raised, timed out or returned an invalid result."""
         match error:
             case None:
-                return f"the handler answered {result!r}"
+                return f"the handler returned an invalid result: {result!r}"
             case _ if error is TIMED_OUT:
                 return f"timed out after {self.timeout_ms} ms"
             case Unanswered():
@@ -544,7 +549,7 @@ class Attempt:
         `outcome` arrived at the cluster time `clock_ms`. It is None if it did not arrive in time.
         """
         report = self._report
-        assert report is not None, "it was proposed"
+        assert report is not None, "the report must have been proposed before its outcome arrives"
         match outcome:
             case CleanupReported() if report.result in GONE_OUTCOMES:
                 self._context.meter.cleanup_completed(self._spec.handler, (clock_ms - self._resource.due_ms) / 1_000)
@@ -566,7 +571,7 @@ class Attempt:
                 self._context.meter.report_lost(self._spec.handler)
                 _log.warning("cleanup_report_lost", **self._claim_log_fields())
             case other:
-                raise AssertionError(f"a report was answered with {other!r}")
+                raise AssertionError(f"a report had the unexpected outcome {other!r}")
         return Next.FREE
 
     def end(self) -> None:

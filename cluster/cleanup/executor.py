@@ -163,7 +163,7 @@ class CleanupExecutor:
 
     def started_leading(self, epoch: int) -> None:
         """Start claiming and running cleanups, because this node has become the leader. Does not block."""
-        assert self._leadership is None, "one leadership at a time"
+        assert self._leadership is None, "the previous leadership must have ended"
         leadership = self._leadership = _Leadership(epoch)
         leadership.context = AttemptContext(
             node_id=self._node_id,
@@ -356,10 +356,10 @@ class CleanupExecutor:
             each for each in self._registry.names if self._slots.has_slot(each) and self._may_start_attempt(each)
         )
         for resource in round_robin(map(iter_startable, self._turns.sort_handlers(handlers))):
-            assert resource.cleanup is not None, "a due resource has a cleanup"
+            assert resource.cleanup is not None, "a resource that is due must have a cleanup"
             handler = resource.cleanup.handler
             registered = self._registry.find(handler)
-            assert registered is not None, "only registered handlers are asked for"
+            assert registered is not None, "the selected cleanup's handler must be registered"
             if self._slots.take(handler, ahead[handler]):
                 self._start_attempt(leadership, resource, registered, partial(self._slots.release, handler))
 

@@ -192,7 +192,7 @@ class Pipeline:
         with contextlib.suppress(TimeoutError):
             async with limit:
                 await call_handler(on_answer)
-        assert limit.expired() or not unanswered, "a handler answers every call"
+        assert limit.expired() or not unanswered, "a handler must answer every call unless it times out"
         for attempt in unanswered.values():
             on_result(attempt, None, TIMED_OUT)
 

@@ -175,7 +175,7 @@ class HandlerRegistry:
 
     def __init__(self, handlers: Sequence[Registered]) -> None:
         self._handlers = {each.settings.name: each for each in handlers}
-        assert len(self._handlers) == len(handlers), "settings come from tables, whose keys are unique"
+        assert len(self._handlers) == len(handlers), "handler names must be unique"
         self._started: dict[int, Registered] = {}
         """The handlers that have started, keyed by `id(handler)`, in the order in which they started."""
         self._polled_stores: dict[int, _PolledStores] = {}
@@ -518,7 +518,7 @@ class HandlerRegistry:
         stores = build_store_records(registered.settings, listed, ids)
         for text in (text for each in stores for text in (each.name, each.place, each.prefix, each.id)):
             if len(text.encode()) > STORE_TEXT_BYTES_MAX:
-                raise ValueError(f"it describes a store with more than {STORE_TEXT_BYTES_MAX} bytes")
+                raise ValueError(f"the description of one of its stores is longer than {STORE_TEXT_BYTES_MAX} bytes")
         if polled := self._polled_stores.get(id(registered.handler)):
             polled.listed = listed
             polled.stores = stores
@@ -593,7 +593,7 @@ class HandlerRegistry:
         name = new.settings.name
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
         if reason and (name not in self._unreachable or stops_deriving):
-            problem = with_reason(f"it cannot serve: {reason}", reason_of(reason))
+            problem = with_reason(f"it does not work with the new settings: {reason}", reason_of(reason))
             raise HandlerSettingsError(name, "", problem, "correct that; the node retries automatically")
 
     def _swap_handlers(

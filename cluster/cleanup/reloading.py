@@ -44,7 +44,7 @@ READ_TIMEOUT_S = 5.0
 RESOURCES_PER_SLICE = 250
 
 _RELOADABLE_KEYS = ("handlers", "cleanup.handlers_file")
-_PUT_BACK = "put it back until no resource needs it, or restart the node to take it anyway"
+_PUT_BACK = "put it back until no resource needs it, or restart the node to apply the change anyway"
 
 _log = structlog.get_logger(__name__)
 
@@ -187,7 +187,7 @@ class HandlerReloader:
         """Publish the result of a reload in the node's status, and log it if it differs from the previous result."""
         problem = "" if error is None else truncate_message(_describe_reload_error(error), ERROR_CHARACTERS_MAX)
         if problem and problem != self._registry.problem:
-            _log.error("handlers_not_taken", reason=problem, effect="the node keeps the handlers that it has")
+            _log.error("handlers_not_taken", reason=problem, effect="the node keeps its current handlers")
         elif self._registry.problem and not problem:
             _log.info("handlers_match_the_file")
         self._registry.problem = problem
@@ -198,7 +198,11 @@ class HandlerReloader:
         pairs = zip(self._at_start.format_values(), self._latest.format_values(), strict=True)
         keys = [key for (key, was, _), (_, now, _) in pairs if was != now and key not in _RELOADABLE_KEYS]
         if keys and keys != self._keys_needing_restart:
-            _log.warning("settings_not_taken", keys=keys, remedy="restart the node; only handlers change while it runs")
+            _log.warning(
+                "settings_not_taken",
+                keys=keys,
+                remedy="restart the node; only changes to handlers are applied without a restart",
+            )
         self._keys_needing_restart = keys
 
     async def _check_resources(self, wanted: HandlerRegistry) -> None:
@@ -241,7 +245,10 @@ def _describe_reload_error(error: Exception) -> str:
     if isinstance(error, SettingsError | HandlerSettingsError):
         return "; ".join(str(error).splitlines())
     if isinstance(error, OperatingError):
-        return "no leader confirms whether resources still use the changed handlers; the node retries automatically"
+        return (
+            "no leader is available to check whether resources still use the changed handlers; "
+            "the node retries automatically"
+        )
     return f"it cannot be read: {type(error).__name__}"
 
 

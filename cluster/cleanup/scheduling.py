@@ -155,7 +155,7 @@ class Slots:
         if self._extra[handler]:
             self._extra[handler] -= 1
             return
-        assert self._in_use[handler] > 0, "only what was taken is given back"
+        assert self._in_use[handler] > 0, "a slot must have been taken before it is released"
         self.free += 1
         self._in_use[handler] -= 1
         if not self._in_use[handler]:
@@ -307,7 +307,7 @@ class Rates:
         rate = self._rates.get(handler)
         if rate is not None:
             now_ns = self._monotonic_ns()
-            assert self._wait_ns(handler, now_ns) <= 0, "it may begin"
+            assert self._wait_ns(handler, now_ns) <= 0, "the rate limit must allow the attempt"
             self._full_ns[handler] = max(self._full_ns.get(handler, now_ns), now_ns) + rate.interval_ns
 
     def seconds_until_next_token(self) -> float | None:

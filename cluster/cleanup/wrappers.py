@@ -171,7 +171,7 @@ class OnOwnLoop(_Wrapper):
 
     async def _call_on_plug_in_loop(self, work: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
         """Run `work` on the plug-in's loop, and await its result."""
-        assert self._loop is not None, "it was started"
+        assert self._loop is not None, "the plug-in's event loop must have been started"
         left = len(self._unfinished_calls) - self._awaited
         if left >= CALLS_LEFT_MAX:
             message = (
@@ -269,14 +269,14 @@ class _Call(Generic[AnswerT]):
 
     def _cancel(self, loop: asyncio.AbstractEventLoop) -> None:
         """Forward a cancellation from the node's loop to the plug-in's task."""
-        assert self._task is not None, "it has begun"
+        assert self._task is not None, "the call's task must have been created"
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the call has ended
             loop.call_soon_threadsafe(self._task.cancel)
 
     def _on_task_done(self, unfinished: "set[_Call[Any]]") -> None:
         """Copy the task's result to the future that the node awaits. Runs on the plug-in's loop."""
         unfinished.discard(self)
-        assert self._task is not None, "it has begun"
+        assert self._task is not None, "the call's task must have been created"
         # The exception is retrieved even if nobody is waiting, or asyncio would log it as never retrieved.
         error = None if self._task.cancelled() else self._task.exception()
         if self._task.cancelled():

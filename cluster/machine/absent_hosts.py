@@ -37,7 +37,10 @@ def discard(state: State, operation: DiscardAbsent, resource: Resource) -> Resou
     The conditions are checked again, because they may have changed since the leader proposed the discard.
     """
     if not may_discard(state, resource, operation.absent_ms_max, state.clock_ms):
-        return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} cannot be given up for its host's absence")
+        return Refused(
+            Reason.CLEANUP_NOT_DUE,
+            f"resource {resource.name!r} does not meet the conditions for discarding the resources of an absent host",
+        )
     forget_operation = ForgetResource(
         entered_ms=state.clock_ms,
         namespace=resource.namespace,

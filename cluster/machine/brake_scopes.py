@@ -165,5 +165,5 @@ def mark_released(state: State, scope: str, cleanups_not_before_ms: int) -> None
 
 
 def _require_fleet_brake(state: State) -> FleetBrake:
-    assert state.fleet is not None, "only an existing brake engages"
+    assert state.fleet is not None, "the fleet's brake must exist before it is engaged or released"
     return state.fleet

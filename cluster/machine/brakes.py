@@ -113,7 +113,7 @@ def fleet_delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins:
         return False
     if state.features.departures and not departures.get_loss_record(state, namespace.name).is_held:
         return False
-    assert state.fleet is not None, "a brake that is on exists"
+    assert state.fleet is not None, "an active fleet brake must have a record in the state"
     if state.fleet.cleanups_not_before_ms > state.clock_ms:
         return True
     return with_scale_ins or not scale_ins.is_scaled_in(state, FLEET, namespace.name)

@@ -84,7 +84,9 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
     Pass `FAILED` for an attempt that timed out. `of_target` means that the failure was specific to this cleanup's
     target, and so is no evidence against the handler.
     """
-    assert claimed.cleanup is not None and claimed.claim is not None, "what is claimed has a cleanup and a claim"
+    assert claimed.cleanup is not None and claimed.claim is not None, (
+        "a claimed resource must have a cleanup and a claim"
+    )
     handler = claimed.cleanup.handler
     breaker = state.breakers.rows.get(handler)
     if breaker is None or breaker.trial_token != claimed.claim.token:

@@ -161,9 +161,10 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     if resource is None or resource.claim is None or resource.claim.token != operation.token:
         return Refused(
             Reason.CLAIM_NOT_CURRENT,
-            f"claim {operation.token} on {operation.resource!r} is over; its report changes nothing",
+            f"claim {operation.token} on {operation.resource!r} is no longer current, "
+            "so the report of its attempt is ignored",
         )
-    assert resource.cleanup is not None, "what is claimed has a cleanup"
+    assert resource.cleanup is not None, "a claimed resource must have a cleanup"
     current_claim = resource.claim
     result = operation.result
     breakers.end_trial(state, resource, result, of_target=operation.of_target)
@@ -399,7 +400,7 @@ def _schedule_continuation(
     """
     current_claim = resource.claim
     kind, event = _PROGRESS[result]
-    assert current_claim is not None, "only a claim is reported on"
+    assert current_claim is not None, "a resource must have a claim when its attempt is reported"
     if resource.key in state.pending_verdicts:
         return _record_report_with_pending_verdict(state, resource, current_claim, event, because)
     is_first_answer, due_ms = _store_handler_answer(state, resource, kind, because, again_in_ms, begun=begun)
@@ -455,7 +456,9 @@ def _refuse_if_changed(state: State, operation: PostponeCleanup | KeepCleanup, r
     is_unchanged = (resource.generation, resource.revision) == (operation.generation, operation.revision)
     if is_unchanged and resource.state is ResourceState.DUE and resource.due_ms <= state.clock_ms:
         return None
-    return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since it was looked at")
+    return Refused(
+        Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} has changed since the leader read it, or is not due"
+    )
 
 
 def _store_handler_answer(
@@ -491,7 +494,7 @@ def _clamp_delay_ms(again_in_ms: int) -> int:
 def expire_claim(state: State, resource: Resource) -> None:
     """End a claim whose deadline has passed without a report. Its executor must have stopped the attempt by now."""
     current_claim = resource.claim
-    assert current_claim is not None, "only a claim lapses"
+    assert current_claim is not None, "a resource must have a claim for that claim to expire"
     # The timeout counts as a failure even if the leader has changed. Otherwise a cleanup that crashes its node on
     # every attempt would never become a dead letter.
     error = sentences.describe_expired_claim(current_claim, still_leads=current_claim.epoch == state.epoch)
@@ -512,7 +515,7 @@ def cancel_claim_after_restore(state: State, resource: Resource) -> None:
     abandoned is not deleted after all.
     """
     current_claim = resource.claim
-    assert current_claim is not None, "only a claim is voided"
+    assert current_claim is not None, "a resource must have a claim for a restore to cancel that claim"
     breakers.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
     row_batches.end_claim(state, resource, None)
     resource = _record_possible_deletion(state, resource, current_claim, unanswered=True)
@@ -708,7 +711,7 @@ def _build_tombstone(
     outcomes: Outcomes,
     trash: TrashTimes,
 ) -> Tombstone:
-    assert resource.cleanup is not None, "what was cleaned has a cleanup"
+    assert resource.cleanup is not None, "a cleaned resource must have a cleanup"
     return Tombstone(
         namespace=resource.namespace,
         name=resource.name,
@@ -797,12 +800,14 @@ def skip_kept_cleanup(state: State, operation: KeepCleanup, resource: Resource) 
     """
     if refusal := _refuse_if_changed(state, operation, resource) or _refuse_if_held(resource):
         return refusal
-    assert resource.cleanup is not None, "what is due has a cleanup"
+    assert resource.cleanup is not None, "a resource that is due must have a cleanup"
     if operation.whole:
         return _keep_whole_resource(state, resource, _truncate_error(operation.because))
     if resource.interrupted is None:
         if not keeps.is_kept(state, resource.cleanup.target):
-            return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept")
+            return Refused(
+                Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept, so its cleanup cannot be skipped"
+            )
         _update_outcome_counters(state, resource, KEPT)
     ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.KEPT, endings.KEPT)
     remaining = _complete_current_cleanup(state, resource, KEPT, ending, sentences.NOTHING)
@@ -814,7 +819,7 @@ def _keep_whole_resource(state: State, resource: Resource, because: str) -> Clea
 
     If a part of the resource was already deleted, make the cleanup a dead letter instead, for an operator to decide.
     """
-    assert resource.cleanup is not None, "a handler has answered"
+    assert resource.cleanup is not None, "a resource that its handler asks to keep must have a cleanup"
     answer = state.answers.get(resource.key)
     has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
     if has_begun or not set(resources.finished_step_outcomes(resource)) <= _DELETED_NOTHING:
@@ -876,7 +881,8 @@ def apply_operator_decision(state: State, operation: SettleCleanup, resource: Re
     if operation.generation not in (0, resource.generation) or operation.revision not in (0, resource.revision):
         return Refused(
             Reason.RESOURCE_CHANGED,
-            f"resource {resource.name!r} has changed since it was read: it is {resource.state}; look again",
+            f"resource {resource.name!r} has changed since it was read: it is {resource.state}; "
+            "check it again before you retry",
             "resource",
             metadata=(("generation", str(resource.generation)), ("revision", str(resource.revision))),
         )
@@ -919,7 +925,9 @@ def _retarget(state: State, operation: SettleCleanup, resource: Resource, target
     embargo_until_ms = 0 if embargo is None else embargo.until_ms
     late_until_ms = max(resources.late_attempts_end_ms(state, resource), embargo_until_ms)
     if late_until_ms:
-        why = f"an earlier attempt may still reach {old.target!r}; give it another target when that is over"
+        why = (
+            f"an earlier attempt may still delete {old.target!r}; retarget the cleanup once that is no longer possible"
+        )
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
     if refusal := _check_removal(state, resource) or resources.check_target_available(state, target):
         return refusal
@@ -1002,7 +1010,8 @@ def _check_finish(state: State, resource: Resource) -> Refused | None:
     if resource.state is ResourceState.ORPHANED:
         return Refused(
             Reason.NOT_DEAD_LETTER,
-            f"the cleanup of {resource.name!r} is not due yet, and its holders may come back; to give it up, forget it",
+            f"the cleanup of {resource.name!r} is not due yet, and its holders may come back; "
+            "to cancel the cleanup, forget the resource",
             "resource",
             metadata=(("state", resource.state.value),),
         )
@@ -1037,8 +1046,8 @@ def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Ref
         return None
     return Refused(
         Reason.RESOURCE_BEING_CLEANED,
-        f"the cluster was restored, and an earlier attempt may still delete {resource.name!r}; finish it when "
-        "cleanups were resumed and the wait after that is over",
+        f"the cluster was restored, and an earlier attempt may still delete {resource.name!r}; finish it only after "
+        "cleanups have been resumed and the wait after the restore is over",
         "resource",
         max(resources.BEING_CLEANED_RETRY_MS_MIN, left_ms),
         metadata=(("state", resource.state.value),),
@@ -1098,7 +1107,7 @@ def _check_forget(state: State, operation: ForgetResource, resource: Resource) -
         return Refused(
             Reason.RESOURCE_BEING_CLEANED,
             f"resource {resource.name!r} is being cleaned by {resource.claim.executor} "
-            f"(attempt {resource.claim.attempt}); forget it when that has ended",
+            f"(attempt {resource.claim.attempt}); forget it after that attempt has ended",
             "resource",
             max(resources.BEING_CLEANED_RETRY_MS_MIN, resource.claim.deadline_ms - state.clock_ms),
             metadata=(("state", ResourceState.CLAIMED.value),),
@@ -1108,7 +1117,8 @@ def _check_forget(state: State, operation: ForgetResource, resource: Resource) -
     if resource.leases and not operation.force:
         return Refused(
             Reason.RESOURCE_IN_USE,
-            f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}; force ends its leases, too",
+            f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}; "
+            "use force to end its leases and forget it anyway",
             "force",
             metadata=(("leases", str(len(resource.leases))),),
         )

@@ -167,7 +167,7 @@ def decode_operations(payload: bytes) -> tuple[ForwardedOperation, ...]:
     try:
         return forms.read(_operations_decoder.decode(payload))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable(f"not a sequence of operations: {error}") from error
+        raise Unreadable(f"the forwarded operations cannot be decoded: {error}") from error
 
 
 def encode_outcomes(outcomes: Sequence[Outcome]) -> bytes:
@@ -179,4 +179,4 @@ def decode_outcomes(payload: bytes) -> tuple[Outcome, ...]:
     try:
         return _outcomes_decoder.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable(f"not a sequence of outcomes: {error}") from error
+        raise Unreadable(f"the outcomes of the forwarded operations cannot be decoded: {error}") from error

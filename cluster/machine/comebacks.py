@@ -43,7 +43,9 @@ One is not enough, because a receiver that fails keeps its session, and the tick
 COPIES_PER_TICKET_MAX = 4
 """The maximum number of concurrently leased copies that may exceed the limits because of one ticket."""
 NO_ROOM = Refused(
-    Reason.OVERLOADED, "the cluster has room only for holders that come back; try again later", retry_after_ms=1_000
+    Reason.OVERLOADED,
+    "the cluster is short of capacity, and admits only holders that come back for leases they lost; try again later",
+    retry_after_ms=1_000,
 )
 
 

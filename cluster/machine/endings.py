@@ -95,7 +95,7 @@ def build_for_current_cleanup(
     resource: Resource, at_ms: int, outcome: End, why: Why, trash_until_ms: int = 0, removed_bytes: int | None = None
 ) -> Ending:
     """Build the history record for the end of the resource's current cleanup."""
-    assert resource.cleanup is not None, "only a cleanup ends"
+    assert resource.cleanup is not None, "a resource must have a cleanup for its outcome to be recorded"
     return Ending(
         at_ms,
         resource.namespace,

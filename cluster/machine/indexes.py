@@ -407,7 +407,7 @@ class TargetIndex:
     def take(self, target: str, owner: int) -> None:
         """Record that the resource with the generation `owner` owns the target, which must have no owner yet."""
         is_new = self._owners.add(self._hash_and_cache_parents(target), owner)
-        assert is_new, "a target has one owner"
+        assert is_new, "a target must not have two owners"
         self._gained += 1
 
     def free(self, target: str) -> None:
@@ -495,7 +495,7 @@ There are few distinct keys, and a lookup is three times as fast as building one
 
 def queue_of(resource: Resource) -> Queue:
     """Return the key of the queue in which the resource's cleanup belongs."""
-    assert resource.cleanup is not None, "what is due has a cleanup"
+    assert resource.cleanup is not None, "a resource that is due must have a cleanup"
     return _cached_queue(
         resource.cleanup.handler,
         resource.lost_a_lease,

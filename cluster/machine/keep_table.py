@@ -78,7 +78,7 @@ class BlockIndex:
         bucket = self._buckets[bucket_number]
         size = self.PAIR.size
         start = _find_aligned(bucket, self.PAIR.pack(fingerprint[2:], number), size)
-        assert start >= 0, "every fingerprint of a block is in the index"
+        assert start >= 0, "every fingerprint of a block must be in the index"
         self._buckets[bucket_number] = bucket[:start] + bucket[start + size :]
 
     def __contains__(self, fingerprint: bytes) -> bool:
@@ -249,7 +249,7 @@ class KeepTable(Table[int, KeepBlock]):
     def rename(self, name: bytes, new_name: bytes) -> None:
         """Replace the name fingerprint `name` with `new_name` in all keeps that have it."""
         for block in self.blocks_containing(name):
-            assert self._index is not None, "a table with a block has its index"
+            assert self._index is not None, "the index must be built once the table has a block"
             if not _contains(block, new_name):
                 self._index.add(new_name, block.number)
             self._index.remove(name, block.number)
@@ -258,7 +258,7 @@ class KeepTable(Table[int, KeepBlock]):
 
     def evict(self, block: KeepBlock) -> None:
         """Remove a whole block from the table and from the index."""
-        assert self._index is not None, "a table with a block has its index"
+        assert self._index is not None, "the index must be built once the table has a block"
         for each in _fingerprints(block):
             self._index.remove(each, block.number)
         self.pop(block.number)
@@ -268,7 +268,7 @@ class KeepTable(Table[int, KeepBlock]):
 
         Also remove the folder entries that no other keep needs.
         """
-        assert self._index is not None, "a table with a block has its index"
+        assert self._index is not None, "the index must be built once the table has a block"
         keep = Keep._make(KEEP.unpack_from(block.keeps, start))
         keeps = block.keeps[:start] + block.keeps[start + KEEP.size :]
         folders = block.folders

@@ -180,7 +180,7 @@ def _effective_reason(state: State, resource: Resource, own_reason: Wait, missin
     """
     if not _awaits_attempt(own_reason):
         return own_reason
-    assert resource.cleanup is not None, "what is due has a cleanup"
+    assert resource.cleanup is not None, "a resource that is due must have a cleanup"
     if stops := obstacles.find_stops(state, resource):
         return stops[0]
     handler = resource.cleanup.handler

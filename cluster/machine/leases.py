@@ -173,7 +173,9 @@ def _build_grant(state: State, lease: LeaseView, resource: Resource | None) -> L
 def _check_lease_id_and_session(state: State, operation: AcquireLease) -> Refused | None:
     """Return a refusal if the lease id is taken, or the session has ended or belongs to another holder. Else None."""
     if operation.lease_id in state.leases.rows or operation.lease_id in state.ended_leases.rows:
-        return Refused(Reason.LEASE_ID_TAKEN, "the drawn lease id exists already; try again", "lease_id", 0)
+        return Refused(
+            Reason.LEASE_ID_TAKEN, "the randomly generated lease id is already in use; try again", "lease_id", 0
+        )
     if operation.session_id:
         session = state.sessions.get(operation.session_id)
         if session is None or session.namespace != operation.namespace:
@@ -547,7 +549,8 @@ def _check_legacy_keep(state: State, lease: Lease) -> Refused | None:
     if others:
         return Refused(
             Reason.RESOURCE_HAS_OTHER_HOLDERS,
-            f"resource {resource.name!r} has {counted(others, 'other lease')}; only the last one may keep it",
+            f"resource {resource.name!r} has {counted(others, 'other lease')}; "
+            "only the release of its last lease may keep it",
             "keep_resource",
         )
     if resource.holds:
@@ -585,7 +588,9 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     """Open a new session for a holder, or return a refusal if its id is taken or a limit is reached."""
     limits = state.namespaces.rows[operation.namespace].limits
     if find_session(state, operation.session_id, state.clock_ms) is not None:
-        return Refused(Reason.SESSION_ID_TAKEN, "the drawn session id exists already; try again", "session_id", 0)
+        return Refused(
+            Reason.SESSION_ID_TAKEN, "the randomly generated session id is already in use; try again", "session_id", 0
+        )
     is_back = comebacks.is_comeback(state, operation)
     is_admitted = not is_back and comebacks.is_admitted_by_ticket(state, operation)
     bypasses_limits = is_back or is_admitted

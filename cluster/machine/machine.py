@@ -163,7 +163,9 @@ class Machine(Queries):
             return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, str(error)))
         state = self._state
         if not self._has_valid_epoch(batch):
-            stale = Refused(Reason.STALE_EPOCH, f"batch of epoch {batch.epoch}, the log is in epoch {state.epoch}")
+            stale = Refused(
+                Reason.STALE_EPOCH, f"the batch is from epoch {batch.epoch}, but the log is in epoch {state.epoch}"
+            )
             return Applied(batch.proposer, batch.sequence, batch.epoch, (), stale)
         # The epoch is set before the sweep, which records whether an expired claim belongs to an earlier leader.
         state.epoch = batch.epoch
@@ -320,4 +322,4 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
 `KeepChronicles` and `AdoptLevel` do nothing themselves: their only purpose is to raise the feature level in use.
 """
 _CLIENT_OPERATION_TYPES = frozenset(get_args(ClientOperation))
-assert frozenset(EFFECTS) == frozenset(get_args(Operation)), "every operation has an effect"
+assert frozenset(EFFECTS) == frozenset(get_args(Operation)), "every operation type must have an entry in EFFECTS"

@@ -52,7 +52,7 @@ def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Ref
     are_names_unique = len(names) == len(operation.members)
     if not are_names_unique or not 0 < len(names) <= state.bounds.members_max:
         maximum = state.bounds.members_max
-        return Refused(Reason.INVALID_ARGUMENT, f"a cluster needs 1 to {maximum} members, each under a name of its own")
+        return Refused(Reason.INVALID_ARGUMENT, f"a cluster needs 1 to {maximum} members, each with a unique name")
     state.cluster_id = operation.cluster_id
     state.incarnation = operation.incarnation
     for member in operation.members:
@@ -63,11 +63,13 @@ def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Ref
 def name_incarnation(state: State, operation: NameIncarnation) -> Acknowledged | Refused:
     """Set the incarnation's random id. Only the first id is accepted, in case two leaders have each generated one."""
     if not _INCARNATION_ID.fullmatch(operation.id):
-        return Refused(Reason.INVALID_ARGUMENT, "an incarnation's id is 1 to 64 letters and digits")
+        return Refused(Reason.INVALID_ARGUMENT, "an incarnation's id must be 1 to 64 letters and digits")
     if not state.cluster_id:
         return Refused(Reason.INVALID_ARGUMENT, "there is no cluster yet")
     if state.incarnation_id:
-        return Refused(Reason.INVALID_ARGUMENT, f"incarnation {state.incarnation} is {state.incarnation_id!r} already")
+        return Refused(
+            Reason.INVALID_ARGUMENT, f"incarnation {state.incarnation} already has the id {state.incarnation_id!r}"
+        )
     state.incarnation_id = operation.id
     return Acknowledged()
 
@@ -132,7 +134,7 @@ def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) 
     wanted = operation.member
     if wanted.disk_id != existing.disk_id:
         pending = _refuse_if_change_pending(state)
-        assert pending is not None, "a leaving member is a pending change of membership"
+        assert pending is not None, "a leaving member must count as a pending membership change"
         remedy = f"name its data folder, {existing.disk_id}, as disk_id" if existing.disk_id else "name no disk_id"
         return replace(pending, message=f"{pending.message}; to take it back, {remedy}")
     if refusal := _refuse_if_change_pending(state, except_member_id=existing.id):
@@ -204,7 +206,8 @@ def _refuse_if_change_pending(state: State, *, except_member_id: str = "") -> Re
             doing = "joining" if each.role is MemberRole.LEARNER else "leaving"
             return Refused(
                 Reason.MEMBERSHIP_CHANGE_PENDING,
-                f"{each.id} is {doing}; one change of membership at a time: wait until that is done",
+                f"{each.id} is {doing}; the cluster allows only one change of membership at a time, "
+                "so wait until that is done",
                 metadata=(("member", each.id), ("role", each.role.value)),
             )
     return None
@@ -279,7 +282,9 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
     noted_indexes = tuple(state.digest_notes)
     last = noted_indexes[-1] if noted_indexes else 0
     if not last < index <= INDEX_MAX or not 0 <= operation.digest <= DIGEST_MASK:
-        return Refused(Reason.INVALID_ARGUMENT, f"invalid digest for entry {index}; the last noted entry is {last}")
+        return Refused(
+            Reason.INVALID_ARGUMENT, f"invalid digest for entry {index}; the last entry with a digest is {last}"
+        )
     state.digest_notes.put_and_evict(index, DigestNote(index, operation.digest, state.leader), NOTES_MAX)
     return Acknowledged()
 
@@ -292,7 +297,10 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
         return Refused(Reason.MEMBER_UNKNOWN, f"{node_id!r} is not a member of cluster {state.cluster_id!r}")
     noted = state.digest_notes.get(operation.index)
     if noted is None or not 0 <= digest <= DIGEST_MASK:
-        return Refused(Reason.DIGEST_NOT_NOTED, f"no digest is noted for entry {operation.index}, or not any more")
+        return Refused(
+            Reason.DIGEST_NOT_NOTED,
+            f"the cluster has no digest for entry {operation.index}; it was never recorded, or has been dropped",
+        )
     if digest == noted.digest and not noted.has_mismatch:
         return Acknowledged()  # All nodes agree so far, so there is nothing to record.
     had_mismatch = latest_digest_mismatch(state) is not None

@@ -111,7 +111,9 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
     """
     name = operation.namespace
     if name == DEFAULT_NAMESPACE:
-        return Refused(Reason.INVALID_ARGUMENT, f"namespace: {name!r} always exists; name another one", "namespace")
+        return Refused(
+            Reason.INVALID_ARGUMENT, f"namespace: {name!r} always exists, and cannot be deleted", "namespace"
+        )
     if name not in state.namespaces:
         return not_found_refusal(name)
     resource_count = state.resource_totals.get(name, 0)
@@ -129,7 +131,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
     if kept := state.keeps.counts[name]:
         return Refused(
             Reason.NAMESPACE_NOT_EMPTY,
-            f"namespace {name!r} is not empty (keeps: {kept}), and only it can take them back; erase what it kept with "
+            f"namespace {name!r} is not empty (keeps: {kept}), and only it can unkeep those things; erase them with "
             "`lease acquire --unkeep`, or leave the namespace in place",
             "namespace",
             metadata=(("resources", "0"), ("sessions", "0"), ("keeps", str(kept)), ("advice", UNKEEP)),
@@ -238,7 +240,7 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
     is_fleet_brake_engaged = state.fleet is not None and state.fleet.engaged
     releases_brake = operation.release_brake and is_fleet_brake_engaged
     if not state.cleanups_paused and not releases_brake:
-        advice = "; the fleet's brake is engaged: approve with release_brake" if is_fleet_brake_engaged else ""
+        advice = "; the fleet's brake is engaged: to release it, set release_brake" if is_fleet_brake_engaged else ""
         return Refused(Reason.NOT_PAUSED, f"cleanups of the cluster are not paused{advice}", "namespace")
     if state.cleanups_paused:
         state.cleanups_paused = False
@@ -267,9 +269,9 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
     if operation.end_wait:
         return _end_restore_wait(state, operation)
     if not namespace.paused and not releases_brake:
-        advice = "; its brake is engaged: approve with release_brake" if namespace.brake_engaged else ""
+        advice = "; its brake is engaged: to release it, set release_brake" if namespace.brake_engaged else ""
         if quarantine.may_end_early(state, namespace.name):
-            advice += "; it waits after a restore: see end_wait"
+            advice += "; it waits after a restore: to end that wait, set end_wait"
         return Refused(
             Reason.NOT_PAUSED, f"cleanups of namespace {namespace.name!r} are not paused{advice}", "namespace"
         )

@@ -122,8 +122,8 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     """Return the refusal of this claim, or None if the resource may be claimed now."""
     if resource.state is not DUE or resource.due_ms > state.clock_ms:
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} is {resource.state}, not due")
-    assert not resource.leases, "what is due has no lease"
-    assert resource.cleanup is not None, "what is due has a cleanup"
+    assert not resource.leases, "a resource that is due must have no lease"
+    assert resource.cleanup is not None, "a resource that is due must have a cleanup"
     if resource.holds:
         return Refused(Reason.HOLD_CONFLICT, f"resource {resource.name!r} is held: {resource.holds[0].reason}")
     target = resource.cleanup.target
@@ -147,14 +147,17 @@ def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> R
     namespace = state.namespaces[resource.namespace]
     is_braked = Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged)
     if Wait.PAUSED in stops or is_braked:
-        return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
+        return Refused(
+            Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused, or stopped by a brake"
+        )
     if doubts.is_in_doubt(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT_MESSAGE)
     if reused_roots.blocks_cleanup(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, reused_roots.WHY)
     if Wait.RESTORED in stops and (left_ms := quarantine.wait_left_ms(state, namespace.name)) is not None:
         why = (
-            f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
+            "the cluster was restored, "
+            f"and waits {format_remaining(left_ms)} more for holders whose leases the backup may lack"
         )
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=left_ms)
     if Wait.BRAKE in stops:
@@ -314,7 +317,7 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     is_unkeeping = resource.key in state.unkeepings.rows
     if keeps.targets_contain_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
         why = "its target contains something that was kept"
-        remedy = f"erase all of it with `{UNKEEP}`, or give it up with `resource forget`"
+        remedy = f"erase all of it with `{UNKEEP}`, or cancel the cleanup with `resource forget`"
         yield Obstacle(Wait.CONTAINS_KEPT, f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
     elif is_unkeeping:
         yield Obstacle(Wait.SWEEP, "the kept things inside its target are still being made temporary again")
@@ -362,7 +365,7 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
             ends_ms = state.fleet.cleanups_not_before_ms
         yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", cap_at_brake_limit(ends_ms))
     if resource.cleanup is not None and reused_roots.blocks_cleanup(state, resource):
-        yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says how to go on", advice=("status",))
+        yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says what to do", advice=("status",))
     if Wait.SWEEP in stops:
         yield Obstacle(Wait.SWEEP, _describe_sweep_stop(state, namespace))
 
@@ -385,7 +388,7 @@ def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool)
             yield _retry_obstacle(state, resource)
         case ResourceState.CLAIMED:
             claim = resource.claim
-            assert claim is not None, "a claimed resource has its claim"
+            assert claim is not None, "a claimed resource must have a claim"
             pending = state.pending_verdicts.get(resource.key)
             if pending is not None:
                 verdict_text = f"{pending.actor} said that it is {pending.verdict} ({pending.reason})"
@@ -436,5 +439,7 @@ def _retry_obstacle(state: State, resource: Resource) -> Obstacle:
         why = f"{answer.because}; `{CLEANUP_NOW_COMMAND}` deletes it anyway, {IN_USE_RISK}"
         return Obstacle(Wait.NOT_YET, why, resource.due_ms, (CLEANUP_NOW_COMMAND,))
     is_accepted = answer.kind is AnswerKind.ACCEPTED
-    detail = "accepted, and not done yet" if is_accepted else "the backend asked to wait"
+    detail = (
+        "the service has accepted the cleanup, but has not finished it" if is_accepted else "the backend asked to wait"
+    )
     return Obstacle(Wait(answer.kind), f"{detail}: {answer.because}", resource.due_ms)

@@ -189,7 +189,7 @@ def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refus
     is_within_ttl = state.clock_ms <= heard_ms + session.ttl_ms
     if is_within_ttl or heard_ms != since_ms:
         return close_refusal(
-            session.holder, Spared.HEARD, f"was heard {format_remaining(state.clock_ms - heard_ms)} ago"
+            session.holder, Spared.HEARD, f"sent a heartbeat {format_remaining(state.clock_ms - heard_ms)} ago"
         )
     if lockouts.is_refused(state, session):
         return close_refusal(session.holder, Spared.REFUSED, "was not allowed to renew, so it may still be running")

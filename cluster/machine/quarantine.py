@@ -70,7 +70,7 @@ def end_early(state: State, namespace: str) -> None:
     """
     doubts.resolve_for_namespace(state, namespace)
     cluster = state.quarantine
-    assert cluster is not None, "a namespace waits only after a restore"
+    assert cluster is not None, "the cluster must have been restored for a namespace to have a wait"
     wait_ms = min(cluster.wait_ms, RETURN_MS)
     until_ms = None
     if cluster.until_ms is not None:

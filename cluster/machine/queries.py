@@ -215,7 +215,7 @@ class EventsGone(Exception):
     """Raised when requested events have already been dropped from the ring buffer of recent events."""
 
     def __init__(self, oldest_index: int) -> None:
-        super().__init__(f"events before index {oldest_index} are gone")
+        super().__init__(f"events before index {oldest_index} are no longer available")
         self.oldest_index = oldest_index
 
 

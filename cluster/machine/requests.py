@@ -185,7 +185,8 @@ def find_first_attempt(state: State, key: RequestKey, payload: int, kind: str) -
         if len(state.requests) >= state.bounds.requests_max + reserved_rows:
             return Refused(
                 Reason.REQUEST_TABLE_FULL,
-                f"{state.bounds.requests_max} recent requests are being remembered; try again when some have aged out",
+                f"{state.bounds.requests_max} recent requests fill the cluster's table of request ids; "
+                "try again when some have expired",
                 retry_after_ms=1_000,
             )
         return None
@@ -193,7 +194,7 @@ def find_first_attempt(state: State, key: RequestKey, payload: int, kind: str) -
         return Refused(
             Reason.REQUEST_ID_REUSED,
             "request_id was used for another request within the last "
-            f"{format_remaining(state.bounds.request_age_ms_max)}; draw a new one for each operation",
+            f"{format_remaining(state.bounds.request_age_ms_max)}; generate a new id for each operation",
             "request_id",
         )
     return record

@@ -199,7 +199,7 @@ def check_target_available(state: State, target: str) -> Refused | None:
         return Refused(
             Reason.TARGET_IN_USE,
             f"the cleanup's target {target!r} belongs to resource {owner.name!r} (namespace {owner.namespace!r}); "
-            "one target has one resource: lease that one",
+            "two resources cannot have the same target, so lease that resource instead",
             "cleanup",
             metadata=(("target", target), ("owner", owner.name), ("owner_namespace", owner.namespace)),
         )
@@ -474,17 +474,21 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
     if placed is not None:
         # A client must not rely on another actor's hold, because that actor could remove it.
         if placed.actor != operation.actor and operation.caller is not None:
-            return Refused(Reason.HOLD_CONFLICT, f"hold {placed.id!r} is somebody else's; choose another id", "hold_id")
+            return Refused(
+                Reason.HOLD_CONFLICT, f"hold {placed.id!r} was placed by somebody else; choose another id", "hold_id"
+            )
         if placed.reason == operation.reason:
             return _extend_hold(state, operation, resource)
         return Refused(
-            Reason.HOLD_CONFLICT, f"hold {placed.id!r} is there for another reason: {placed.reason}", "hold_id"
+            Reason.HOLD_CONFLICT,
+            f"hold {placed.id!r} was already placed for another reason: {placed.reason}",
+            "hold_id",
         )
     if resource.state is CLAIMED and not _can_hold_stop_cleanup(state, resource):
-        assert resource.claim is not None, "a claimed resource has its claim"
+        assert resource.claim is not None, "a claimed resource must have a claim"
         return Refused(
             Reason.HOLD_CONFLICT,
-            f"resource {resource.name!r} is being cleaned already; a hold cannot call that back",
+            f"resource {resource.name!r} is being cleaned already; a hold cannot stop a cleanup that has started",
             "resource",
             max(BEING_CLEANED_RETRY_MS_MIN, resource.claim.deadline_ms - state.clock_ms),
         )
@@ -537,7 +541,7 @@ def _check_hold_quota(state: State, operation: PlaceHold, holds: tuple[Hold, ...
     if operation.caller is None or fits_client_share:
         return None
     advice = advice_to_raise_limit(state)
-    rule = f"a client may place {share}, and {share} are kept for operators; remove a hold, or {advice}"
+    rule = f"a client may place {share} holds, and {share} are reserved for operators; remove a hold, or {advice}"
     return over_quota(f"for grant {operation.actor!r}, {who}", "holds_per_resource_max", most, rule)
 
 
@@ -730,7 +734,7 @@ def _check_name_embargo(state: State, namespace: str, name: str) -> Refused | No
     embargo = state.embargoes.get((namespace, name))
     if embargo is None:
         return None
-    why = f"an attempt to clean an earlier resource {name!r} may still arrive"
+    why = f"a delayed attempt to clean an earlier resource {name!r} may still arrive, and could delete the new one"
     return _embargo_refusal(state, why, "resource", embargo.until_ms)
 
 
@@ -743,7 +747,7 @@ def _check_target_embargo(state: State, target: str) -> Refused | None:
         if overlap is None:
             return None
         until_ms = state.clock_ms + CONTAINS_EMBARGO_RETRY_MS if overlap.owner is None else overlap.owner
-    why = f"an attempt to clean what was at {target!r} may still arrive"
+    why = f"a delayed attempt to clean what was at {target!r} may still arrive, and could delete new data there"
     return _embargo_refusal(state, why, "cleanup", until_ms)
 
 

@@ -58,8 +58,8 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     """
     incarnation = succession.incarnation
     incarnation_id = succession.incarnation_id
-    assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
-    assert succession.members, "a restored cluster has at least one founding member"
+    assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster must have a higher incarnation"
+    assert succession.members, "a restored cluster must have at least one founding member"
     state.raise_feature_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
     for feature in Features.namespace_waits, Features.doubts:
         if min(each.feature_level for each in succession.members) >= feature.level:
@@ -123,7 +123,7 @@ def _restart_ttls(table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: in
 
 def _pause_cleanups(state: State, source: str) -> None:
     """Pause all cleanups, with a reason that names the restore and includes the reason of any earlier pause."""
-    assert state.quarantine is not None, "a restore begins a quarantine"
+    assert state.quarantine is not None, "the wait after the restore (the quarantine) must have begun"
     before = state.cleanups_pause_reason if state.cleanups_paused else ""
     reason = sentences.describe_paused_by_restore(state.incarnation, source, state.quarantine.wait_ms, before)
     state.cleanups_paused = True

@@ -161,7 +161,7 @@ def _confirm_namespaces(state: State, review: BrakeReview, renewing: dict[str, d
     """
     scope = review.scope
     since_ms = brake_scopes.engaged_since_ms(state, scope)
-    assert since_ms is not None, "only an engaged brake is reviewed"
+    assert since_ms is not None, "a brake must be engaged to be reviewed"
 
     def is_survivor(key: HolderKey, renewed_ms: int) -> bool:
         return departures.arrival_ms(state, key) <= review.began_ms and renewed_ms > since_ms

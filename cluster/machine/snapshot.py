@@ -109,7 +109,7 @@ Row = Any  # The type of a row depends on its chunk's kind, and is checked when 
 _TABLES = State().tables()
 NAMES = {each.value: each.name for each in ChunkKind} | {table.number: name.upper() for name, table in _TABLES.items()}
 """The name of every kind of chunk, by its number."""
-assert len(NAMES) == len(ChunkKind) + len(_TABLES), "each kind of chunk has a number of its own"
+assert len(NAMES) == len(ChunkKind) + len(_TABLES), "each kind of chunk must have a unique number"
 ROW_TYPES: dict[int, Any] = {
     ChunkKind.HEADER: Header,
     ChunkKind.EXPIRED_HOLDERS: tuple[str, list[tuple[str, int]]],
@@ -474,7 +474,7 @@ class Loader:
         if not rows:
             raise Unreadable(f"the snapshot has a {NAMES[kind]} chunk without rows")
         if kind not in custom_loaders:
-            assert isinstance(table, PlainTable), "a table of another class has a loader of its own"
+            assert isinstance(table, PlainTable), "a table without a custom loader must be a PlainTable"
             for row in rows:
                 table.put(table.key_of(row), row)
             return
@@ -584,7 +584,7 @@ class Loader:
         for row in rows:
             key = (row.namespace, row.name)
             if key in state.embargoes or any(state.embargoes.targets.owner(each) is not None for each in row.targets):
-                raise ValueError(f"two embargoes are on {row.target!r}")
+                raise ValueError(f"two embargoes cover the same name or target: {row.target!r}")
             state.embargoes.put(key, row)
             state.timers.schedule(row.until_ms, TimerKind.EMBARGO, key, row.namespace)
             if key not in state.resources:
@@ -712,7 +712,7 @@ class Inspection:
 
     @property
     def header(self) -> Header:
-        assert self._header is not None, "there was no chunk yet"
+        assert self._header is not None, "the first chunk must be added before the header is read"
         return self._header
 
     def add(self, chunk: bytes) -> None:

@@ -518,7 +518,7 @@ class State:
         """Issue and return the next fencing token."""
         self.token_counter += 1
         token = (self.incarnation << TOKEN_COUNTER_BITS) + self.token_counter
-        assert token < TOKEN_LIMIT, "fencing tokens are used up"
+        assert token < TOKEN_LIMIT, "the fencing token must stay below TOKEN_LIMIT"
         return token
 
     def time_after_ms(self, span_ms: int) -> int:
@@ -853,7 +853,7 @@ class State:
             self._update_held_counts(resource, 1)
         key = (resource.namespace, resource.name)
         if resource.state is CLAIMED:
-            assert resource.claim is not None, "a claimed resource has its claim"
+            assert resource.claim is not None, "a claimed resource must have a claim"
             self.timers.schedule(resource.claim.deadline_ms + 1, _CLAIM, key, resource.namespace)
         elif resource.state in (ORPHANED, DUE) and self.will_be_cleaned(resource):
             if resource.state is DUE and resource.due_ms <= self.clock_ms:

@@ -35,7 +35,10 @@ def record_stores(state: State, operation: RecordStores) -> Acknowledged | Refus
     for row in operation.rows:
         current = state.stores.get(row.handler) or HandlerStores(row.handler)
         if row.revision != current.revision + 1:
-            message = f"the stores of the handler {row.handler!r} were recorded anew meanwhile; look at `status` again"
+            message = (
+                f"the record of the stores of the handler {row.handler!r} was changed concurrently; "
+                "check `status` again"
+            )
             return Refused(Reason.STORES_DIFFER, message, "handlers")
     if ANY_HANDLER in state.stores:
         state.stores.pop(ANY_HANDLER)

@@ -145,7 +145,7 @@ class CreationOrder(Generic[K]):
         position = number - numbers[0]
         if not 0 <= position < len(numbers) or numbers[position] != number:  # Removals have left gaps in the block.
             position = bisect_right(numbers, number) - 1
-            assert numbers[position] == number, "unknown creation number"
+            assert numbers[position] == number, "unknown creation number: it must be in the table"
         return block, position
 
     def _compact_block(self, block: int) -> None:
@@ -376,7 +376,7 @@ class BaseTable(ABC):
         self._view = None
 
     def _open_view(self, order: Numbered[K], row_of: Callable[[K], Row]) -> TableView[K, Row]:
-        assert self._view is None, "one view of a table at a time"
+        assert self._view is None, "a table must have at most one view open at a time"
         self.flush_pending()
         self._view = TableView(order, row_of)
         return self._view
@@ -1278,7 +1278,7 @@ class _RequestBlock:
     def append(self, key: bytes, record: bytes) -> None:
         rows = self._rows
         ends = self._ends
-        assert isinstance(rows, bytearray), "a full block takes no more"
+        assert isinstance(rows, bytearray), "rows must not be appended to a full block"
         rows += key
         ends.append(len(rows))
         rows += record

@@ -53,7 +53,7 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     owner_would_delete = owner is not None and not is_safe
     if found.is_going or is_contested or owner_would_delete:
         refusal = resources.check_target_available(state, target)
-        assert refusal is not None, "an owner or an embargo is at, above or within the target"
+        assert refusal is not None, "the target must overlap an owned or embargoed target"
         return refusal
     keeps.remember_target(state, operation.namespace, operation.name, target)
     stores.record_handler_use(state, (operation.cleanup,))
@@ -74,7 +74,9 @@ def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
     """
     resource = state.resources.get((operation.namespace, operation.name))
     if resource is not None and resource.cleanup is not None:
-        return Refused(Reason.TARGET_IN_USE, f"resource {resource.name!r} has a cleanup by now", "resource")
+        return Refused(
+            Reason.TARGET_IN_USE, f"resource {resource.name!r} has been given a cleanup in the meantime", "resource"
+        )
     keeps.remember_name(state, operation.namespace, operation.name)
     return TargetKept(state.next_token())
 

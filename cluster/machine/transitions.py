@@ -223,7 +223,7 @@ def acquire(
     requested grace. `reads` is True if the holder only reads the resource, in which case an operator's order to erase
     it (`cleanup now`) stays in force.
     """
-    assert resource.is_intact, "a generation is never leased once a cleanup may have touched it"
+    assert resource.is_intact, "a generation must not be leased once a cleanup may have deleted part of it"
     erasure_stays = resource.grace_ended and reads
     changed = replace(
         resource,
@@ -270,7 +270,9 @@ def _make_steps(cleanups: tuple[CleanupSpec, ...]) -> Steps | None:
 def end_lease(state: State, resource: Resource, lease_id: str, ends: LeaseEnds | None) -> None:
     """Remove a lease from a resource that still has other leases."""
     left = tuple(each for each in resource.leases if each != lease_id)
-    assert 0 < len(left) == len(resource.leases) - 1, "a lease is listed once on its resource, and others remain"
+    assert 0 < len(left) == len(resource.leases) - 1, (
+        "the lease must be listed once on its resource, and must not be the last lease"
+    )
     _apply_transition(state, "end_lease", resource, replace(resource, leases=left, ends=ends))
 
 
@@ -357,7 +359,7 @@ def end_grace(state: State, resource: Resource, due_ms: int, why: Why | None) ->
 
 def set_grace_end(state: State, resource: Resource, due_ms: int) -> None:
     """Set a new end for the resource's grace. A resource that was already due becomes an orphan again."""
-    assert not resource.claims, "a generation has no grace after its first claim"
+    assert not resource.claims, "a generation must not get a new grace after its first claim"
     _apply_transition(state, "set_grace_end", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
 
 
@@ -537,7 +539,7 @@ def restart_at_first_step(state: State, resource: Resource) -> Resource:
 def resume_step(state: State, resource: Resource) -> Resource:
     """Return to the cleanup step that `restart_at_first_step` suspended, and make it due immediately."""
     suspended = resource.interrupted
-    assert suspended is not None, "only a suspended step is resumed"
+    assert suspended is not None, "a step must be suspended before it is resumed"
     changed = replace(
         _with_current_step(resource, suspended.step),
         outcomes=suspended.outcomes,
@@ -552,7 +554,7 @@ def resume_step(state: State, resource: Resource) -> Resource:
 
 def _with_current_step(resource: Resource, step: int) -> Resource:
     """Return the resource with `step` as its current cleanup, and the results of earlier attempts cleared."""
-    assert resource.steps is not None, "only a resource with several cleanups has steps"
+    assert resource.steps is not None, "a resource must have several cleanups to change its current step"
     return replace(
         _without_attempts(resource), cleanup=resource.cleanups[step], steps=replace(resource.steps, done=step)
     )

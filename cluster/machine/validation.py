@@ -93,7 +93,7 @@ STORIES_MS_MAX = 3_650 * DAY_MS
 HOLD_MS_MAX = 3_650 * DAY_MS
 BRAKE_HOLDERS_MAX = 1_000_000
 NAMESPACE_FORM = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
-NAMESPACE_FORM_MESSAGE = "must be of `[a-z0-9-]`, and begin and end with a letter or a digit"
+NAMESPACE_FORM_MESSAGE = "must consist of `[a-z0-9-]`, and begin and end with a letter or a digit"
 MEMBER_ID_BYTES_MAX = 64
 WHOLE_CLUSTER = (PauseCleanups, ResumeCleanups, OnCluster)
 """The operations that accept an empty namespace, which means the whole cluster."""
@@ -258,14 +258,14 @@ def _check_verdict(operation: SettleCleanup) -> None:
     if operation.target is not None:
         _check_target(operation.target)
         if operation.verdict is not OperatorVerdict.RETRY:
-            raise _InvalidArgument("retarget", "goes with a retry only")
+            raise _InvalidArgument("retarget", "is allowed only with a retry")
 
 
 def _check_member(member: MemberRecord) -> None:
     _check_text("member.id", member.id, MEMBER_ID_BYTES_MAX)
     if _MEMBER_ID.fullmatch(member.id) is None:
         raise _InvalidArgument(
-            "member.id", "must be of letters, digits, `.`, `_` and `-`, and begin and end with a letter or a digit"
+            "member.id", "must consist of letters, digits, `.`, `_` and `-`, and begin and end with a letter or a digit"
         )
     addresses: dict[str, str] = {}
     for part in ("api", "http", "raft", "peer"):
@@ -277,7 +277,7 @@ def _check_member(member: MemberRecord) -> None:
             raise _InvalidArgument(field, f"is {address!r}; it must be host:port with a port from 1 to {PORT_MAX}")
         other = addresses.setdefault(address, part)
         if other != part:
-            raise _InvalidArgument(field, f"is {address}, as member.{other} is; give each its own port")
+            raise _InvalidArgument(field, f"is {address}, the same as member.{other}; give each its own port")
     _check_text("member.disk_id", member.disk_id, ID_BYTES_MAX, empty=True)
 
 
@@ -371,7 +371,9 @@ def _check_target(target: str) -> None:
     if last in {"", ".", ".."} or not _is_canonical(f"{folder}/x"):
         # Targets are compared segment by segment, so an empty, `.` or `..` segment could hide an overlap.
         raise _InvalidArgument(
-            "cleanup.target", "is not canonical: `scheme:/segment/segment`, no segment empty, `.` or `..`"
+            "cleanup.target",
+            "is not canonical: it must have the form `scheme:/segment/segment`, "
+            "and no segment may be empty, `.` or `..`",
         )
 
 
@@ -395,7 +397,7 @@ def _check_settings(operation: SetNamespace) -> None:
     """Validate each namespace setting on its own. `set_namespace` checks that they are consistent with each other."""
     given = SETTINGS if operation.given is None else set(operation.given)
     if not given <= SETTINGS:
-        raise _InvalidArgument("given", f"names no setting: {min(given - SETTINGS)!r}")
+        raise _InvalidArgument("given", f"names an unknown setting: {min(given - SETTINGS)!r}")
     for name, (least, most) in SETTINGS_MIN_MAX.items():
         if name in given:
             section, setting = name.split(".")
@@ -412,7 +414,7 @@ def _check_fleet_brake_settings(operation: SetFleetBrake) -> None:
     given = set(operation.given)
     known = set(operation.settings.__struct_fields__)
     if not given <= known:
-        raise _InvalidArgument("given", f"names no setting: {min(given - known)!r}")
+        raise _InvalidArgument("given", f"names an unknown setting: {min(given - known)!r}")
     if "holders_min" in given:
         _check_range("holders_min", operation.settings.holders_min, 1, BRAKE_HOLDERS_MAX)
     if "share" in given and not 0.0 < operation.settings.share < 1.0:
@@ -436,7 +438,9 @@ def _check_ids(field: str, ids: tuple[str, ...]) -> None:
     if not ids:
         raise _InvalidArgument(field, "is empty; name at least one")
     if len(ids) > ITEMS_PER_OPERATION_MAX:
-        raise _InvalidArgument(field, f"has {len(ids)} items; at most {ITEMS_PER_OPERATION_MAX} go into one request")
+        raise _InvalidArgument(
+            field, f"has {len(ids)} items; at most {ITEMS_PER_OPERATION_MAX} are allowed in one request"
+        )
     for item in ids:
         if not 0 < len(item) <= ID_BYTES_MAX:
             _check_text(field, item, ID_BYTES_MAX)
@@ -481,5 +485,5 @@ def _check_key_value_pairs(field: str, pairs: Labels, most: int, key_max: int, v
             _check_text(f"{field}.key", key, key_max)
             _check_text(f"{field}[{key}]", value, value_max, empty=True)
         if previous_key is not None and key <= previous_key:
-            raise _InvalidArgument(field, "must be sorted by key, each key once")
+            raise _InvalidArgument(field, "must be sorted by key, without duplicate keys")
         previous_key = key

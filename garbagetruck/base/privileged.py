@@ -69,7 +69,7 @@ def pin_folder(real: str | Path) -> Iterator[Path]:
     try:
         held = Path(f"/proc/self/fd/{descriptor}")
         if held.readlink() != Path(real):
-            raise OSError(errno.ELOOP, f"{real} leads through a link now")
+            raise OSError(errno.ELOOP, f"{real} has changed, and now contains a symbolic link")
         yield held
     finally:
         os.close(descriptor)
@@ -108,6 +108,6 @@ def _check_regular_file(descriptor: int, owners: Collection[int]) -> None:
         raise OSError(errno.EINVAL, "it is not a regular file")
     # If a hard link is removed after it was opened, the link count is 1 again, so a deleted path is rejected too.
     if owners and (found.st_nlink > 1 or Path(f"/proc/self/fd/{descriptor}").readlink().match("* (deleted)")):
-        raise OSError(errno.EPERM, "it has a second name, which may lie outside the root")
+        raise OSError(errno.EPERM, "it has another hard link, which may lie outside the root")
     if owners and found.st_uid not in owners:
         raise OSError(errno.EPERM, f"it belongs to user {found.st_uid}")

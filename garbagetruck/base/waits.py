@@ -101,7 +101,9 @@ CLOSE_IF_SILENT_RISK = (
 )
 IN_USE_RISK = "even if a running program still uses it"
 UNHOLD_RISK = "removing the hold deletes whatever has no lease by then, even if a running program still uses it"
-RELEASE_BRAKE_RISK = "releasing the brake deletes what it holds by then, even if a running program still uses it"
+RELEASE_BRAKE_RISK = (
+    "releasing the brake deletes everything that it is holding back by then, even if a running program still uses it"
+)
 END_WAIT_RISK = (
     "ending the wait deletes whatever has no lease, even if the restore lost its keep, ticket or timer, and a running"
     " program still needs it"
