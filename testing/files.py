@@ -54,16 +54,16 @@ class PlainFiles(Handler):
     def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
         return self._temporary_roots
 
-    def _place(self, parameters: Mapping[str, str]) -> Place:
+    def _locate_file(self, parameters: Mapping[str, str]) -> Place:
         return locate({key: _to_posix_path(value) for key, value in parameters.items()}, self._roots)
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        return self._place(parameters).target
+        return self._locate_file(parameters).target
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        place = self._place(call.parameters)
+        place = self._locate_file(call.parameters)
         path = self._folders[place.root.name] / place.path
         if not os.path.lexists(path):  # noqa: ASYNC240 - nothing else runs while a test skips time
             return CleanupResult.already_gone()

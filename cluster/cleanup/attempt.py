@@ -271,7 +271,7 @@ class Attempt:
         reserved = count_batches_to_reserve(
             identity.batches_max, ledger.batch_progress(self._resource), has_rate=has_rate
         )
-        self._tally = Tally(reserved, self._is_held_back)
+        self._tally = Tally(reserved, self._must_stop_batches)
         self._choose_operation(str(identity))
 
     def _choose_operation(self, found: str | CleanupResult) -> None:
@@ -455,7 +455,7 @@ class Attempt:
         """
         return self._may_delete and self._context.leads() and self.is_handler_unchanged()
 
-    def _is_held_back(self) -> bool:
+    def _must_stop_batches(self) -> bool:
         return not self._context.ledger.may_continue(self._key, self._granted_claim.token)
 
     def handle_clean_result(self, result: object, error: BaseException | None) -> None:
@@ -512,7 +512,7 @@ class Attempt:
         """Log a finished cleanup, and set `operation` to the report in a form that every member can read."""
         if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
             if outcome is ALREADY_GONE and isinstance(self._observation, str):
-                outcome = self._resource.outcome_if_gone_after(self._observation)
+                outcome = self._resource.next_outcome_if_gone(self._observation)
             # Log first: if the report is lost, this line is the only record of the deletion.
             trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
             _log.info("cleanup_done", **self._claim_log_fields(), outcome=End.from_outcome(outcome).value, **trash)

@@ -406,7 +406,7 @@ class RootWatch:
 
         Only a restore after that founding overrules such a file.
         """
-        return found.founded_ms != self.machine.founded_unix_ms and self.machine.has_run_before(found.founded_ms)
+        return found.founded_ms != self.machine.founded_unix_ms and self.machine.was_running_before(found.founded_ms)
 
     def _has_only_earlier_progress(self, root: _Root) -> bool:
         """Return True if the root and all its copies have either no progress file, or one from an earlier cluster."""

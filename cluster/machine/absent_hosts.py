@@ -11,7 +11,7 @@ being in doubt after a restore.
 
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.cluster.machine import cleanups, kinds, obstacles
-from garbagetruck.cluster.machine.endings import all_released
+from garbagetruck.cluster.machine.endings import were_all_leases_released
 from garbagetruck.cluster.machine.model import AbsentHost, HostKey, Resource
 from garbagetruck.cluster.machine.operations import DiscardAbsent, ForgetResource, NoteAbsentHost
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, ResourceChanged
@@ -91,6 +91,6 @@ def _last_used_ms(state: State, resource: Resource) -> int:
     for lease_id in resource.leases:
         lease = state.leases[lease_id]
         times_ms.append(lease.deadline_ms - lease.ttl_ms)
-    if not resource.leases and all_released(resource.ends):
+    if not resource.leases and were_all_leases_released(resource.ends):
         times_ms.append(resource.orphaned_ms)
     return max(times_ms)

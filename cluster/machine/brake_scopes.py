@@ -31,7 +31,7 @@ Settings = BrakeSettings | FleetSettings
 # -- Thresholds --------------------------------------------------------------------------------------------------------
 
 
-def settings(state: State, scope: str) -> Settings:
+def get_brake_settings(state: State, scope: str) -> Settings:
     """Return the brake settings of a namespace, or of the whole cluster if `scope` is `FLEET`."""
     if scope == FLEET:
         return (state.fleet or FleetBrake()).settings

@@ -173,7 +173,7 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
 
     The sweep calls `brakes.evaluate_namespace_brake` afterwards, once for all of its expiries.
     """
-    if state.doubts.rows and _is_covered_by_doubt(state, lease):
+    if state.doubts.rows and _is_unrenewed_since_restore(state, lease):
         return
     silent_since_ms = departures.record_lease_expiry(state, lease) if state.features.departures else None
     if silent_since_ms is not None:
@@ -187,7 +187,7 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     _record_missing_holder(state, lease.namespace, lease.holder)
 
 
-def _is_covered_by_doubt(state: State, lease: Lease) -> bool:
+def _is_unrenewed_since_restore(state: State, lease: Lease) -> bool:
     """Return True if the lease was restored from a backup, and its holder has not renewed since the restore.
 
     The brakes ignore such an expiry while the restored resources are in doubt, because their cleanups already wait for

@@ -102,7 +102,7 @@ _PROGRESS = {
 }
 
 
-def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> CleanupClaimed | Refused:
+def grant_claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> CleanupClaimed | Refused:
     """Grant an executor the exclusive right to attempt a resource's cleanup until a deadline, or return a refusal."""
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
@@ -155,7 +155,7 @@ def _check_claim(
     return obstacles.claim_refusal(state, operation, resource, sweep_behind=sweep_behind)
 
 
-def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
+def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     """Apply an executor's report on a cleanup attempt. Refuse the report if its claim is no longer current."""
     resource = state.resources.get((operation.namespace, operation.resource))
     if resource is None or resource.claim is None or resource.claim.token != operation.token:
@@ -325,14 +325,14 @@ def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) 
     An operator's `cleanup now` must bypass the trash, but it may have arrived while the attempt was already running.
     """
     resource = transitions.mark_possibly_deleted(
-        state, resource, CleanupOutcome.DELETED, _trash_times(resource, until_ms)
+        state, resource, CleanupOutcome.DELETED, _trash_expiry_times(resource, until_ms)
     )
     return _schedule_continuation(
         state, resource, ReportResult.GOES_ON, sentences.describe_trashed_before_erasure(), 0, begun=True
     )
 
 
-def _trash_times(resource: Resource, until_ms: int) -> TrashTimes:
+def _trash_expiry_times(resource: Resource, until_ms: int) -> TrashTimes:
     """Return the trash expiry time of each of the resource's cleanups so far, with `until_ms` for the current cleanup.
 
     Return an empty tuple if none of the targets is in a trash.
@@ -659,7 +659,7 @@ def _complete_current_cleanup(
     if resource.interrupted is not None:
         state.answers.discard(resource.key)
         return transitions.resume_step(state, resource)
-    trash = _trash_times(resource, trash_until_ms) if resource.trash or trash_until_ms else ()
+    trash = _trash_expiry_times(resource, trash_until_ms) if resource.trash or trash_until_ms else ()
     steps = resource.steps
     later = () if steps is None else steps.later_cleanups
     outcomes: Outcomes = ()

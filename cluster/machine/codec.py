@@ -87,7 +87,7 @@ def _operation_to_array(operation: Any) -> forms.Values:
     `RegisterMember` and `CreateCluster` must stay readable at feature level 1, so their member records omit newer
     fields that are unset. `AddMember` always writes all fields.
     """
-    written = forms.write(operation)
+    written = forms.operation_to_tagged_array(operation)
     if type(operation) is RegisterMember:
         return (*written[:-1], operation.member.fields_to_write())
     if type(operation) is CreateCluster:
@@ -111,7 +111,7 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
         raise Unreadable(f"not a batch: {error}") from error
     if batch.format > level:
         raise FormatTooNew("batch", batch.format, level)
-    operations = forms.read(batch.operations)
+    operations = forms.arrays_to_operations(batch.operations)
     used_forms = [forms.OF_ARRAY[array] for array in set(map(type, batch.operations))]
     if batch.format < _required_format(used_forms, operations, batch.unix_ms):
         raise Unreadable(f"not a batch: format {batch.format} is lower than its content requires")
@@ -165,7 +165,7 @@ def size_bytes_max(operations: Sequence[Operation]) -> int:
 def decode_operations(payload: bytes) -> tuple[ForwardedOperation, ...]:
     """Decode operations that another node forwarded. Raise `Unreadable` if the bytes are invalid."""
     try:
-        return forms.read(_operations_decoder.decode(payload))
+        return forms.arrays_to_operations(_operations_decoder.decode(payload))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Unreadable(f"the forwarded operations cannot be decoded: {error}") from error
 

@@ -140,7 +140,7 @@ def _find_cut(state: State, scope: str, candidates: list[_Silent], silent: list[
 
     `silent` lists all silent holders of the scope, including the candidates.
     """
-    settings = brake_scopes.settings(state, scope)
+    settings = brake_scopes.get_brake_settings(state, scope)
     together = _largest_group_in_window(candidates, _window_ms(state, scope))
     if len(together) < settings.holders_min:
         return None

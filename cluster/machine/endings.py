@@ -83,10 +83,10 @@ def cause_of_cleanup(resource: Resource) -> Why:
         return resource.why
     if resource.grace_ended:
         return Why(Cause.ERASED)
-    return RELEASED if all_released(resource.ends) else Why(Cause.UNKNOWN)
+    return RELEASED if were_all_leases_released(resource.ends) else Why(Cause.UNKNOWN)
 
 
-def all_released(ends: LeaseEnds | None) -> bool:
+def were_all_leases_released(ends: LeaseEnds | None) -> bool:
     """Return True if all of a resource's ended leases were released by their own holders, and none expired."""
     return ends is not None and not ends.expired and not ends.relied_until_ms
 

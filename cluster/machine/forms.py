@@ -50,10 +50,12 @@ class Form:
         self.omitted_values = tuple(self.omitted.values())
         order = [*self.array.__struct_fields__, *self.omitted]
         self._to_field_order = _make_tuple_getter([order.index(name) for name in names])
-        self.read: Callable[[Entry], Any] = self._read_with_implied if implied else lambda array: kind(*astuple(array))
+        self.read: Callable[[Entry], Any] = (
+            self._read_with_omitted_fields if implied else lambda array: kind(*astuple(array))
+        )
         """The function that converts a decoded array to its operation."""
 
-    def _read_with_implied(self, array: Entry) -> Any:
+    def _read_with_omitted_fields(self, array: Entry) -> Any:
         """Convert a decoded array to its operation, filling in the fields that the format does not write."""
         return self.kind(*self._to_field_order(astuple(array) + self.omitted_values))
 
@@ -177,10 +179,10 @@ _OF_KIND = {kind: [each for each in FORMS if each.kind is kind] for kind in get_
 
 def form_for_operation(operation: Operation) -> Form:
     """Return the wire format that is used to write this operation."""
-    return OF_TAG[write(operation)[0]]
+    return OF_TAG[operation_to_tagged_array(operation)[0]]
 
 
-def write(operation: Operation) -> Values:
+def operation_to_tagged_array(operation: Operation) -> Values:
     """Convert an operation to a tagged array, using the first wire format that can represent all of its values."""
     fields = astuple(operation)
     for form in _OF_KIND[type(operation)]:
@@ -189,7 +191,7 @@ def write(operation: Operation) -> Values:
     raise AssertionError(f"no form carries {operation!r}")
 
 
-def read(arrays: Sequence[Entry]) -> tuple[Any, ...]:
+def arrays_to_operations(arrays: Sequence[Entry]) -> tuple[Any, ...]:
     """Convert decoded arrays to operations."""
     return tuple([_READERS[type(each)](each) for each in arrays])
 

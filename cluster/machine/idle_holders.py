@@ -75,7 +75,7 @@ def forget_namespace(state: State, name: str) -> None:
         state.idle_losses.pop(key)
 
 
-def silent_losses(state: State) -> Iterator[IdleLoss]:
+def iter_silent_idle_holders(state: State) -> Iterator[IdleLoss]:
     """Yield the records of idle holders whose sessions expired although an exit would have been detected."""
     return (each for each in state.idle_losses.values() if each.is_silent)
 
@@ -84,7 +84,7 @@ def awaited_silent_holders(state: State) -> Iterator[IdleLoss]:
     """Yield the idle holders that went silent so recently that the cluster would still wait for them if they had
     leases.
     """
-    for each in silent_losses(state):
+    for each in iter_silent_idle_holders(state):
         if state.clock_ms < awaited_until_ms(state, each) and _is_idle(state, (each.namespace, each.holder)):
             yield each
 
@@ -102,7 +102,7 @@ def find_exited_if_nobody_renews(
     Return an empty list if any session is still sending heartbeats. `heard_times_ms` contains the times of the missing
     holders' last heartbeats.
     """
-    if not _can_count(state, names):
+    if not _can_count_idle_holders(state, names):
         return []
     sessions = (session for name in names for session in state.sessions_in(name))
     if any(each.id not in state.overdue and not departures.is_stream_closed(state, each) for each in sessions):
@@ -126,7 +126,7 @@ def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Ite
     `heard_times_ms` contains the times of the missing holders' last heartbeats.
     """
     times_ms = sorted(heard_times_ms)
-    if not times_ms or not _can_count(state, names):
+    if not times_ms or not _can_count_idle_holders(state, names):
         return IdleCount()
 
     renewing: set[HolderKey] = set()
@@ -150,7 +150,7 @@ def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Ite
     return IdleCount(silent, max(0, present - doubtful))
 
 
-def _can_count(state: State, names: Collection[str]) -> bool:
+def _can_count_idle_holders(state: State, names: Collection[str]) -> bool:
     """Return True if the feature level counts idle holders, and these namespaces have few enough sessions to read."""
     sessions = sum(state.session_tokens.counts.get(name, 0) for name in names)
     return state.features.idle_holders and max(sessions, len(state.idle_losses)) < COUNTED_MAX

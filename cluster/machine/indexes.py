@@ -875,7 +875,7 @@ class Timers:
 
     def schedule_all(self, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey], namespace: str) -> None:
         """Add a timer for each of the keys, all with the same deadline, kind and namespace."""
-        lane = self.lane(namespace, keys[0])
+        lane = self.lane_for_timer(namespace, keys[0])
         self._agenda.push_all(lane, deadline_ms, kind, keys)
         self._changed.add(lane)
         self._added += len(keys)
@@ -886,7 +886,7 @@ class Timers:
         self._new.clear()
         self._new_ms = math.inf
 
-    def lane(self, namespace: str, key: TimerKey) -> Lane:
+    def lane_for_timer(self, namespace: str, key: TimerKey) -> Lane:
         """Return the lane (queue) in which the timer for this namespace and key belongs."""
         return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
 

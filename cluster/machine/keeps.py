@@ -189,7 +189,7 @@ def is_clear_of_keeps(state: State, cleanups: Iterable[CleanupSpec]) -> bool:
     return True
 
 
-def name_kept_ms(state: State, namespace: str, name: str) -> int | None:
+def oldest_keep_of_name_ms(state: State, namespace: str, name: str) -> int | None:
     """Return the time of the oldest remembered keep of this resource name, or None if there is none."""
     if not state.keeps.rows or not _are_keeps_remembered(state):
         return None

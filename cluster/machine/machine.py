@@ -257,7 +257,7 @@ def _claim_cleanup(state: State, operation: operations.ClaimCleanup) -> Outcome:
     """Apply a `ClaimCleanup`, or refuse it if its namespace does not exist."""
     if operation.namespace not in state.namespaces.rows:
         return namespaces.not_found_refusal(operation.namespace)
-    return cleanups.claim(state, operation, sweep_behind=sweep.blocks_all_claims(state))
+    return cleanups.grant_claim(state, operation, sweep_behind=sweep.blocks_all_claims(state))
 
 
 def _with_resource(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:
@@ -286,7 +286,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.RemoveHold: _with_resource(resources.remove_hold),
     operations.ForgetResource: _with_resource(cleanups.forget),
     operations.ClaimCleanup: _claim_cleanup,
-    operations.ReportCleanup: cleanups.report,
+    operations.ReportCleanup: cleanups.apply_report,
     operations.PostponeCleanup: _with_resource(cleanups.postpone),
     operations.KeepCleanup: _with_resource(cleanups.skip_kept_cleanup),
     operations.SettleCleanup: _with_resource(cleanups.apply_operator_decision),

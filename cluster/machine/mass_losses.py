@@ -95,7 +95,7 @@ def find_mass_loss(state: State, scope: str) -> MassLoss | None:
     loss = _add_idle_holders(state, scope, evidence, loss)
     if loss.known > loss.missing:
         loss = loss._replace(known=max(loss.missing, exclude_growth(loss.known, scope, evidence.verdicts)))
-    settings = brake_scopes.settings(state, scope)
+    settings = brake_scopes.get_brake_settings(state, scope)
     if not too_many_missing(settings, loss.missing, loss.known):
         return None
     sources = brake_scopes.count_distinct_holders(loss.holders) + loss.estimated
@@ -129,9 +129,9 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
 
     This compares an upper bound on the missing holders with a lower bound on the known holders.
     """
-    settings = brake_scopes.settings(state, scope)
+    settings = brake_scopes.get_brake_settings(state, scope)
     lost = _count_holders(evidence.lost)
-    idle_missing_max = len(evidence.idle_exits) + sum(1 for _ in idle_holders.silent_losses(state))
+    idle_missing_max = len(evidence.idle_exits) + sum(1 for _ in idle_holders.iter_silent_idle_holders(state))
     missing_max = lost + _count_holders(evidence.unheard) + evidence.estimated + idle_missing_max
     counted_twice_max = sum(_bound_lost_with_leases(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
@@ -186,7 +186,7 @@ def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:
     exited = sum(departures.has_exited(state, key) for key in busy.holders)
     if exited == len(busy.holders):
         exited += busy.estimated
-    return too_many_missing(brake_scopes.settings(state, scope), exited, busy.known)
+    return too_many_missing(brake_scopes.get_brake_settings(state, scope), exited, busy.known)
 
 
 def _count_holders(holders: ByNamespace) -> int:

@@ -786,7 +786,7 @@ class Resource(Record, frozen=True):
         """
         return self.claims == self.untouched_claims and not self.step and self.interrupted is None
 
-    def outcome_if_gone_after(self, identity: str) -> CleanupOutcome:
+    def next_outcome_if_gone(self, identity: str) -> CleanupOutcome:
         """Return the new value of `if_gone` after the handler has observed the target with this identity.
 
         If the target is unchanged, no earlier attempt has deleted it. That attempt's request may still arrive, though,

@@ -245,7 +245,7 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
     if state.cleanups_paused:
         state.cleanups_paused = False
         state.cleanups_pause_reason = ""
-        quarantine.note_resume(state)
+        quarantine.start_waits_on_first_resume(state)
         membership.clear_digest_mismatches(state)
         state.emit(
             EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.from_operation(operation.reason)

@@ -53,7 +53,7 @@ def begin_waits(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) 
             state.namespace_waits.put(name, NamespaceWait(name, wait_ms))
 
 
-def note_resume(state: State) -> None:
+def start_waits_on_first_resume(state: State) -> None:
     """Start the countdown of all waits, if this is the first time since the restore that an operator resumes
     cleanups.
     """

@@ -836,7 +836,7 @@ class Queries:
             return founding.unix_ms
         return 0
 
-    def has_run_before(self, unix_ms: int) -> bool:
+    def was_running_before(self, unix_ms: int) -> bool:
         """Return True if the cluster's current incarnation has recorded a time of day that is earlier than
         `unix_ms`.
         """
@@ -886,7 +886,7 @@ class Queries:
         record = state.resources.get(key) or state.tombstones.get(key)
         events = _find_resource_events(state, namespace, name, record)
         embargo = state.embargoes.get(key)
-        kept_ms = keeps.name_kept_ms(state, *key)
+        kept_ms = keeps.oldest_keep_of_name_ms(state, *key)
         if record is None and not events and embargo is None and kept_ms is None:
             return None
         ended = deque(

@@ -141,7 +141,7 @@ def payload_hash(operation: Repeatable) -> int:
         operation = replace(operation, entered_ms=0, caller=None)
     else:
         operation = replace(operation, entered_ms=0)
-    return xxhash.xxh3_64_intdigest(_encode(forms.write(operation)))
+    return xxhash.xxh3_64_intdigest(_encode(forms.operation_to_tagged_array(operation)))
 
 
 def check_operation_age(state: State, operation: ClientOperation) -> Refused | None:

@@ -365,7 +365,7 @@ def _mark_permanent(state: State, resource: Resource, lease: Lease) -> None:
 
 def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
     """Turn a resource whose last lease has ended into an orphan, and start its grace."""
-    is_recorded = state.features.causes and not resource.grace_ended and not endings.all_released(ends)
+    is_recorded = state.features.causes and not resource.grace_ended and not endings.were_all_leases_released(ends)
     grace_ms = resource.grace_ms
     if resource.is_scratch:
         grace_ms = state.grace_ms(replace(resource, leases=(), ends=ends))

@@ -244,7 +244,9 @@ def _find_new_mass_silence(state: State, scope: str, renewing: dict[str, dict[st
         silent.update((name, holder) for holder in _sample_newly_silent_holders(state, name))
         others.update((name, holder) for holder in holders)
     others -= silent
-    if brake_scopes.too_many_missing(brake_scopes.settings(state, scope), len(silent), len(silent) + len(others)):
+    if brake_scopes.too_many_missing(
+        brake_scopes.get_brake_settings(state, scope), len(silent), len(silent) + len(others)
+    ):
         return silent
     return set()
 

@@ -20,7 +20,7 @@ from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, Admission, ReturningTable
-from garbagetruck.cluster.machine.endings import Ending, all_released
+from garbagetruck.cluster.machine.endings import Ending, were_all_leases_released
 from garbagetruck.cluster.machine.indexes import (
     Delay,
     DelayIndex,
@@ -815,7 +815,7 @@ class State:
         lease on it.
         """
         is_unshared = resource.is_scratch and resource.drawn_in == self.incarnation
-        return is_unshared and not resource.leases and all_released(resource.ends)
+        return is_unshared and not resource.leases and were_all_leases_released(resource.ends)
 
     def will_be_cleaned(self, resource: Resource) -> bool:
         """Return True if the resource has a cleanup and has not been made permanent."""

@@ -92,7 +92,7 @@ def _list_lanes_with_work(state: State) -> list[Lane]:
     There may be more lanes than the budget can serve, so the order must vary to let every lane have its turn.
     """
     lanes = {lane for lane in state.timers.due_lanes(state.clock_ms) if _has_due_change(state, lane)}
-    lanes.update(state.timers.lane(namespace, "") for namespace in state.draining.ids)
+    lanes.update(state.timers.lane_for_timer(namespace, "") for namespace in state.draining.ids)
     return sorted(lanes, key=lambda lane: (xxhash.xxh3_64_intdigest(lane[0].encode(), state.clock_ms), lane))
 
 

@@ -393,7 +393,7 @@ def claim(state: State, resource: Resource, new_claim: Claim, size_bytes: int | 
         first_identity=first,
         removed_bytes=removed,
         seen_bytes=seen,
-        if_gone=resource.outcome_if_gone_after(new_claim.identity),
+        if_gone=resource.next_outcome_if_gone(new_claim.identity),
         # Once the executor has compared the target with the restored record, the comparison is not repeated,
         # because this cleanup's own attempts may change the target.
         restored=resource.restored and (not new_claim.identity or resource.interrupted is not None),
