@@ -92,8 +92,8 @@ from garbagetruck.cluster.machine.sentences import MADE_AGAIN, TARGET_MOVED
 
 IDENTITY_CHARACTERS_MAX = 512
 STILL_UNDECIDED = (
-    "its target was kept before, so it is not deleted, and could still be confirmed after the rest is gone; confirm or "
-    "remove it, or lease the resource with --unkeep"
+    "its target was kept before, so it is not deleted, and could still be confirmed after the resource's other targets "
+    "are deleted; confirm or remove that target, or lease the resource with --unkeep"
 )
 MAY_BE_IN_USE = (
     f"{MADE_AGAIN}, so it stays; if nobody needs it, run `garbagetruck cleanup retry`, and otherwise "

@@ -96,8 +96,8 @@ CLOSE_IF_SILENT = "session close --if-silent"
 # These texts warn how a suggested command can harm a running program. They are shown with the suggestion, and again by
 # the command itself, even with --yes.
 CLOSE_IF_SILENT_RISK = (
-    "closing spares connected programs and locked files, but deletes the other things of a program that is only stopped"
-    " or cut off"
+    "closing spares connected programs and locked files, but if a program is only paused or disconnected, everything"
+    " else that it has leased can be deleted"
 )
 IN_USE_RISK = "even if a running program still uses it"
 UNHOLD_RISK = "removing the hold deletes whatever has no lease by then, even if a running program still uses it"
