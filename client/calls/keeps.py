@@ -210,7 +210,9 @@ class Keeps:
             if isinstance(error, (*TEMPORARY_REFUSALS, NamespaceNotFound)) or not isinstance(error, Refused):
                 return False
             logger.warning(
-                "a restore may have lost the keep of %r, which cannot be repeated: %s", key[1], error.message
+                "a restore of the cluster may have lost the keep of %r, and the keep cannot be repeated: %s",
+                key[1],
+                error.message,
             )
         kept.incarnation = incarnation
         return True

@@ -655,7 +655,9 @@ class HeldLeases:
         attached = Lease(Described(message), deadline, Lost(deadline, NO_HEARTBEAT))
         # A retried request returns the lease of its first attempt, which may have ended since.
         if message.state != lease_pb2.LEASE_STATE_ACTIVE:
-            attached.lost.set(f"it ended before the answer arrived ({attached.record.end_reason})")
+            attached.lost.set(
+                f"the lease ended before the response to its acquire arrived ({attached.record.end_reason})"
+            )
         return self._track(attached, message)
 
     def _track(self, lease: Lease, message: lease_pb2.Lease) -> Lease:

@@ -18,7 +18,8 @@ const ALIKE_MS = 500;
 const ALIKE_STREAMS_MAX = 3; // if so many in a row last equally long, something on the way limits their duration
 const REFUSED = "it has no stream, so its resources are cleaned if this program is stopped or disconnected for a TTL";
 const CUT_SHORT =
-  "its streams keep ending, which the cluster may take for an exit; remove any proxy timeout on AttachSession";
+  "its streams keep ending, which the cluster may mistake for the program's exit; " +
+  "remove any proxy timeout on AttachSession";
 
 /** For each channel of calls: `{ client, streams }` of itself, and then of its spare connections. */
 const lanes = new WeakMap();

@@ -504,7 +504,7 @@ class Heartbeat {
     const { resource, labels, graceMs, cleanup, cleanups, ticket } = lease.request;
     const isKept = kept || containsKept || (keptBy && !isEarlier);
     const request = { resource, labels, graceMs, ticket, lostGeneration, ...(!isKept && { cleanup, cleanups }) };
-    await this.#replace(lease, request, "the restored cluster did not know it, and it could not be acquired again");
+    await this.#replace(lease, request, "the restored cluster had no record of it, and it could not be acquired again");
   }
 
   async #replace(lease, request, why) {

@@ -34,11 +34,11 @@ const NO_BUCKET = "works only between paths, because a bucket cannot rename; cop
 let [latestSearch, nextSearch] = [Promise.resolve(), undefined]; // the calls that wait share the next one
 
 const systemError = (code, text, file) => Object.assign(new Error(`${code}: ${file} ${text}`), { code, path: file });
-const taken = (file) => systemError("EEXIST", "exists, and a folder needs a free name; choose another", file);
+const taken = (file) => systemError("EEXIST", "exists, and a folder cannot replace it; choose another name", file);
 
 function otherMount(source, destination) {
   const problem = `${destination} is on another mount than ${source}; only a file is copied, and only into a root`;
-  return invalid("path", `${problem}. Make the temporary thing in a root on that mount, with \`dir\``);
+  return invalid("path", `${problem}. Use \`dir\` to create the temporary file or folder in a root on that mount`);
 }
 
 function sharedFolder(source) {

@@ -97,7 +97,8 @@ async function repeat(name, kept) {
     if (token) Object.assign(kept.request, { earlierToken: token, earlierLeaseId: "" });
   } catch (error) {
     if ((!isLasting(error) && !isTooOld(error)) || error.reason === "NAMESPACE_NOT_FOUND") throw error;
-    const text = `a restore may have lost the keep of ${JSON.stringify(name)}, which cannot be repeated`;
+    const thing = JSON.stringify(name);
+    const text = `a restore of the cluster may have lost the keep of ${thing}, and the keep cannot be repeated`;
     if (!isTooOld(error)) warn(`${text}: ${error.message}`);
   }
   kept.incarnation = incarnation;

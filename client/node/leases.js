@@ -48,7 +48,7 @@ class State {
     if (key) thread.states.set(key, this);
     session?.leases.add(this);
     if (record.resource) thread.leases.add(record.id, this);
-    if (record.endReason) this.lose("it ended before the answer arrived");
+    if (record.endReason) this.lose("the lease ended before the response to its acquire arrived");
   }
 
   get remainingMs() {
@@ -279,7 +279,7 @@ async function confirmed(keeping, timeoutMs, thing) {
   const late = timeoutMs === undefined ? [] : [sleep(timeoutMs, "late", { ref: false })];
   if ((await Promise.race([keeping, ...late])) !== "late") return;
   keeping.catch((error) => emitWarning(`${thing} could not be kept: ${error.message}`));
-  const text = `the keep of ${thing} is not confirmed yet; the client sends it again until it is closed`;
+  const text = `the keep of ${thing} is not confirmed yet; the client will retry it until it is closed`;
   throw new GarbageTruckError("outcome-unknown", text, { reason: "OUTCOME_UNKNOWN" });
 }
 

@@ -25,10 +25,11 @@ const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, 
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
-const NOT_RECORDED = "has no lease and stays, but no keep is recorded, so a later lease could delete it";
+const NOT_RECORDED =
+  "has no lease and will not be deleted now, but no keep is recorded, so a later lease could delete it";
 const USED_BEFORE =
-  "was used before. Either its message came twice, or an operator ended it, or two receivers share it; " +
-  "call handOver once for each receiver";
+  "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, " +
+  "or two receivers share it; call handOver once for each receiver";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
 const KEEP_TOO_OLD = `keepAs, and keep() without a lease, need version 0.5 on every node; ${LOW_LEVEL_REMEDY}`;
 

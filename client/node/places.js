@@ -56,7 +56,7 @@ function asTyped(text, field) {
   if (text.startsWith(BUCKET_SCHEME)) return text;
   if (text.startsWith("file:///")) return fileURLToPath(text);
   if (text.includes("://") || text.startsWith("s3:/")) { // `path.join` drops the second slash
-    throw invalid(field, `"${text}" is neither a path nor a text that begins with s3://; give one of those`);
+    throw invalid(field, `"${text}" is neither a path nor a URL that begins with s3://; give one of those`);
   }
   if (text.startsWith("~/")) return os.homedir() + text.slice(1);
   if (process.platform === "win32") return path.resolve(text); // as Windows reads it
@@ -190,7 +190,7 @@ async function sightProblem(place, asked) {
 /** Why a cluster that does not know a thing cannot call it permanent; empty if it can. */
 async function clusterProblem({ root, host }, clusterId) {
   const other = host ? await mark(root, CLUSTER_FILE) : "";
-  const remedy = `connect to that one, or if it is gone for good, delete ${CLUSTER_FILE} there`;
+  const remedy = `connect to that cluster, or if it is gone for good, delete ${CLUSTER_FILE} there`;
   return !other || other === clusterId ? "" : `${root} is a root of another cluster, '${other}'; ${remedy}`;
 }
 
@@ -199,7 +199,7 @@ async function accessProblem(location, choices, forFolders, access = {}) {
   for (const folder of location.startsWith("/") ? upwards(location).reverse() : []) {
     if (await fs.stat(`${folder}/.`).then(() => false, ({ code }) => code === "EACCES")) {
       const remedy = forFolders ? await remedyOf(choices, access) : "add this user to its group";
-      return `${folder} is closed to this user; ${remedy}`;
+      return `this user has no permission to enter ${folder}; ${remedy}`;
     }
   }
   return "";
@@ -270,7 +270,7 @@ async function remedyOf(choices, { endpoints, hasCredentials }) {
   const worker = `garbagetruck worker ${handler} --root ${root} --endpoints '${endpoints}'`;
   const remedy = `keep \`install -d -m 700 ${root} && ${worker}\` running, and use the folder ${root}`;
   const lack = `This host lacks ${missing.join(" and ") || "a unit for that handler"}`;
-  const needs = "so that command needs the TLS files and a worker's token in its variables";
+  const needs = "so that command needs the TLS files and a worker's token in its environment variables";
   return hasCredentials ? `${remedy}. ${lack}, ${needs}; ${manual}` : remedy;
 }
 
@@ -286,13 +286,13 @@ async function isForAnyUser(root) {
 async function detour({ folder: root, dev: rootDev }, { folder, dev }) {
   const [realRoot, real] = await Promise.all([root, folder].map(async (each) => (await follow(each)).real));
   if (real !== path.join(realRoot, path.relative(root, folder))) {
-    return `${folder} leads through a link, and cleanups follow none`;
+    return `${folder} leads through a link, and cleanups never follow symbolic links`;
   }
   if (dev !== rootDev) {
-    return `${folder} is on another file system than its root ${root}, and cleanups stay on that one`;
+    return `${folder} is on another file system than its root ${root}, and cleanups never leave the root's file system`;
   }
   if ((await isOnSameMount(realRoot, real)) || (await viewsOf(real)).others.includes(real)) return "";
-  return `another folder is mounted at ${folder}, which the cleaner of ${root} may not see`;
+  return `another folder is mounted at ${folder}, which the node or worker that cleans ${root} may not see`;
 }
 
 /** The folder that keeps a user from deleting in the first of `folders`, or in a new one like it. They go upwards. */

@@ -133,8 +133,8 @@ async function find(location, place) {
     // `run` outlasts this process, so it counts as a block that never ends.
     if (each in ofRun) return new Scratch(each, ofRun[each]);
     if (places.DRAWN_NAME.test(path.basename(each)) && (await places.isThere(markerOf(each)))) {
-      const problem = `${each} is private scratch of another process or thread, which deletes it whoever uses it`;
-      throw invalid("path", `${problem}; leave \`fallback\` out there`);
+      const problem = `${each} is private scratch of another process or thread, which deletes it even while in use`;
+      throw invalid("path", `${problem}; leave \`fallback\` out in that process or thread`);
     }
   }
   return undefined;
@@ -175,7 +175,7 @@ function checkFolder(location) {
 async function checkKeepAs(source, destination) {
   const found = await fs.promises.stat(source).catch(() => undefined);
   if (found?.isDirectory()) {
-    throw refusal("keepAs", "a folder of it cannot be kept", "keep its files, with `use` and keepAs");
+    throw refusal("keepAs", "keepAs cannot keep a folder from it", "keep its files, with `use` and keepAs");
   }
   if (!destination.root) {
     throw refusal("path", `it cannot be kept as ${destination.path}, outside the roots`, "give a path in a root");

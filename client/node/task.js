@@ -110,7 +110,7 @@ function cleaned(result, recorded, task) {
 function observed(result, recorded) {
   if (recorded?.outcome === "TASK_OUTCOME_ALREADY_GONE") return answer("OBSERVED");
   if (["TASK_OUTCOME_DONE", "TASK_OUTCOME_ACCEPTED", "TASK_OUTCOME_GOES_ON"].includes(recorded?.outcome)) {
-    throw new TypeError("observe deletes nothing, so it cannot answer trashed, accepted or goesOn; return an identity");
+    throw new TypeError("observe deletes nothing, so it cannot call trashed, accepted or goesOn; return an identity");
   }
   if (recorded) return recorded;
   const identity = typeof result === "bigint" || Number.isSafeInteger(result) ? String(result) : (result ?? "");
@@ -136,7 +136,7 @@ function withSizes(result, sizes, path) {
   const isSize = (each) => Number.isSafeInteger(each) && each >= 0;
   const removedBytes = sizes.every(isSize) && sizes.reduce((sum, each) => sum + each);
   if (isSize(removedBytes)) return { ...result, removedBytes };
-  emitWarning(`the size of ${JSON.stringify(path)} is not reported; give removed() a whole number of bytes`);
+  emitWarning(`the size of ${JSON.stringify(path)} is not reported; call removed() with a whole number of bytes`);
   return result;
 }
 

@@ -22,12 +22,12 @@ const { emitWarning } = require("./text");
 const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
-const ONLY_IN_BLOCK = "works only within the block, while the thing is protected";
-const STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call endTicket";
+const ONLY_IN_BLOCK = "works only within the block, while the file or folder is protected";
+const STAYS_OPEN = "stays open, because a call in its block has failed; if the job is done anyway, call endTicket";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
 const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
 const AFFIX = [
-  "a text without slashes; name folders in `dir`",
+  "a name without slashes; pass any folder as `dir`",
   (value) => value === null || (TEXT[1](value) && !/[/\\\0]/.test(value)),
 ];
 const isDecimal = (mode) => mode > 0o777 && (mode & 0o600) !== 0o600 && /^[0-7]+$/.test(mode); // 644 means 0o1204
@@ -307,7 +307,7 @@ class Block {
     await null;
     let failure;
     for (const each of this.#calls) if (each.method !== "endTicket" && !seen.has(each)) failure ??= await each.failure;
-    if (!this.ticket) throw invalid("endTicket", "the block was not entered by a ticket; write `use(ticket, …)`");
+    if (!this.ticket) throw invalid("endTicket", "the block was not opened with a ticket; write `use(ticket, …)`");
     if (failure) throw invalid("endTicket", `the ticket stays open, because a call failed: ${failure.message}`);
     const isDown = await this.leasing.isDown(); // then the client's thread confirms the lease later
     if (!isDown) await this.#confirmLease();
@@ -341,7 +341,7 @@ class Temporary {
 
   get #bucketPlace() {
     if (isInBucket(this.#block.place)) return this.#block.place;
-    throw new TypeError(`${this} is in no bucket; use its \`path\``);
+    throw new TypeError(`${this} is not in a bucket; use its \`path\``);
   }
 
   get lease() {

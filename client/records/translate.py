@@ -120,7 +120,7 @@ def event_type_to_proto(name: str) -> event_pb2.EventType.ValueType:
         return event_pb2.EventType.Value("EVENT_TYPE_" + name.upper())
     except ValueError as error:
         known = ", ".join(key.removeprefix("EVENT_TYPE_").lower() for key in event_pb2.EventType.keys()[1:])
-        problem = f"{name!r} is no type of event; known are {known}"
+        problem = f"{name!r} is not an event type; the known types are {known}"
         raise InvalidArgument(problem, violations=(FieldViolation("types", problem),)) from error
 
 

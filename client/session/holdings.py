@@ -152,7 +152,7 @@ class Holdings:
             raise _unconfirmed_keeps_error([tracked])
         if not task.done():
             raise OutcomeUnknown(
-                f"the keep of {tracked.lease.resource!r} is not confirmed yet; the session sends it again"
+                f"the keep of {tracked.lease.resource!r} is not confirmed yet; the session will retry it"
             )
         task.result()
 

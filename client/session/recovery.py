@@ -127,7 +127,7 @@ class Recovery:
                 if self._can_take_back(tracked):
                     requests[tracked] = request
             elif not tracked.leaving:
-                forgotten = "the cluster does not know it any more: it ended a while ago"
+                forgotten = "the cluster no longer has a record of the lease, because it ended a while ago"
                 reason = forgotten if isinstance(error, LeaseNotFound) else error.message
                 mark_lease_lost(tracked, reason)
         return requests
@@ -284,7 +284,7 @@ def decide_after_refusal(
     is_final = is_cleaned or isinstance(error, final_errors)
     if not is_final or isinstance(error, UNRELATED_REFUSALS):
         return asked
-    why = "it expired" if is_expiry else "the restored cluster did not know it"
+    why = "it expired" if is_expiry else "the restored cluster had no record of it"
     return f"{why}, and it could not be acquired again: {error.message}"
 
 

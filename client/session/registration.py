@@ -246,7 +246,7 @@ class Registration:
         level = logging.WARNING if is_anew else logging.INFO
         logger.log(
             level,
-            "session %s goes on %s: %d of %d leases were registered anew",
+            "session %s continues %s: %d of %d leases were registered anew",
             self.session_id,
             text,
             count,

@@ -56,7 +56,10 @@ SIMILAR_DURATION_S = 0.5
 SIMILAR_STREAMS_MAX = 3
 """After this many consecutive streams of similar duration, the session warns that a proxy may be ending them."""
 REFUSED = "it has no stream, so its resources are cleaned if this program is stopped or disconnected for a TTL"
-CUT_SHORT = "its streams keep ending, which the cluster may take for an exit; remove any proxy timeout on AttachSession"
+CUT_SHORT = (
+    "its streams keep ending, which the cluster may mistake for the program's exit; remove any proxy timeout on "
+    "AttachSession"
+)
 TOO_OLD = f"the cluster waits for silent holders only from version 0.6 on; {LOW_LEVEL_REMEDY}"
 NO_ROOM = "the node has no room for a stream; raise api.streams_max"
 NO_STREAM = "no stream could be opened; make sure that every proxy forwards the streaming RPC AttachSession"

@@ -78,10 +78,10 @@ END_UNDELIVERED_TICKET_S = 1.0
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
 USED_BEFORE = (
-    "was used before. Either its message came twice, or an operator ended it, or two receivers share it; call hand_over"
-    " once for each receiver"
+    "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, or "
+    "two receivers share it; call hand_over once for each receiver"
 )
-STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call end_ticket"
+STAYS_OPEN = "stays open, because a call in its `with` block has failed; if the job is done anyway, call end_ticket"
 STILL_OPEN = (
     "is still open for writing, so a receiver may get only a part; close it before hand_over. Otherwise the client"
     " has to search all Python objects to flush it, which takes about 0.1 s for each million"
@@ -384,7 +384,7 @@ class Temporary(ShortTracebacks, ABC):
     def _bucket_place(self) -> Place:
         place = self._entered_place()
         if not places.is_in_bucket(place):
-            raise TypeError(f"{self} is in no bucket; use its `path`")
+            raise TypeError(f"{self} is not in a bucket; use its `path`")
         return place
 
     # -- Keeping -------------------------------------------------------------------------------------------------------
@@ -686,7 +686,7 @@ class Temporary(ShortTracebacks, ABC):
         """
         self._require_open("end_ticket")
         if not self._ticket:
-            raise invalid("end_ticket", f"{self} was not entered by a ticket; write `with garbagetruck.use(ticket)`")
+            raise invalid("end_ticket", f"{self} was not opened with a ticket; write `with garbagetruck.use(ticket)`")
         return cast("None", self._run_or_return_coroutine(self._calls.add("end_ticket"), self._end_ticket_after_checks))
 
     async def _end_ticket_after_checks(self) -> None:
@@ -756,7 +756,7 @@ class Temporary(ShortTracebacks, ABC):
 
     def _require_open(self, method: str) -> None:
         if not self._is_open:
-            raise RuntimeError(f"{method}() works only within the `with` block, while the thing is protected")
+            raise RuntimeError(f"{method}() works only within the `with` block, while the file or folder is protected")
         if is_forked():
             raise RuntimeError(FORKED_IN_BLOCK)
 
@@ -1266,7 +1266,7 @@ def _check_affix(field: str, text: object) -> str:
     if text is None:  # `tempfile` accepts None, too
         return ""
     if not isinstance(text, str) or "/" in text or os.sep in text or CONTROL.search(text):
-        raise invalid(field, f"is {text!r}; give a plain text without slashes, and name folders in `dir`")
+        raise invalid(field, f"is {text!r}; give a name without slashes, and pass any folder as `dir`")
     return text
 
 

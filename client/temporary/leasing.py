@@ -66,7 +66,7 @@ UNWANTED_TICKET_MS = 60_000
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
 KEEP_TOO_OLD = f"keep_as, and keep() without a lease, need version 0.5 on every node; {LOW_LEVEL_REMEDY}"
-NOT_RECORDED = "has no lease and stays, but no keep is recorded, so a later lease could delete it"
+NOT_RECORDED = "has no lease and will not be deleted now, but no keep is recorded, so a later lease could delete it"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The reasons of `Unavailable` after which a keep is not retried. The cluster is up, so they may last indefinitely."""
 WARNINGS_REMEMBERED_MAX = 1_024

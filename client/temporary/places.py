@@ -60,7 +60,7 @@ def parse_location(location: object, field: str) -> str:
     if text.startswith("file:///"):
         text = import_module("urllib.request").url2pathname(text.removeprefix("file://"))
     elif "://" in text or text.startswith("s3:/"):  # `Path` drops the second slash
-        raise invalid(field, f"{text!r} is neither a path nor a text that begins with s3://; give one of those")
+        raise invalid(field, f"{text!r} is neither a path nor a URL that begins with s3://; give one of those")
     path = Path(text).expanduser() if text.startswith("~/") else Path(text)
     path = path.absolute()
     nfs.refresh_path(path)  # the NFS cache must be fresh before any link in the path is read
@@ -306,7 +306,7 @@ def describe_cluster_mismatch(place: Place, cluster_id: str) -> str:
     other = _read_marker(place.root, CLUSTER_FILE) if place.host else ""
     if other in ("", cluster_id):
         return ""
-    remedy = f"connect to that one, or if it is gone for good, delete {CLUSTER_FILE} there"
+    remedy = f"connect to that cluster, or if it is gone for good, delete {CLUSTER_FILE} there"
     return f"{place.root} is a root of another cluster, {other!r}; {remedy}"
 
 
@@ -320,7 +320,7 @@ def describe_inaccessible_folder(location: str, choices: str, *, for_folders: bo
     for folder in reversed((Path(location), *Path(location).parents)):
         if os.path.isdir(folder) and not os.access(folder, os.X_OK):  # noqa: PTH112 - never raises
             remedy = _suggest_worker_command(choices, *access) if for_folders else "add this user to its group"
-            return f"{folder} is closed to this user; {remedy}"
+            return f"this user has no permission to enter {folder}; {remedy}"
     return ""
 
 
@@ -396,7 +396,7 @@ def _suggest_worker_command(choices: str, endpoints: str, has_credentials: bool)
     worker = shlex.join([program, "worker", handler, "--root", root, "--endpoints", endpoints])
     remedy = f"keep `install -d -m 700 {root} && {worker}` running, and use the folder {root}"
     lack = f"This host lacks {' and '.join(missing) or 'a unit for that handler'}"
-    needs = "so that command needs the TLS files and a worker's token in its variables"
+    needs = "so that command needs the TLS files and a worker's token in its environment variables"
     return f"{remedy}. {lack}, {needs}; {manual}" if has_credentials else remedy
 
 
@@ -421,12 +421,14 @@ def _describe_link_or_mount(root: Path, folder: Path) -> str:
     """
     real = root.resolve() / folder.relative_to(root)
     if folder.resolve() != real:
-        return f"{folder} leads through a link, and cleanups follow none"
+        return f"{folder} leads through a link, and cleanups never follow symbolic links"
     if folder.stat().st_dev != root.stat().st_dev:
-        return f"{folder} is on another file system than its root {root}, and cleanups stay on that one"
+        return (
+            f"{folder} is on another file system than its root {root}, and cleanups never leave the root's file system"
+        )
     is_mounted = mounts.mount_id(real) != mounts.mount_id(root.resolve())
     if is_mounted and real not in (each for each, _ in mounts.find_equivalent_paths(real)[1:]):
-        return f"another folder is mounted at {folder}, which the cleaner of {root} may not see"
+        return f"another folder is mounted at {folder}, which the node or worker that cleans {root} may not see"
     return ""
 
 

@@ -51,11 +51,15 @@ def is_on_same_mount(one: Path, other: Path) -> bool:
 
 def other_mount_error(source: Path, destination: Path) -> InvalidArgument:
     problem = f"{destination} is on another mount than {source}; only a file is copied, and only into a root"
-    return invalid("path", f"{problem}. Make the temporary thing in a root on that mount, with `dir`")
+    return invalid("path", f"{problem}. Use `dir` to create the temporary file or folder in a root on that mount")
 
 
 def _name_taken_error(destination: Path) -> FileExistsError:
-    return FileExistsError(errno.EEXIST, "a folder needs a free name; choose another, or keep files", str(destination))
+    return FileExistsError(
+        errno.EEXIST,
+        "a folder cannot replace an existing path; choose another name, or keep its files one by one",
+        str(destination),
+    )
 
 
 def _walk(thing: Path) -> Iterator[tuple[Path, int]]:

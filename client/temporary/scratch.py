@@ -154,8 +154,8 @@ def find(location: str, place: Place) -> Scratch | None:
         if each in run_folders:  # `garbagetruck run` outlasts this process, so it counts as a user that never leaves
             return Scratch(each, is_leased=run_folders[each])
         if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_path(Path(each))):
-            problem = f"{each} is private scratch of another process, which deletes it whoever uses it"
-            raise invalid("path", f"{problem}; leave `fallback` out there")
+            problem = f"{each} is private scratch of another process, which deletes it even while in use"
+            raise invalid("path", f"{problem}; leave `fallback` out in that process")
     return None
 
 
@@ -207,7 +207,7 @@ def check_keep_as(source: Path, destination: Place) -> None:
     """Raise `InvalidArgument` unless `keep_as` would also work after a fallback: for a file, and into a root."""
     if source.is_dir():
         raise not_allowed_error(
-            "keep_as", "a folder of it cannot be kept", "keep its files, with `use(work / name)` and keep_as"
+            "keep_as", "keep_as cannot keep a folder from it", "keep its files, with `use(work / name)` and keep_as"
         )
     if not destination.root:
         raise not_allowed_error(

@@ -430,7 +430,7 @@ def _add_removed_bytes(task: Task, answer: TaskAnswer) -> TaskAnswer:
     if are_valid and (total := sum(map(int, task.sizes))) <= BYTES_MAX:
         answer.removed_bytes = total
     else:
-        logger.warning("the size of %r is not reported; give `removed` a whole number of bytes", task.path)
+        logger.warning("the size of %r is not reported; call `removed` with a whole number of bytes", task.path)
     return answer
 
 
@@ -489,7 +489,7 @@ def _build_observe_answer(task: Task, result: object) -> TaskAnswer:
         worker_pb2.TASK_OUTCOME_GOES_ON,
         worker_pb2.TASK_OUTCOME_DONE,
     }:
-        raise TypeError("observe deletes nothing, so it cannot answer trashed, accepted or goes_on; return an identity")
+        raise TypeError("observe deletes nothing, so it cannot call trashed, accepted or goes_on; return an identity")
     return task.answer
 
 

@@ -150,7 +150,7 @@ def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOption
     for name, value in parsed.headers.items():
         option = f"headers.{name}"
         if not _TOKEN.fullmatch(name):
-            raise HandlerSettingsError(handler, option, "is not a header's name", "use letters, digits and dashes")
+            raise HandlerSettingsError(handler, option, "is not a valid header name", "use letters, digits and dashes")
         if name.lower() in _RESERVED_HEADERS or name.lower().startswith(RESERVED_HEADER_PREFIX):
             raise HandlerSettingsError(handler, option, "is set by the handler itself", "leave it out")
         if name.lower() in seen:
@@ -158,7 +158,9 @@ def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOption
         seen.add(name.lower())
         services.check_header_value(handler, option, value)
     if parsed.answer_header and not _TOKEN.fullmatch(parsed.answer_header):
-        raise HandlerSettingsError(handler, "answer_header", "is not a header's name", "use letters, digits and dashes")
+        raise HandlerSettingsError(
+            handler, "answer_header", "is not a valid header name", "use letters, digits and dashes"
+        )
     if parsed.signing_secret:
         services.check_header_value(handler, "signing_secret", parsed.signing_secret)
     services.check_tls(handler, parsed.tls)
@@ -256,7 +258,7 @@ def _describe_failure_status(status: int) -> str:
     if status == _MULTI_STATUS:
         return "the service removed only a part of the target"
     if status in _REDIRECTS:
-        return "the service redirects, which is not followed; correct `base_url`, or name the path as the service does"
+        return "the service redirects, which is not followed; correct `base_url`, or spell the path as the service does"
     if status in _REFUSALS:
         return _RETRYABLE_REFUSALS.get(status, "the service refuses the request")
     return "the service failed"
@@ -367,7 +369,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
                 )
             if status == NOT_FOUND and method == "DELETE" and await self._exists_with_slash_toggled(path, call):
                 existing_path = _toggle_slash(call.parameters["path"])
-                error = f"{status}, but {existing_path} is there; name the path as the service does"
+                error = f"{status}, but {existing_path} exists; spell the path as the service does"
                 return CleanupResult.failed(error, retryable=False, of_target=True)
             return response_to_result(status, text, self._sent_secrets, again_in_s)
         except (AddressRefusedError, aiohttp.ClientError, OSError) as error:

@@ -94,7 +94,7 @@ class AllowedAddresses:
         kind = self._describe_if_forbidden(address)
         if kind is None:
             return None
-        return f"{address} is {kind}; name it in `allow_addresses` if that is meant"
+        return f"{address} is {kind}; add it to `allow_addresses` if you intend to use it"
 
     async def resolve(self, host: str, port: int, resolver: Resolve) -> tuple[str, ...]:
         """Resolve `host`, and return its addresses if all are allowed. Raises `AddressRefusedError` or `OSError`."""
@@ -113,7 +113,7 @@ class AllowedAddresses:
         for text in found:
             reason = self.explain_if_forbidden(text)
             if reason is not None:
-                message = reason if text == host else f"{host} leads to {text}, and {reason}"
+                message = reason if text == host else f"{host} resolves to {text}, and {reason}"
                 raise AddressRefusedError(message)
         return tuple(found)
 

@@ -339,7 +339,7 @@ async def test_custom_kind_is_cleaned_only_while_served(kube):
     widget = a("Widget")
     async with kube.started(kinds=["widgets.example.com", "pods"], **kube.as_admin) as handler:
         await handler.probe()
-        with pytest.raises(ObservationError, match="has no kind"):
+        with pytest.raises(ObservationError, match="has no namespaced kind"):
             await handler.observe(widget)
         kube.kubectl("apply", "-f-", input=WIDGETS)
         until(lambda: "widgets.example.com" in kube.kubectl("api-resources", "-o", "name"))

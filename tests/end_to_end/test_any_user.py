@@ -199,7 +199,7 @@ def test_refusal_prints_a_command_that_works(start, block, folder, kind):
 def test_closed_root_is_named_with_the_command(cluster, block, kind):
     cluster.files.chmod(0o700)
     refusal = block(kind, ANN, cluster.files).communicate("")[1]
-    assert f"{cluster.files} is closed to this user; keep `install" in refusal, refusal
+    assert f"this user has no permission to enter {cluster.files}; keep `install" in refusal, refusal
 
 
 def test_run_explains_a_root_that_it_cannot_write(start, block, folder):

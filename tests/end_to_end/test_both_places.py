@@ -51,7 +51,9 @@ def test_i17_default_folder_that_is_a_link_is_refused(app, node, tmp_path, monke
     (link := node.files / "in").symlink_to(tmp_path)
     request.addfinalizer(link.unlink)
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("sender"))
-    refuses(f"{link} leads through a link, and cleanups follow none; your roots are: {link}", app.temp_file)
+    refuses(
+        f"{link} leads through a link, and cleanups never follow symbolic links; your roots are: {link}", app.temp_file
+    )
 
 
 # -- Bind mounts -------------------------------------------------------------------------------------------------------

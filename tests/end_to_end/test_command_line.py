@@ -305,7 +305,7 @@ def test_watch_resumes_from_index(run: Line) -> None:
     (only,) = run("watch --from 1 --resource watched/2 --limit 1 --type lease_acquired -o json")[0].splitlines()
     assert json.loads(only)["resource"] == "watched/2"
     _, told = run("watch --type nonsense", exits=Exit.REFUSED)
-    assert "--type: 'nonsense' is no type of event; known are lease_acquired" in told
+    assert "--type: 'nonsense' is not an event type; the known types are lease_acquired" in told
 
 
 def test_unresponsive_node_degrades_status(cluster: LocalCluster, run: Line) -> None:

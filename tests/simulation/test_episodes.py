@@ -20,7 +20,7 @@ EFFECTS = {
     "disk_alarm": "the disk of n1 is almost full",
     "memory_alarm": "the memory of n1 is almost full",
     "leases_quota": "QuotaExceeded.*leases_(per_holder_)?max",
-    "sessions_quota": "goes on in place of session",
+    "sessions_quota": "continues in place of session",
     "rate": "over its requests_per_second",
     "other_store": "n1 finds the store other",
     "no_store": "n1 finds the store none",

@@ -616,10 +616,10 @@ class Removal:
             if error.errno == errno.ENOENT and note is None:
                 raise FenceBusyError("an empty folder of the trash has just been removed") from error
             if error.errno not in NO_ROOM:
-                raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}") from error
+                raise OSError(error.errno, f"the target cannot be moved to the trash: {error.strerror}") from error
             if self._purger.floor is None:
                 raise AttemptError(
-                    f"it cannot be moved to the trash: {error.strerror}; {self._advise_on_full_trash()}"
+                    f"the target cannot be moved to the trash: {error.strerror}; {self._advise_on_full_trash()}"
                 ) from error
             return False
         self._record_trashed(note, status)
@@ -758,7 +758,9 @@ def _check_token_attribute(descriptor: int, token: int) -> None:
         message = f"the target's attribute {STAMP} is not a fencing token; correct or remove it, then retry"
         raise AttemptError(message, retryable=False, of_target=True)
     if int(stamp) >= token:
-        raise AttemptError(f"it bears token {int(stamp)}, which is not lower than the claim's {token}", of_target=True)
+        raise AttemptError(
+            f"the target has fencing token {int(stamp)}, which is not lower than the claim's {token}", of_target=True
+        )
 
 
 def _list_attributes(path: str) -> list[str]:

@@ -372,7 +372,7 @@ def open_subfolder(directory: int, name: bytes, device: int) -> int | None:
         found = lstat_at(directory, name)
         if found is not None and stat.S_ISLNK(found.st_mode):
             raise ForbiddenError(
-                f"{_quote_name(name)} on the way is a symbolic link; links are never followed"
+                f"{_quote_name(name)} in the target's path is a symbolic link; links are never followed"
             ) from None
         return None  # `name` is a file, so no path below it exists.
     except OSError as error:

@@ -206,7 +206,7 @@ class Api:
                 if each.name == plural and each.namespaced:
                     return self._bases.setdefault(kind, base)
         remedy = "install it, or write it in `kinds` as `kubectl api-resources --namespaced -o name` does"
-        raise ApiError(f"the server has no kind {kind} in namespaces; {remedy}")
+        raise ApiError(f"the server has no namespaced kind {kind}; {remedy}")
 
     async def _list_version_paths(self, group: str) -> list[str]:
         if not group:

@@ -328,4 +328,6 @@ class _ExecPlugInAuth(httpx2.Auth):
                 token = json.loads(output)["status"]["token"]
                 if isinstance(token, str):
                     return token
-        raise ApiError(f"{failure} gave no token, and ended with {process.returncode}; run it by hand to see why")
+        raise ApiError(
+            f"{failure} gave no token, and exited with status {process.returncode}; run it by hand to see why"
+        )

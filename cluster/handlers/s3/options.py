@@ -184,7 +184,9 @@ def _check_credentials(handler: str, options: S3Options) -> None:
     has_explicit_credentials = options.credentials is not None
     if has_explicit_credentials == options.ambient_credentials:  # exactly one of the two must be set
         remedy = "give access_key_id and secret_access_key in `credentials`, or set ambient_credentials = true"
-        raise HandlerSettingsError(handler, "credentials", "are missing, or given twice", remedy)
+        raise HandlerSettingsError(
+            handler, "credentials", "are missing, or given together with ambient_credentials", remedy
+        )
     if options.credentials is None:
         return
     for option in ("access_key_id", "secret_access_key", "session_token"):

@@ -10,8 +10,8 @@ ALLOW_MORE_BATCHES = (
 )
 SELECT_WHAT_GOES = "put every condition before the LIMIT, and write a soft delete as an UPDATE"
 RUN_IT_ONCE = (
-    "if it copies or counts the deleted rows, join it to their step: WITH gone AS (DELETE … RETURNING *) INSERT …;"
-    " otherwise move it behind the batched steps, where those rows are gone"
+    "if it copies or counts the deleted rows, join it to their step: WITH gone AS (DELETE … RETURNING *) INSERT …; "
+    "otherwise move it after the batched steps, where those rows are gone"
 )
 SHARE_THE_NAME = "set `database` in the new handler to that of the old one, which by default is the old handler's name"
 LOCK_FIRST = (

@@ -451,9 +451,9 @@ class _StatementParser:
             )
         for name in read.names:
             if name not in self.options.parameters and name not in built_in:
-                remedy = "only steps can use it" if name in BUILT_IN else "declare it in `parameters`"
+                remedy = "only steps can use this parameter" if name in BUILT_IN else "declare it in `parameters`"
                 raise self._build_option_error(
-                    option, f"names :{name}, which is not known as a parameter of this SQL", remedy
+                    option, f"uses :{name}, which is not a known parameter of this SQL", remedy
                 )
         return read
 

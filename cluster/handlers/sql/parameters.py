@@ -215,7 +215,7 @@ def read_sql(written: str) -> SqlText:
     if semicolon and rest.strip(" \t\r\n;"):
         raise SqlTextError("contains more than one statement", "write each as a step of its own")
     if not statement.strip():
-        raise SqlTextError("holds no statement", "write one")
+        raise SqlTextError("contains no statement", "write one")
     first = _FIRST_WORD.match(statement)
     verb = first.group(1).upper() if first else ""
     has_changing_parts = verb == "WITH" and bool(_CHANGING_PART.search(statement))
@@ -264,7 +264,7 @@ def _tokenize(written: str, names: dict[str, int]) -> Iterator[tuple[str, bool]]
             case "numbered":
                 raise SqlTextError(f"contains {token.group()}", "name its parameters, as in :id")
             case "open":
-                raise SqlTextError(f"contains a quotation by {token.group()} that does not end", "end it")
+                raise SqlTextError(f"contains an opening {token.group()} that is never closed", "close it")
             case _:
                 yield token.group(), False
     yield written[at:], True
@@ -277,4 +277,4 @@ def _find_block_comment_end(written: str, start: int) -> int:
         depth += 1 if edge.group() == "/*" else -1
         if depth == 0:
             return edge.end()
-    raise SqlTextError("contains a comment that does not end", "end it")
+    raise SqlTextError("contains a comment that is never closed", "close it")

@@ -112,7 +112,7 @@ async def test_i5_file_stamped_with_later_token_stays(leader: FileHandler, targe
         pytest.skip("this file system has no user attributes")
     result = await clean(leader, "42", token=100)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert "bears token 150" in result.error
+    assert "has fencing token 150" in result.error
     assert (await clean(leader, "42", token=150)).verdict is Verdict.FAILED, "a lower token, not an equal one"
     os.setxattr(target, removal.STAMP, b"soon")
     result = await clean(leader, "42", token=151)

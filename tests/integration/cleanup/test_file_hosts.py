@@ -153,7 +153,7 @@ async def test_i5_identity_stamp_and_token_fence_a_late_attempt(disk, files):
     assert "changed since it was observed" in await attempt(files, "x", token=200, between=recreate)
     assert "claim 100 was overtaken" in await attempt(files, "x", token=100)
     os.setxattr(disk / "x", STAMP, b"301")
-    assert "bears token 301" in await attempt(files, "x", token=300)
+    assert "has fencing token 301" in await attempt(files, "x", token=300)
     assert (disk / "x").read_text() == "new"
 
 

@@ -63,7 +63,7 @@ async def test_i1_symlink_within_root_is_refused(handler, root, path):
     (root / "uploads" / "deep" / "42").touch()
     (root / "link").symlink_to("uploads")
     (root / "uploads" / "link").symlink_to("deep")
-    with pytest.raises(ObservationError, match="'link' on the way is a symbolic link"):
+    with pytest.raises(ObservationError, match="'link' in the target's path is a symbolic link"):
         await handler.observe({"path": path})
 
 

@@ -171,7 +171,7 @@ async def test_i1_a_changed_or_stamped_file_is_not_moved(root, leader):
     target = write(root, "42")
     assert "changed" in (await leader.clean(await call_for(leader, "42", identity="another"))).error
     os.setxattr(target, removal.STAMP, b"500")
-    assert "bears token" in (await clean(leader, "42")).error
+    assert "has fencing token" in (await clean(leader, "42")).error
     assert target.exists()
 
 

@@ -43,7 +43,7 @@ async def service() -> AsyncIterator[GrpcService]:
 async def test_name_of_private_address_is_refused(service: GrpcService, address: str) -> None:
     async with grpc_handler(f"{HOST}:{service.port}", names=Names([address]), allow_addresses=()) as handler:
         result = await handler.clean(call_of(handler, ROW))
-    assert result.error.startswith(f"{HOST} leads to {address}, and ")
+    assert result.error.startswith(f"{HOST} resolves to {address}, and ")
     assert service.requests == []
 
 

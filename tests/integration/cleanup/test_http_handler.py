@@ -186,7 +186,7 @@ async def test_i4_trailing_slash_mismatch_is_not_gone(service: Service, named: s
     async with http_handler(service.url) as handler:
         result = await handler.clean(call_of(handler, {"path": named}))
         assert (result.verdict, result.retryable, result.of_target) == (Verdict.FAILED, False, True)
-        assert f"{there[1:]} is there" in result.error
+        assert f"{there[1:]} exists" in result.error
         assert things == {there}
         assert await handler.clean(call_of(handler, {"path": there[1:]})) == CleanupResult.done()
         assert await handler.clean(call_of(handler, {"path": there[1:]})) == CleanupResult.already_gone()

@@ -38,7 +38,7 @@ async def test_name_of_private_address_is_refused(service: Service, address: str
     async with http_handler(f"http://{HOST}:{service.port}", names=names, allow_addresses=()) as handler:
         result = await handler.clean(call_of(handler, ROW))
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert result.error.startswith(f"{HOST} leads to {address}, and ")
+    assert result.error.startswith(f"{HOST} resolves to {address}, and ")
     assert names.asked == [HOST]
     assert service.requests == []
 
@@ -291,7 +291,7 @@ def test_check_reports_bad_address_secret_or_tls(tmp_path: Path, closed_port) ->
 
     nobody = {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK}
     assert f"http://127.0.0.1:{closed_port} cannot be reached" in problem(**nobody)
-    assert "localhost leads to" in problem(base_url=f"http://localhost:{closed_port}")
+    assert "localhost resolves to" in problem(base_url=f"http://localhost:{closed_port}")
     assert "handlers.index.signing_secret: is too short" in problem(**nobody, signing_secret="x")
     missing = {"authority": str(tmp_path / "none.pem")}
     assert "handlers.index.tls.authority" in problem(

@@ -151,7 +151,7 @@ async def test_cancelled_call_kills_credential_plug_in(tmp_path):
 @pytest.mark.parametrize(
     ("user", "said"),
     [
-        (f"echo {TOKEN}; echo {TOKEN} >&2; exit 3", "ended with 3"),
+        (f"echo {TOKEN}; echo {TOKEN} >&2; exit 3", "exited with status 3"),
         ({"token": f"{TOKEN}\nsecond line"}, "token"),
         ({"tokenFile": "missing"}, "token"),
     ],

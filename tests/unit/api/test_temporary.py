@@ -230,7 +230,7 @@ async def test_older_cluster_keeps_only_what_has_a_lease(api, caplog):
     async with api.admin.use(file) as kept, api.admin.use("s3://media/ours/named") as untracked:
         await kept.keep()
         await untracked.keep()
-    assert f"{untracked} has no lease and stays, but no keep is recorded" in caplog.text
+    assert f"{untracked} has no lease and will not be deleted now, but no keep is recorded" in caplog.text
 
 
 def restore(api, backup):

@@ -94,7 +94,7 @@ async def test_i1_lease_unknown_to_cluster_is_lost(api: Stand, truck: Truck, clo
         clock.advance(BEAT_S)
         for lease in taken:
             await lease.lost.wait()
-        assert "does not know it any more" in taken[0].lost.reason
+        assert "no longer has a record of the lease" in taken[0].lost.reason
 
 
 async def test_i1_replayed_acquire_returns_lost_lease(truck: Truck) -> None:

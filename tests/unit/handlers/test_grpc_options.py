@@ -21,7 +21,7 @@ ROW = {"path": "rows/42"}
         ({"address": "dns:///index.internal:443"}, "index.address: is not an address"),
         ({"address": "unix:/run/index"}, "index.address: is not an address"),
         ({"address": "2130706433:443"}, "index.address: its host is a number"),
-        ({"address": "127.0.0.1:443"}, "index.address: 127.0.0.1 is a loopback address; name it in `allow_addresses`"),
+        ({"address": "127.0.0.1:443"}, "index.address: 127.0.0.1 is a loopback address; add it to `allow_addresses`"),
         ({"address": "[::1]:443"}, "index.address: ::1 is a loopback address"),
         (
             {"address": "x:1", "metadata": {"Authorization": "a"}},

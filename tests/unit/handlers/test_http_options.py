@@ -54,8 +54,8 @@ def test_valid_base_url_is_accepted(base_url: str) -> None:
 @pytest.mark.parametrize(
     ("headers", "problem"),
     [
-        ({"X Y": "z"}, "not a header's name"),
-        ({"X\r\nY": "z"}, "not a header's name"),
+        ({"X Y": "z"}, "not a valid header name"),
+        ({"X\r\nY": "z"}, "not a valid header name"),
         ({"X": "a\r\nY: b"}, "cannot be sent"),
         ({"X": ""}, "cannot be sent"),
         ({"X": "ü"}, "cannot be sent"),

@@ -82,7 +82,7 @@ def test_key_outside_allowed_prefixes_is_refused(parameters: dict[str, str], pro
         ({"fence": None}, "fence: "),
         ({"credentials": "none"}, "credentials: "),
         ({"credentials": None}, "credentials: are missing"),
-        ({"ambient_credentials": True}, "or given twice"),
+        ({"ambient_credentials": True}, "or given together with"),
         ({"credentials": {**KEYS, "secret_access_key": ""}}, r"credentials\.secret_access_key: cannot be"),
         ({"credentials": {**KEYS, "session_token": "a\nb"}}, r"credentials\.session_token: cannot be"),
         ({"buckets": {}}, "buckets: has 0 entries"),
