@@ -66,7 +66,7 @@ class _Writer:
 _WRITER = _Writer()
 
 
-def logger_of(name: str) -> logging.Logger:
+def get_client_logger(name: str) -> logging.Logger:
     """Return the logger `garbagetruck.client.<name>`, with the client's filter attached.
 
     Applications configure loggers by name, so do not change a logger's name when its module moves.

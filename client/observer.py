@@ -37,6 +37,6 @@ class Observer:
 OBSERVERS: set[Observer] = set()
 
 
-def observer_of(addresses: Sequence[str]) -> Observer:
+def find_observer(addresses: Sequence[str]) -> Observer:
     """Return the observer that is registered for one of these addresses, or else an observer that does nothing."""
     return next((each for each in OBSERVERS.copy() if each.addresses.intersection(addresses)), Observer())

@@ -26,11 +26,11 @@ from garbagetruck.client.connection.portal import (
     SyncContext,
     SyncWrapper,
     make_blocking,
-    make_blocking_as,
+    make_blocking_with_converter,
+    make_converting_method,
     make_sync_context,
     make_sync_iterator,
-    make_wrapping,
-    waits_for_exit,
+    may_wait_for_block_exit,
 )
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import GarbageTruckError
@@ -152,10 +152,10 @@ def _wrap_lease_listing(portal: Portal, listing: Listing[Lease]) -> SyncListing[
 
 
 def _wrap_record_listing(portal: Portal, listing: Listing[T]) -> SyncListing[T, T]:
-    return SyncListing(portal, listing, _unwrapped)
+    return SyncListing(portal, listing, _return_unchanged)
 
 
-def _unwrapped(_portal: Portal, item: T) -> T:
+def _return_unchanged(_portal: Portal, item: T) -> T:
     """Return `item` unchanged. This is the converter for results that need no synchronous wrapper."""
     return item
 
@@ -171,7 +171,7 @@ class SyncSessions(SyncWrapper[Sessions]):
     """Close a session and release its leases. See `Sessions.close`."""
     get = make_blocking(Sessions.get)
     """Read one session. See `Sessions.get`."""
-    list = make_wrapping(Sessions.list, _wrap_record_listing)
+    list = make_converting_method(Sessions.list, _wrap_record_listing)
     """List the active sessions. See `Sessions.list`."""
 
 
@@ -180,7 +180,7 @@ class SyncResources(SyncWrapper[Resources]):
 
     get = make_blocking(Resources.get)
     """Read one resource with its leases and holds. See `Resources.get`."""
-    list = make_wrapping(Resources.list, _wrap_record_listing)
+    list = make_converting_method(Resources.list, _wrap_record_listing)
     """List the resources that match the filters. See `Resources.list`."""
     hold = make_blocking(Resources.hold)
     """Put a hold on a resource, which prevents its cleanup. See `Resources.hold`."""
@@ -199,11 +199,11 @@ class SyncCleanups(SyncWrapper[Cleanups]):
 
     get = make_blocking(Cleanups.get)
     """Read the pending cleanup of one resource. See `Cleanups.get`."""
-    list = make_wrapping(Cleanups.list, _wrap_record_listing)
+    list = make_converting_method(Cleanups.list, _wrap_record_listing)
     """List the cleanups that match the filters. See `Cleanups.list`."""
     history = make_blocking(Cleanups.history)
     """Search the history of finished cleanups. See `Cleanups.history`."""
-    preview = make_wrapping(Cleanups.preview, _wrap_record_listing)
+    preview = make_converting_method(Cleanups.preview, _wrap_record_listing)
     """List what will be cleaned soon. See `Cleanups.preview`."""
     retry = make_blocking(Cleanups.retry)
     """Retry a cleanup that has failed for good. See `Cleanups.retry`."""
@@ -232,7 +232,7 @@ class SyncNamespaces(SyncWrapper[Namespaces]):
 
     get = make_blocking(Namespaces.get)
     """Read one namespace's settings. See `Namespaces.get`."""
-    list = make_wrapping(Namespaces.list, _wrap_record_listing)
+    list = make_converting_method(Namespaces.list, _wrap_record_listing)
     """List all namespaces. See `Namespaces.list`."""
     set = make_blocking(Namespaces.set)
     """Create a namespace, or change its settings. See `Namespaces.set`."""
@@ -256,7 +256,7 @@ class SyncSnapshots(SyncWrapper[Snapshots]):
 
     create = make_blocking(Snapshots.create)
     """Take a snapshot and copy it to the backup storage. See `Snapshots.create`."""
-    list = make_wrapping(Snapshots.list, _wrap_record_listing)
+    list = make_converting_method(Snapshots.list, _wrap_record_listing)
     """List the snapshots in the backup storage. See `Snapshots.list`."""
     verify = make_sync_iterator(Snapshots.verify)
     """Check a stored snapshot for damage. See `Snapshots.verify`."""
@@ -339,7 +339,7 @@ class SyncSession(SyncWrapper[Session]):
             """
 
     else:
-        acquire = make_blocking_as(Session.acquire, _wrap_lease, Session.abandon)
+        acquire = make_blocking_with_converter(Session.acquire, _wrap_lease, Session.abandon)
         lease = make_sync_context(Session.lease, _wrap_lease, Session.abandon)
     release = make_blocking(Session.release)
     """Release a lease of this session. See `Session.release`."""
@@ -523,9 +523,11 @@ class SyncTruck(SyncWrapper[Truck]):
             """
 
     else:
-        acquire = make_blocking_as(Truck.acquire, _wrap_lease)
-        session = make_wrapping(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
-    acquire_many = make_blocking_as(Truck.acquire_many, _wrap_leases_or_errors)
+        acquire = make_blocking_with_converter(Truck.acquire, _wrap_lease)
+        session = make_converting_method(
+            Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession)
+        )
+    acquire_many = make_blocking_with_converter(Truck.acquire_many, _wrap_leases_or_errors)
     """Take many leases, each of which succeeds or fails by itself. See `Truck.acquire_many`."""
     check_acquires = make_blocking(Truck.check_acquires)
     """Validate requests for `acquire_many` without taking leases. See `Truck.check_acquires`."""
@@ -535,21 +537,21 @@ class SyncTruck(SyncWrapper[Truck]):
     """Renew every lease of a holder. See `Truck.renew_holder`."""
     release_holder = make_blocking(Truck.release_holder)
     """Release every lease of a holder. See `Truck.release_holder`."""
-    get_lease = make_blocking_as(Truck.get_lease, _wrap_lease)
+    get_lease = make_blocking_with_converter(Truck.get_lease, _wrap_lease)
     """Read one lease without renewing it. See `Truck.get_lease`."""
-    list_leases = make_wrapping(Truck.list_leases, _wrap_lease_listing)
+    list_leases = make_converting_method(Truck.list_leases, _wrap_lease_listing)
     """List the active leases that match the filters. See `Truck.list_leases`."""
-    list_holders = make_wrapping(Truck.list_holders, _wrap_record_listing)
+    list_holders = make_converting_method(Truck.list_holders, _wrap_record_listing)
     """List the holders that have active leases. See `Truck.list_holders`."""
-    list_events = make_wrapping(Truck.list_events, _wrap_record_listing)
+    list_events = make_converting_method(Truck.list_events, _wrap_record_listing)
     """List the recent events that match the filters. See `Truck.list_events`."""
-    temp_dir = make_wrapping(Truck.temp_dir, _unwrapped)
+    temp_dir = make_converting_method(Truck.temp_dir, _return_unchanged)
     """Create a temporary folder for a `with` block. See `garbagetruck.temp_dir`."""
-    temp_file = make_wrapping(Truck.temp_file, _unwrapped)
+    temp_file = make_converting_method(Truck.temp_file, _return_unchanged)
     """Create a temporary file for a `with` block. See `garbagetruck.temp_file`."""
-    use = make_wrapping(Truck.use, _unwrapped)
+    use = make_converting_method(Truck.use, _return_unchanged)
     """Protect an existing file during a `with` block. See `garbagetruck.use`."""
-    take_over = make_wrapping(Truck.take_over, _unwrapped)
+    take_over = make_converting_method(Truck.take_over, _return_unchanged)
     """Protect a ticket's file during a `with` block, then end the ticket. See `garbagetruck.take_over`."""
     work = in_foreground(Truck.work)
     """Run a worker that deletes things with your function, until Ctrl-C or SIGTERM. See `Truck.work`."""
@@ -589,7 +591,7 @@ class SyncTruck(SyncWrapper[Truck]):
                 if not waits:
                     self.portal.__exit__(kind, given, traceback)
 
-        waits = waits_for_exit(error)
+        waits = may_wait_for_block_exit(error)
         try:
             if self.portal.is_open:
                 self.portal.run_exit(leave, error)

@@ -105,7 +105,7 @@ def user_at_host() -> str:
 
 
 @cache
-def own_holder() -> str:
+def default_holder_name() -> str:
     """Return the default holder name, `user@host`. Hosts that are all called `localhost` get distinct names."""
     return f"{_user_name()}@{get_holder_hostname()}"
 

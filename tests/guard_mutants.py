@@ -117,7 +117,7 @@ MUTANTS = {
         "integration/temporary/test_blocks.py::test_i14_untracked_thing_is_kept_under_its_path",
     ),
     "a-link-leaves-its-folder-unheld": (
-        "client.temporary.places.places_passed_through",
+        "client.temporary.places.iter_traversed_places",
         lambda _: (),
         "integration/temporary/test_blocks.py::test_i1_use_holds_both_ends_of_a_link",
     ),

@@ -18,12 +18,12 @@ SECOND_NS = 1_000_000_000
 @mutant(guard="worker: Begin", breaks="I5", catcher=AFTER_ITS_CLAIM)
 def a_worker_deletes_without_permission(patch: Patch) -> None:
     """A worker runs a task although the leader refused its Begin request, and the name may be in use again."""
-    begin = vars(protocol)["_Worker"]._send_begins
+    begin = vars(protocol)["_Worker"]._request_permission_to_begin
 
     async def grant_all_begins(self: Any, ids: list[str]) -> list[int]:
         return [each or self._connection.world.boottime_ns() + SECOND_NS for each in await begin(self, ids)]
 
-    patch.setattr(vars(protocol)["_Worker"], "_send_begins", grant_all_begins)
+    patch.setattr(vars(protocol)["_Worker"], "_request_permission_to_begin", grant_all_begins)
 
 
 @mutant(guard="worker: the deadline", breaks="I5", catcher=AFTER_ITS_CLAIM)

@@ -12,7 +12,7 @@ from grpc import aio
 
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.client import errors
-from garbagetruck.client.connection.failures import error_from_rpc, error_from_status, may_have_effect
+from garbagetruck.client.connection.failures import error_from_rpc, error_from_status, may_have_been_applied
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.machine.model import REFUSED_HOLD
 from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2, temporary_pb2
@@ -63,7 +63,7 @@ class Witness:
 
     def _on_error(self, request: Any, failure: aio.AioRpcError) -> None:
         error = error_from_rpc(failure)
-        if not may_have_effect(failure):
+        if not may_have_been_applied(failure):
             for request_id in _acquire_request_ids(request):
                 self._oracle.record_not_applied(request_id, error.reason)
         if isinstance(request, lease_pb2.RenewRequest):

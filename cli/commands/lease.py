@@ -206,7 +206,9 @@ async def _acquire(
     if lease.similar_resource:
         print_note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
     if lease.kept:
-        print_note(f"Note: {leases.kept_note(lease)}. The cluster does not know whether it still exists. {erase}")
+        print_note(
+            f"Note: {leases.format_kept_notice(lease)}. The cluster does not know whether it still exists. {erase}"
+        )
     if lease.contains_kept:
         print_note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
     return lease, LeaseRequest(resource=resource, **lease_options)

@@ -191,7 +191,7 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
             invocation.confirm(
                 f"This deletes {_summarize_entries(found.entries)} from the trash of {trash.root.real} for good."
             )
-        chosen = found.in_purge_order()
+        chosen = found.sorted_for_purge()
         done, failed = (chosen, []) if dry_run else _apply_to_entries(trash, chosen, trash.purge, "purged")
         raise typer.Exit(
             _print_result(invocation.output, trash, found, done, failed, "Would purge" if dry_run else "Purged")
@@ -222,7 +222,9 @@ def _find_entries(trash: RootTrash, selection: Selection) -> Selected:
     """Find the selected entries, and print a note about each entry whose original path is unknown."""
     found = select_entries(trash, selection)
     for entry in found.pathless:
-        print_note(f"The path of an entry is unknown, so choose it by a time or with --all: {trash.location(entry)}")
+        print_note(
+            f"The path of an entry is unknown, so choose it by a time or with --all: {trash.path_in_trash(entry)}"
+        )
     return found
 
 
@@ -239,7 +241,7 @@ def _apply_to_entries(
             done.append(entry)
         except TrashError as error:
             failed.append({**_entry_to_json(trash, entry), "error": str(error)})
-            print_note(f"Not {verb}: {entry.path or entry.key}: {error} (in the trash as {trash.location(entry)})")
+            print_note(f"Not {verb}: {entry.path or entry.key}: {error} (in the trash as {trash.path_in_trash(entry)})")
         progress.print_note(f"{len(done):,} of {len(entries):,} {verb}")
     return done, failed
 
@@ -285,7 +287,7 @@ def _entry_to_json(trash: RootTrash, entry: Entry) -> Fields:
         "partly_purged": entry.is_purging,
         "namespace": known and known.namespace,
         "resource": known and known.resource,
-        "location": printable(trash.location(entry)),
+        "location": printable(trash.path_in_trash(entry)),
     }
 
 

@@ -99,7 +99,7 @@ class ImportReport:
     def _count_lease_warnings(self, lease: Lease) -> None:
         if lease.kept:
             self.kept += 1
-            self.remarks.setdefault("kept", f"{leases.kept_note(lease)}. {TO_ERASE}")
+            self.remarks.setdefault("kept", f"{leases.format_kept_notice(lease)}. {TO_ERASE}")
         if lease.contains_kept:
             self.contains_kept += 1
             self.remarks.setdefault("contains_kept", f"{leases.contains_kept_warning(lease)}. {TO_ERASE}")

@@ -110,7 +110,9 @@ class FolderCommand(WrappedCommand[Lease | None]):
         self._fallback = fallback
         self._parent = None if parent is None else places.resolve_location(parent, "dir")
         if self._parent and self._parent.startswith(BUCKET_SCHEME) and not fallback:
-            found = await self.truck.leasing.find_folder(places.place_of(self._parent), for_folders=True)
+            found = await self.truck.leasing.find_folder(
+                places.split_into_root_and_path(self._parent), for_folders=True
+            )
             local = ", ".join(each for each in found.choices.split(", ") if not each.startswith(BUCKET_SCHEME))
             raise invalid("dir", f"{parent} is in a bucket, and TMPDIR is a folder; you may use: {local or 'none'}")
         self._block = self.truck.temp_dir(self._parent, fallback=fallback, **terms)
@@ -160,7 +162,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
         if self._parent:
             variables["GARBAGETRUCK_DIR"] = self._parent
         if self._fallback:
-            variables |= scratch.run_variables(self._block.path, is_leased=lease is not None)
+            variables |= scratch.build_fallback_environment(self._block.path, is_leased=lease is not None)
         return variables
 
     @override

@@ -19,7 +19,7 @@ from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
-from garbagetruck.cluster.handlers.file.uses import require_no_late_writer, require_unused
+from garbagetruck.cluster.handlers.file.uses import require_no_write_after_release, require_unused
 from garbagetruck.cluster.handlers.file.walk import Folders, ForbiddenError, RootChangedError
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import (
@@ -102,7 +102,7 @@ def postpone_if_in_use(root: HostRoot, task: Task) -> str:
                 with Batch(Folders(place.root, (status.st_dev, status.st_ino))) as batch:
                     require_unused(batch, place, status.st_dev, root.ID_NAME, task.quiet_ms)
                     if task.orphaned_for_ms:
-                        require_no_late_writer(batch, place, status.st_dev, task.orphaned_for_ms / 1_000)
+                        require_no_write_after_release(batch, place, status.st_dev, task.orphaned_for_ms / 1_000)
     except NotYet as answer:
         _postpone_task(task, answer)
     return NOT_OBSERVED

@@ -23,7 +23,7 @@ from garbagetruck.client.errors import (
     StorageLow,
     Unauthenticated,
 )
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import CleanupArgument
 from garbagetruck.client.records.translate import cleanup_message, parse_cleanup_argument
 from garbagetruck.v1.access_pb2 import WhoAmIRequest
@@ -53,7 +53,7 @@ CLOSE_S_MAX = 2.0
 TEMPORARY_REFUSALS = (StorageLow, MemoryLow, Unauthenticated)
 """The refusals that may be temporary, so that a repeated keep or another owed call is retried after them."""
 
-logger = logger_of("keeps")
+logger = get_client_logger("keeps")
 
 
 @dataclass(slots=True, eq=False)

@@ -44,7 +44,7 @@ from garbagetruck.client.errors import (
     invalid,
 )
 from garbagetruck.client.lease import NO_HEARTBEAT, Deadline, Described, HeldLease, Lease, Lost
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import (
     NOTHING,
     CleanupArgument,
@@ -61,7 +61,7 @@ from garbagetruck.client.records.translate import (
     to_milliseconds,
     write_cleanup,
 )
-from garbagetruck.client.world import own_holder, user_at_host
+from garbagetruck.client.world import default_holder_name, user_at_host
 from garbagetruck.v1 import lease_pb2
 
 One = str | HeldLease
@@ -73,8 +73,8 @@ This is not a `Sequence`, because a single string would then be accepted as seve
 """
 
 
-logger = logger_of("leases")
-grace_logger = logger_of("grace")
+logger = get_client_logger("leases")
+grace_logger = get_client_logger("grace")
 
 
 @hide_attributes("attach", "register_anew", "note_release")
@@ -298,7 +298,7 @@ class Leases(ShortTracebacks):
         results: list[float | GarbageTruckError] = []
         for batch in batched(leases, BATCH_ITEMS_MAX):
             ids = [lease_id_of(lease) for lease in batch]
-            with self._held.renewing(ids.copy, ttl):
+            with self._held.tracking_renewal(ids.copy, ttl):
                 answer = await self._calls.renew_many(ids, ttl, timeout)
             results += self._note_renewals(ids, answer, ttl)
         return results
@@ -321,7 +321,7 @@ class Leases(ShortTracebacks):
         page_token = ""
         is_first = True
         while page_token or is_first:
-            with self._held.renewing(
+            with self._held.tracking_renewal(
                 lambda: [each.id for each in self._held.all_leases() if each.holder == holder], ttl
             ):
                 answer = await self._calls.renew_many((), ttl, timeout, holder=holder, page_token=page_token)
@@ -390,7 +390,7 @@ class Leases(ShortTracebacks):
         incarnation = self._caller.connection.incarnation.number
         if isinstance(leases, One):
             lease_id = lease_id_of(leases)
-            with self._held.noting_loss(lease_id):
+            with self._held.marking_lost_on_error(lease_id):
                 await self._calls.release(lease_id, timeout, keep_resource=keep_resource)
             self._held.note_release(lease_id, None)
             if keep_resource:
@@ -569,10 +569,10 @@ class Leases(ShortTracebacks):
         try:
             return await self.default_holder(timeout=timeout)
         except Unauthenticated:
-            return own_holder()
+            return default_holder_name()
 
     async def _renew_one(self, lease_id: str, ttl: Duration, timeout: float | None) -> float:
-        with self._held.noting_loss(lease_id), self._held.renewing(lambda: [lease_id], ttl):
+        with self._held.marking_lost_on_error(lease_id), self._held.tracking_renewal(lambda: [lease_id], ttl):
             # A renewal with a new TTL is never batched, because the order of such calls decides when the lease ends.
             options = (("ttl_ms", to_milliseconds(ttl, "ttl_ms")),)
             answer = await send(self._caller, RENEW, lease_id, timeout, options, alone=bool(ttl) or not lease_id)
@@ -613,7 +613,7 @@ def similar_name_warning(lease: Lease) -> str:
     )
 
 
-def kept_note(lease: Lease) -> str:
+def format_kept_notice(lease: Lease) -> str:
     """Return the notice for the holder of a lease whose resource or target was kept."""
     return f"{lease.resource!a} or one of its targets was kept earlier, and will not be cleaned"
 
@@ -667,7 +667,7 @@ class HeldLeases:
         if message.similar_resource:
             logger.warning("%s and existing=True", similar_name_warning(lease))
         if message.kept:
-            logger.info("%s; to erase it, acquire it with unkeep=True", kept_note(lease))
+            logger.info("%s; to erase it, acquire it with unkeep=True", format_kept_notice(lease))
         if message.contains_kept:
             logger.warning("%s; to erase all of it, acquire it with unkeep=True", contains_kept_warning(lease))
         if message.grace_warning:
@@ -698,7 +698,7 @@ class HeldLeases:
         return max(0, until_ns - self._boottime_ns()) / NS_PER_S
 
     @contextmanager
-    def renewing(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
+    def tracking_renewal(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
         """Wrap a renewal. If its outcome is unknown, assume that a shorter `ttl` was applied to these leases."""
         sent_ns = self._boottime_ns()
         ttl_ms = to_milliseconds(ttl, "ttl_ms")
@@ -718,7 +718,7 @@ class HeldLeases:
                 lease.deadline.cap_after_unknown_renewal(sent_ns, ttl_ms)
 
     @contextmanager
-    def noting_loss(self, lease_id: str) -> Iterator[None]:
+    def marking_lost_on_error(self, lease_id: str) -> Iterator[None]:
         """Wrap a call, and mark the lease as lost if the call's error shows that the lease has ended."""
         try:
             yield

@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from garbagetruck.client.connection import Reply, item_errors
 from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, read_consistency
 from garbagetruck.client.errors import FeatureNotBuilt, FieldViolation, GarbageTruckError, InvalidArgument, invalid
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import (
     NOTHING,
     CleanupOutcome,
@@ -53,7 +53,7 @@ SETTING_LEVELS = {"silence_wait_ms": 11, "scratch_grace_ms": 11}
 """The feature level that each of the newer `CleanupSettings` needs."""
 PAGE_ROWS_MAX = 1_000
 
-logger = logger_of("cleanups")
+logger = get_client_logger("cleanups")
 
 
 @hide_attributes("call_open", "call_renew")

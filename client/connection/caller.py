@@ -29,7 +29,7 @@ from garbagetruck.client.errors import (
     Unavailable,
     invalid,
 )
-from garbagetruck.client.world import World, own_holder
+from garbagetruck.client.world import World, default_holder_name
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 
 P = ParamSpec("P")
@@ -295,9 +295,9 @@ class Caller:
                         lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest
                     )
                     allowed = who.grant.holders
-            names = [each[:-1] + own_holder() for each in allowed if each.endswith("*")]
+            names = [each[:-1] + default_holder_name() for each in allowed if each.endswith("*")]
             candidates = names or allowed
-            self._holder = next(iter(candidates), own_holder())
+            self._holder = next(iter(candidates), default_holder_name())
         return self._holder
 
     async def _read_before_mutation(

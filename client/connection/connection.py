@@ -35,7 +35,7 @@ from garbagetruck.client.connection.failures import (
     error_from_rpc,
     error_from_status,
     is_retryable,
-    may_have_effect,
+    may_have_been_applied,
     not_sent_error,
 )
 from garbagetruck.client.connection.members import Members
@@ -53,7 +53,7 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
-from garbagetruck.client.observer import Observer, observer_of
+from garbagetruck.client.observer import Observer, find_observer
 from garbagetruck.client.world import World, grpc_timeout
 from garbagetruck.v1.error_pb2 import ItemError
 from garbagetruck.v1.header_pb2 import ResponseHeader
@@ -156,7 +156,7 @@ class Attempts(Generic[ResponseT]):
 
     def _record_failure(self, failure: BaseException, sent_ns: int) -> None:
         """Remember the send time of a failed attempt if the attempt may have been applied."""
-        if may_have_effect(failure):
+        if may_have_been_applied(failure):
             self._uncertain.append(sent_ns)
 
 
@@ -374,7 +374,7 @@ class Connection:
 
         They end open sessions and workers, and wait for releases in flight.
         """
-        self.observer = observer_of(addresses) if world.own_thread else Observer()
+        self.observer = find_observer(addresses) if world.own_thread else Observer()
         self.outage = outage or Outage()
         self.postponed = Postponed(self.outage, self._portal)
         self._probe = Probe(self._endpoints, credentials, self.incarnation.check_response_superseded)
@@ -652,7 +652,7 @@ class Connection:
         """
         loop = asyncio.get_running_loop()
         timeout_s = deadline - loop.time()
-        for endpoint in self._endpoints.all_from_current():
+        for endpoint in self._endpoints.list_starting_at_current():
             remaining_s = deadline - loop.time()
             if remaining_s < LAST_ATTEMPT_S_MIN:
                 break
@@ -896,7 +896,7 @@ class Connection:
             self._endpoints.mark_unavailable(endpoint)
         leader = error.metadata.get("leader")
         if error.reason == "NOT_LEADER" and leader and leader != endpoint.address:
-            self._endpoints.prefer(leader)
+            self._endpoints.switch_to_unless_failed(leader)
         has_untried_node = failures % len(self._endpoints) != 0
         if has_untried_node and (error.retry_after_s is None or error.reason in NODE_LOCAL_REASONS):
             return 0.0

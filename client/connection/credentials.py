@@ -15,14 +15,14 @@ from typing import AnyStr
 
 from garbagetruck.base.forking import grpc
 from garbagetruck.base.reading import FileError, pem_path, read_first_line, read_pem
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 
 TOKEN_PREFIX = "gtk_"  # noqa: S105  # The prefix is not secret: every token starts with it.
 
 Token = str | os.PathLike[str]
 """An access token: either the token itself as a string, or the `Path` of a file that contains it."""
 
-logger = logger_of("credentials")
+logger = get_client_logger("credentials")
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
 from garbagetruck.base.forking import grpc, small_stack_for_poller
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client.connection.credentials import Credentials
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.world import World
 from garbagetruck.v1 import header_pb2
 
@@ -69,7 +69,7 @@ CHANNEL_OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
-logger = logger_of("endpoints")
+logger = get_client_logger("endpoints")
 
 
 class Stubs:
@@ -221,7 +221,7 @@ class Endpoints:
         """True if the current endpoint is connected and has not failed recently."""
         return self.current.is_connected() and not self._has_failed_within(self.current.address, AVOID_NS)
 
-    def all_from_current(self) -> list[Endpoint]:
+    def list_starting_at_current(self) -> list[Endpoint]:
         """Return all endpoints in round-robin order, starting with the current one."""
         count = len(self._endpoints)
         return [self._endpoint_at((self._current + offset) % count) for offset in range(count)]
@@ -380,7 +380,7 @@ class Endpoints:
         if found := self.find(address):
             self._current = self._endpoints.index(found)
 
-    def prefer(self, address: str) -> None:
+    def switch_to_unless_failed(self, address: str) -> None:
         """Make the endpoint of `address` current, unless it failed recently.
 
         An unknown address is added only if the client has no credentials, so that a redirect cannot leak them.

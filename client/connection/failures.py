@@ -133,7 +133,7 @@ def error_from_status(status: status_pb2.Status) -> errors.GarbageTruckError:
     return error
 
 
-def may_have_effect(failure: BaseException) -> bool:
+def may_have_been_applied(failure: BaseException) -> bool:
     """Return True if the server may have applied the request despite this failure."""
     if not isinstance(failure, grpc.aio.AioRpcError):
         return True

@@ -24,7 +24,7 @@ from garbagetruck.client.connection.portal import Portal
 from garbagetruck.client.connection.probe import Probe
 from garbagetruck.client.connection.process import PROCESS
 from garbagetruck.client.errors import GarbageTruckError, Unavailable
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 
 T = TypeVar("T")
 
@@ -57,8 +57,8 @@ HINT = (
     "once during an outage and do not hold up other requests; see `garbagetruck docs outages`"
 )
 
-logger = logger_of("outage")
-fallback_logger = logger_of("fallback")
+logger = get_client_logger("outage")
+fallback_logger = get_client_logger("fallback")
 
 
 def read_fail_fast(given: object) -> bool:
@@ -119,7 +119,7 @@ class Outage:
             raise Unavailable(f"the cluster is down, so this call was not sent (fail_fast): {self.cause}")
 
     @property
-    def has_just_refused(self) -> bool:
+    def was_refused_recently(self) -> bool:
         """True if a node has recently refused a call with an error that the client retries."""
         return _now_s() < self._refused_s + REFUSAL_REMEMBERED_S
 
@@ -214,7 +214,7 @@ class Outage:
         self._probing.add(task)
         task.add_done_callback(self._probing.discard)
         if self._is_shared:
-            self._keep_thread_for(task)
+            self._keep_thread_alive_for(task)
 
     def _end_outage(self) -> None:
         self.is_down = False
@@ -256,7 +256,7 @@ class Outage:
                 each.reconnect(address)
             self.note_answer()
 
-    def _keep_thread_for(self, probing: asyncio.Task[None]) -> None:
+    def _keep_thread_alive_for(self, probing: asyncio.Task[None]) -> None:
         """Keep the client's thread running until the probe ends.
 
         If no client is open, a fork or the program's exit stops the probe.
@@ -337,7 +337,7 @@ class BriefWait:
     async def _run_with_timeout(self, work: Coroutine[Any, Any, T]) -> T:
         def give_up() -> None:
             # A refusal is no outage. A refused call is retried for its whole timeout, and then raises its error.
-            if not self._outage.has_just_refused:
+            if not self._outage.was_refused_recently:
                 scope.reschedule(0)
 
         async with asyncio.timeout(None) as scope:

@@ -252,7 +252,7 @@ class Portal:
 
         Where waiting could block forever, the exit runs in the background instead.
         """
-        if waits_for_exit(error):
+        if may_wait_for_block_exit(error):
             return self.run(leave(error))
         may_wait_briefly = may_block_this_thread() and not PROCESS.exits
         wait_s = CLOSED_GENERATOR_S_MAX if may_wait_briefly else 0.0
@@ -350,7 +350,7 @@ class Portal:
         job.notify(job)
 
 
-def waits_for_exit(error: BaseException | None) -> bool:
+def may_wait_for_block_exit(error: BaseException | None) -> bool:
     """Return True if the current thread may wait for the exit of a synchronous block whose body raised `error`."""
     return may_block_this_thread() and not isinstance(error, GeneratorExit)
 
@@ -438,7 +438,7 @@ def make_blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]])
     return sync_method(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
 
 
-def make_blocking_as(
+def make_blocking_with_converter(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
     wrap: Callable[[Portal, T], S],
     undo: Callable[[Any, T], object] = lambda _wrapped, _result: None,
@@ -455,7 +455,9 @@ def make_blocking_as(
     return sync_method(method, finish_call)
 
 
-def make_wrapping(method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]) -> SyncMethod[P, S]:
+def make_converting_method(
+    method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]
+) -> SyncMethod[P, S]:
     """Build a wrapper method that calls the synchronous `method` and converts the result with `wrap`."""
     return sync_method(method, lambda wrapper, result: wrap(wrapper.portal, result))
 
@@ -472,7 +474,7 @@ def make_sync_context(
 ) -> SyncMethod[P, SyncContext[T, S]]:
     """Build a synchronous method that returns a context manager where `method` returns an asynchronous one.
 
-    `wrap` and `undo` apply to the result of entering, as in `make_blocking_as`.
+    `wrap` and `undo` apply to the result of entering, as in `make_blocking_with_converter`.
     """
     return sync_method(
         method, lambda wrapper, context: SyncContext(wrapper.portal, context, wrap, partial(undo, wrapper.wrapped))

@@ -41,11 +41,11 @@ class Postponed:
     async def send(self, call: Send, *, ticket: str = "", wait: BriefWait | None = None) -> None:
         """Make the call now, or postpone it if the cluster is down or does not answer within `wait`."""
         may_send_now = not self._outage.is_down and ticket not in self._latest_by_ticket
-        is_answered = may_send_now and await self._try_now(call, wait)
+        is_answered = may_send_now and await self._try_call_now(call, wait)
         if not is_answered:
             self.add(call, ticket=ticket)
 
-    async def _try_now(self, call: Send, wait: BriefWait | None) -> bool:
+    async def _try_call_now(self, call: Send, wait: BriefWait | None) -> bool:
         """Make the call, and return False if it got no answer and should be postponed. Other errors are raised."""
         try:
             await (wait.run(call()) if wait else call())

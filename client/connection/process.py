@@ -26,7 +26,7 @@ from typing_extensions import override
 
 from garbagetruck.base.forking import SETTING, ForkStep, at_fork, fork_handlers_are_off, turn_fork_handlers_off
 from garbagetruck.client.connection.tracebacks import HIDDEN
-from garbagetruck.client.logs import CLIENT_THREAD, logger_of
+from garbagetruck.client.logs import CLIENT_THREAD, get_client_logger
 from garbagetruck.client.world import monotonic_s
 
 FORKED = (
@@ -73,7 +73,7 @@ GRPC_POLLER = "_poll_wrapper"
 """A substring of the name of the Python thread that polls for `grpc.aio`."""
 PROC_TASK_FOLDER = Path("/proc/self/task")
 
-logger = logger_of("portal")
+logger = get_client_logger("portal")
 
 
 class _Loop(asyncio.SelectorEventLoop):

@@ -6,7 +6,7 @@ from random import Random
 from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.errors import GarbageTruckError, SessionEnded, SessionNotFound
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.state import SessionState, Step
 from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
@@ -21,7 +21,7 @@ RETRY_SHARE_MAX = 0.1
 The delay is short so that the heartbeat reaches a recovered cluster in time.
 """
 
-logger = logger_of("session")
+logger = get_client_logger("session")
 
 
 async def keep_alive(state: SessionState, registration: Registration, random: Random) -> None:

@@ -25,7 +25,7 @@ from garbagetruck.client.errors import (
     SessionLost,
 )
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import LeaseRequest, LeaseState
 from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.state import Phase, SessionState
@@ -34,7 +34,7 @@ from garbagetruck.v1.temporary_pb2 import Place
 
 KEEP_RETRY_S_MAX = 1.0
 
-logger = logger_of("holdings")
+logger = get_client_logger("holdings")
 
 
 class Holdings:

@@ -22,7 +22,7 @@ from garbagetruck.client.errors import (
     Refused,
     Unavailable,
 )
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 
 REQUEST_AGE_MS_MAX = 60_000
 """How long a delayed acquire can still create a lease, in cluster time. See `ClusterBounds.request_age_ms_max`."""
@@ -32,7 +32,7 @@ RELEASES_REMEMBERED_MAX = 4_096
 Ordinary releases and releases of leaked leases are counted separately.
 """
 
-logger = logger_of("strays")
+logger = get_client_logger("strays")
 
 
 class LeakedLeases:
@@ -55,7 +55,7 @@ class LeakedLeases:
         return bool(self.lease_ids or self._acquires)
 
     @contextmanager
-    def acquiring(self, *request_ids: str) -> Iterator[None]:
+    def tracking_acquires(self, *request_ids: str) -> Iterator[None]:
         """Wrap acquires that are sent with `unique_request_id`, and record them as leaked if their outcome is
         unknown.
         """

@@ -46,7 +46,7 @@ from garbagetruck.client.errors import (
     Unavailable,
 )
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
 from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
@@ -64,7 +64,7 @@ SESSION_EXPIRED = "session_expired"
 
 CLEANED_BEFORE = "the resource was cleaned before the restored cluster knew of the lease"
 
-logger = logger_of("recovery")
+logger = get_client_logger("recovery")
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ class Recovery:
             if request and not request.existing:
                 requests[tracked] = request
             elif request and self.resumes and not is_forgotten:
-                if self._can_take_back(tracked):
+                if self._can_reacquire(tracked):
                     requests[tracked] = request
             elif not tracked.leaving:
                 forgotten = "the cluster no longer has a record of the lease, because it ended a while ago"
@@ -132,7 +132,7 @@ class Recovery:
                 mark_lease_lost(tracked, reason)
         return requests
 
-    def _can_take_back(self, tracked: TrackedLease) -> bool:
+    def _can_reacquire(self, tracked: TrackedLease) -> bool:
         """Return True if the resource of an expired lease can be acquired again now.
 
         If the cluster is too old to allow that, the lease is marked as lost.
@@ -168,7 +168,7 @@ class Recovery:
         for start, items in split_into_batches(requests):
             for item in items:
                 item.unique_request_id = has_ids
-            with self.leaked.acquiring(*(each.request_id for each in items)):
+            with self.leaked.tracking_acquires(*(each.request_id for each in items)):
                 answer = await LeaseCalls(self.caller).acquire_many(items, self.call_timeout_s())
             # Each batch is recorded immediately, so that it is not acquired again if the next batch fails.
             incarnation = incarnation_from_response(answer.message)

@@ -45,7 +45,7 @@ from garbagetruck.client.errors import (
     SessionNotFound,
     Unavailable,
 )
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.session.leaked_leases import RELEASES_REMEMBERED_MAX, LeakedLeases, is_release_final
 from garbagetruck.client.session.recovery import SESSION_EXPIRED, UNRELATED_REFUSALS, Recovery
 from garbagetruck.client.session.state import SessionState
@@ -66,7 +66,7 @@ OVERDUE_CALL_SHARE = 0.5
 The delays between the call's attempts are shorter than this.
 """
 
-logger = logger_of("registration")
+logger = get_client_logger("registration")
 
 
 class Registration:
@@ -414,7 +414,7 @@ class Registration:
         if not tracked.asked.request_id:
             item.request_id = own_id = self._caller.world.new_request_id()
             item.unique_request_id = True
-        with recovery.leaked.acquiring(own_id):
+        with recovery.leaked.tracking_acquires(own_id):
             answer = await self._lease_calls.acquire(item, timeout)
         if self._state.resumes and (
             recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED

@@ -29,7 +29,7 @@ from garbagetruck.client.errors import (
     Unauthenticated,
 )
 from garbagetruck.client.lease import Lease, Lost
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
 from garbagetruck.client.records.translate import parse_cleanup_argument
 from garbagetruck.client.session.heartbeat import keep_alive
@@ -41,7 +41,7 @@ from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
 RETRIED_RELEASE_ERRORS = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledError)
 """The errors after which a heartbeat retries a failed release."""
 
-logger = logger_of("session")
+logger = get_client_logger("session")
 
 
 @hide_attributes(

@@ -17,7 +17,7 @@ from contextlib import suppress
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.levels import LOW_LEVEL_REMEDY
 from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.session.state import SessionState
 from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
 
@@ -64,7 +64,7 @@ TOO_OLD = f"the cluster waits for silent holders only from version 0.6 on; {LOW_
 NO_ROOM = "the node has no room for a stream; raise api.streams_max"
 NO_STREAM = "no stream could be opened; make sure that every proxy forwards the streaming RPC AttachSession"
 
-logger = logger_of("session")
+logger = get_client_logger("session")
 
 
 class Stream:

@@ -320,10 +320,10 @@ class Temporary(ShortTracebacks, ABC):
         It is None if the file was already permanent, or if `fallback=True` has put it into the system's temporary
         folder.
         """
-        blocks = self._lease_blocks()
+        blocks = self._lease_context_managers()
         return blocks[-1].lease if blocks else None
 
-    def _lease_blocks(self) -> list[Block]:
+    def _lease_context_managers(self) -> list[Block]:
         """Return the session-level context manager of each lease that this block holds."""
         return [each.block for each in self._held if each.block]
 
@@ -346,7 +346,7 @@ class Temporary(ShortTracebacks, ABC):
 
     @override
     def __str__(self) -> str:
-        return places.location_of(self._entered_place())
+        return places.format_path_or_url(self._entered_place())
 
     @override
     def __repr__(self) -> str:
@@ -446,7 +446,9 @@ class Temporary(ShortTracebacks, ABC):
         links = await self._run_blocking_io(find_links, pool=ThreadPoolExecutor(1))
         for name, link in links.items():
             with suppress(GarbageTruckError):
-                owner = await self._run(self._leasing.find_owner(places.place_of(str(name)), "", "", timeout))
+                owner = await self._run(
+                    self._leasing.find_owner(places.split_into_root_and_path(str(name)), "", "", timeout)
+                )
                 if owner.is_kept:
                     continue
             return f"{link} is a link to or through the temporary {name}; {AVOID_LINK}"
@@ -523,14 +525,14 @@ class Temporary(ShortTracebacks, ABC):
         scratch.check_destination(destination)
         if self._held[-1].scratch:
             scratch.check_keep_as(self.path, destination)
-        destination = await self._in_outermost_known_root(destination)
+        destination = await self._rebase_on_outermost_root(destination)
         if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
             return  # an earlier call has already renamed the thing to this destination
         self._require_open_and_not_renamed("keep_as")
         self._require_lease("keep_as")
         if places.is_missing(self._entered_place()):  # a cleanup may have deleted the source
             await self._run(self._confirm_lease(timeout))
-        named = places.with_root_as_typed(destination, typed)
+        named = places.respell_root_as_typed(destination, typed)
         if self._entered_place().root and not destination.root:
             # The destination has to be on the source's mount. That mount shows a root, so it cannot hide one.
             named.mount_point = ""
@@ -817,8 +819,8 @@ class Temporary(ShortTracebacks, ABC):
             work = self._brief_wait.run(work)
         return await connection.run(work) if self._is_awaited() else connection.run_blocking(work)
 
-    async def _in_outermost_known_root(self, place: Place) -> Place:
-        return await places.in_outermost_known_root(place, lambda each: self._run(self._leasing.find_owner(each, "")))
+    async def _rebase_on_outermost_root(self, place: Place) -> Place:
+        return await places.rebase_on_outermost_root(place, lambda each: self._run(self._leasing.find_owner(each, "")))
 
     async def _run_blocking_io(
         self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None
@@ -946,12 +948,14 @@ class Temporary(ShortTracebacks, ABC):
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
             if was_open:
-                await _release_all(self._lease_blocks(), error)  # the client is closed, so this only reports the loss
+                await _release_all(
+                    self._lease_context_managers(), error
+                )  # the client is closed, so this only reports the loss
             return
         thing = self._held[-1]
         # The disk is never accessed on the client's thread, where a hanging disk would stop the heartbeats.
         may_check_disk = not thing.is_part and may_block_this_thread()
-        if may_check_disk and thing.block and places.is_name_gone(thing.place):
+        if may_check_disk and thing.block and places.is_local_path_absent(thing.place):
             thing.block.note_moved_away(kept_as=self._is_kept_as)
         # The final steps are chosen here, because a call in another task can change its stage during the exit.
         ending = self._plan_final_steps(error) if self._calls or self._takes_over else None
@@ -1005,7 +1009,7 @@ class Temporary(ShortTracebacks, ABC):
                 await ending()
         finally:
             try:
-                await _release_all(self._lease_blocks(), error)
+                await _release_all(self._lease_context_managers(), error)
             except LeaseLost:
                 if not self._calls.renamed_to:
                     raise
@@ -1071,9 +1075,9 @@ class New(Temporary):
         if await self._try_lease_quickly(partial(self._create_in_root, location), falls_back=True):
             held = self._held[-1]
             assert held.block is not None
-            made = Scratch.leased(self.path, self._leasing.caller.connection, held.block, held.lock)
+            made = Scratch.register_leased(self.path, self._leasing.caller.connection, held.block, held.lock)
         else:
-            made = Scratch.local(self._random_name(), self._mode, is_folder=self._is_folder)
+            made = Scratch.create_local(self._random_name(), self._mode, is_folder=self._is_folder)
         self._scratches.append(made)
         if not made.is_leased:
             self._held.append(Held(build_message("", Place, path=made.path)))
@@ -1082,7 +1086,7 @@ class New(Temporary):
     @override
     def _leave_scratches(self) -> list[Scratch]:
         unused = super()._leave_scratches()
-        if not self._lease_blocks():
+        if not self._lease_context_managers():
             return unused
         if not unused:  # a `use` block in another task or thread is still open, and will release the lease
             self._held[-1] = replace(self._held[-1], block=None, lock=None)
@@ -1105,7 +1109,7 @@ class New(Temporary):
                 await self._lease_and_create(known)
                 return
         self._leasing.folders.pop(key, None)
-        asked = await self._in_outermost_known_root(places.place_of(location)) if location else None
+        asked = await self._rebase_on_outermost_root(places.split_into_root_and_path(location)) if location else None
         describe_inaccessible = partial(
             places.describe_inaccessible_folder,
             for_folders=self._is_folder,
@@ -1170,12 +1174,12 @@ class Existing(Temporary):
     async def _begin(self) -> None:
         if self._ticket:
             self._leasing.caller.connection.outage.raise_if_down()
-            await self._lease_owner(None)
+            await self._lease_owning_resource(None)
             return
-        for passed in places.places_passed_through(places.parse_location(self._location, "path")):
-            await self._protect(places.location_of(passed), passed)
+        for passed in places.iter_traversed_places(places.parse_location(self._location, "path")):
+            await self._protect(places.format_path_or_url(passed), passed)
         location = places.resolve_location(self._location, "path")
-        await self._protect(location, places.place_of(location))
+        await self._protect(location, places.split_into_root_and_path(location))
 
     async def _protect(self, location: str, asked: Place) -> None:
         """Protect one location, by joining the `fallback=True` block that contains it, or else by leasing its
@@ -1187,7 +1191,7 @@ class Existing(Temporary):
             await self._use_scratch(around, asked, is_part=location != around.path)
         else:
             connection.outage.raise_if_down()
-            await self._lease_owner(asked)
+            await self._lease_owning_resource(asked)
         self._held[-1].scratch = around
 
     async def _use_scratch(self, joined: Scratch, asked: Place, *, is_part: bool) -> None:
@@ -1197,27 +1201,27 @@ class Existing(Temporary):
         """
         self._scratches.append(joined)
         is_leased = joined.is_leased and await self._try_lease_quickly(
-            partial(self._lease_owner, asked), falls_back=False
+            partial(self._lease_owning_resource, asked), falls_back=False
         )
         if not is_leased:
             joined.require_lease()
             self._held.append(Held(asked, is_part))
 
-    async def _lease_owner(self, asked: Place | None) -> None:
+    async def _lease_owning_resource(self, asked: Place | None) -> None:
         """Find the resource whose cleanup would delete the location `asked`, and lease it. None means the ticket's
         file.
 
         If there is no such resource, the file is permanent and gets no lease. Raises `Gone` if it does not exist.
         """
         held_before = len(self._held)
-        asked = asked and await self._in_outermost_known_root(asked)
+        asked = asked and await self._rebase_on_outermost_root(asked)
         for retries_left in reversed(range(OWNER_LOOKUPS_MAX)):
             # This check comes before the request, because a file that appears later may have a lease by then.
             was_missing = asked is not None and places.is_missing(asked)
             found = await self._run(self._leasing.find_owner(asked, self._ticket))
             held = Held(found.place, found.is_part, found.is_kept and found.is_part)
             self._held[held_before:] = [held]
-            location = places.location_of(found.place)
+            location = places.format_path_or_url(found.place)
             if problem := places.describe_root_mismatch(found.place, asked):
                 raise invalid("ticket" if self._ticket else "path", problem)
             if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):

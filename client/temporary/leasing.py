@@ -34,12 +34,12 @@ from garbagetruck.client.errors import (
     Unavailable,
 )
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block, retrieve_exception
 from garbagetruck.client.temporary import places
-from garbagetruck.client.world import own_holder
+from garbagetruck.client.world import default_holder_name
 from garbagetruck.v1.temporary_pb2 import (
     EndTicketRequest,
     FindFolderRequest,
@@ -71,7 +71,7 @@ NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The reasons of `Unavailable` after which a keep is not retried. The cluster is up, so they may last indefinitely."""
 WARNINGS_REMEMBERED_MAX = 1_024
 
-logger = logger_of("temporary")
+logger = get_client_logger("temporary")
 
 
 class Folder(NamedTuple):
@@ -229,7 +229,7 @@ class Leasing:
         except FeatureNotBuilt:
             raise FeatureNotBuilt(KEEP_TOO_OLD) from None
         if answer.token:
-            key = (self.caller.namespace, places.location_of(answer.place))
+            key = (self.caller.namespace, places.format_path_or_url(answer.place))
             self._leases.keeps.remember(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
         return answer
 
@@ -248,7 +248,9 @@ class Leasing:
                 found = await self.find_owner(None if ticket else place, ticket, timeout=timeout)
                 if found.resource or found.doubt or DRAWN_NAME.search(place.mount):
                     raise
-            self.warn_once(f"keep {error.reason}", f"{places.location_of(place)} {NOT_RECORDED}: {error.message}")
+            self.warn_once(
+                f"keep {error.reason}", f"{places.format_path_or_url(place)} {NOT_RECORDED}: {error.message}"
+            )
 
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
         request.holder = await self._holder_name()
@@ -334,7 +336,7 @@ class Leasing:
         `user@HOST`.
         """
         usual = await self.caller.default_holder(None)
-        return usual.replace(own_holder(), TEMPORARY_HOLDER + own_holder().rpartition("@")[2])
+        return usual.replace(default_holder_name(), TEMPORARY_HOLDER + default_holder_name().rpartition("@")[2])
 
     async def close_idle(self, spared: int = 0) -> None:
         """Close the sessions without leases, except for the `spared` oldest."""

@@ -28,7 +28,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME, CLUSTER_FILE, DRAWN_NAME, HANDLER_FILE, ID_FILE
 from garbagetruck.client.connection.caller import build_message
 from garbagetruck.client.errors import Gone, InvalidArgument, PermissionDenied, PreconditionFailed, invalid
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, FindOwnerResponse, Place
 
 Location = str | os.PathLike[str]
@@ -44,7 +44,7 @@ UNIT_FILES = ("/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbaget
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
 """The error numbers that prove that a path does not exist. After any other error, it may still exist."""
 
-lock_logger = logger_of("locks")
+lock_logger = get_client_logger("locks")
 
 
 def parse_location(location: object, field: str) -> str:
@@ -73,7 +73,7 @@ def resolve_location(location: object, field: str) -> str:
     return text if text.startswith(BUCKET_SCHEME) else os.path.realpath(text)
 
 
-def place_of(location: str) -> Place:
+def split_into_root_and_path(location: str) -> Place:
     """Split a path or URL into its root and the path within that root. The root is empty if none is found.
 
     Only the last component of `location` may be a symbolic link. If the path is on a bind mount, the root is also
@@ -104,7 +104,7 @@ def place_of(location: str) -> Place:
     return place
 
 
-async def in_outermost_known_root(place: Place, find_owner: Callable[[Place], Awaitable[FindOwnerResponse]]) -> Place:
+async def rebase_on_outermost_root(place: Place, find_owner: Callable[[Place], Awaitable[FindOwnerResponse]]) -> Place:
     """Return the same location relative to the outermost root that the cluster knows.
 
     Marker files inside such a root are only copies, as from an unpacked archive. The nodes cannot verify a worker's
@@ -115,10 +115,10 @@ async def in_outermost_known_root(place: Place, find_owner: Callable[[Place], Aw
     with suppress(InvalidArgument):
         if not root.name or is_in_bucket(place):
             return place
-        outer = place_of(str(root.parent))
+        outer = split_into_root_and_path(str(root.parent))
         if outer.root:
             outer.path = Path(outer.path, root.name, place.path).as_posix()
-            outer = await in_outermost_known_root(outer, find_owner)
+            outer = await rebase_on_outermost_root(outer, find_owner)
             with suppress(PermissionDenied, PreconditionFailed, Gone):  # these prove that the cluster knows the root
                 found = await find_owner(outer)
                 is_unverified_worker_root = outer.host and not (found.resource or found.is_kept)
@@ -131,8 +131,8 @@ async def in_outermost_known_root(place: Place, find_owner: Callable[[Place], Aw
 def place_of_destination(typed: Path) -> Place:
     """Return the place that a rename to this path would replace. A link in the last component is not followed."""
     if typed.name == "..":
-        return place_of(os.path.realpath(typed))
-    return place_of(str(typed.parent.resolve() / typed.name))
+        return split_into_root_and_path(os.path.realpath(typed))
+    return split_into_root_and_path(str(typed.parent.resolve() / typed.name))
 
 
 def refresh_nfs_cache(place: Place) -> Place:
@@ -143,7 +143,7 @@ def refresh_nfs_cache(place: Place) -> Place:
     return place
 
 
-def with_root_as_typed(place: Place, typed: Path) -> Place:
+def respell_root_as_typed(place: Place, typed: Path) -> Place:
     """Return a copy of `place` whose root is spelled as in the program's path, so that the keep gets a familiar
     name.
     """
@@ -191,15 +191,15 @@ def _open_nonblocking(path: str, flags: int) -> int:
     return os.open(path, flags | getattr(os, "O_NONBLOCK", 0))
 
 
-def places_passed_through(typed: str) -> Iterator[Place]:
+def iter_traversed_places(typed: str) -> Iterator[Place]:
     """Yield the possibly temporary places that a path passes through: its links, and the folders that `..` leaves."""
     if typed.startswith(BUCKET_SCHEME):
         return
     for step in nfs.iter_path_lookups(Path(typed), Path()):
         if step.name == ".." and DRAWN_NAME.search(step.parent.name):
-            yield place_of(str(step.parent))
+            yield split_into_root_and_path(str(step.parent))
         elif os.path.islink(step):  # noqa: PTH114 - never raises
-            place = place_of(str(step))
+            place = split_into_root_and_path(str(step))
             if place.root or DRAWN_NAME.search(f"{place.path} {place.mount}"):
                 yield place
 
@@ -212,7 +212,7 @@ def path_of(place: Place) -> Path:
     return Path(place.root, place.path)
 
 
-def location_of(place: Place) -> str:
+def format_path_or_url(place: Place) -> str:
     return f"{place.root}/{place.path}" if is_in_bucket(place) else str(path_of(place))
 
 
@@ -247,7 +247,7 @@ def is_missing(place: Place) -> bool:
     return not is_in_bucket(place) and not _exists(path_of(refresh_nfs_cache(place)))
 
 
-def is_name_gone(place: Place) -> bool:
+def is_local_path_absent(place: Place) -> bool:
     """Return True only if the file system reports that a local path does not exist. Other errors give False."""
     try:
         if not is_in_bucket(place):
@@ -268,7 +268,7 @@ def _exists(path: Path) -> bool:
     return True
 
 
-def nearest_existing(path: Path) -> Path:
+def nearest_existing_path(path: Path) -> Path:
     """Return `path` if it exists, and else the nearest folder above it that exists."""
     return next(filter(_exists, (path, *path.parents)))
 
@@ -333,7 +333,7 @@ def owner_of_new_files(folder: FindFolderResponse) -> int | None:
     if not is_in_bucket(place) and (place.host or folder.cleaner_uid):
         with (
             suppress(OSError),
-            tempfile.TemporaryFile(prefix=PROBE_PREFIX, dir=nearest_existing(path_of(place))) as file,
+            tempfile.TemporaryFile(prefix=PROBE_PREFIX, dir=nearest_existing_path(path_of(place))) as file,
         ):
             return os.fstat(file.fileno()).st_uid
     return None
@@ -352,7 +352,7 @@ def describe_cleaner_problem(
         return ""
     root = Path(place.root)
     wanted = path_of(place)
-    present = nearest_existing(wanted) if place.path else root
+    present = nearest_existing_path(wanted) if place.path else root
     if present != root and (problem := _describe_link_or_mount(root, present)):
         return f"{problem}; {choices}"
     if place.host:

@@ -32,7 +32,7 @@ def check_destination(destination: Path, *, is_folder: bool) -> None:
     """Raise `OSError` if this user cannot write to the destination's folder, or the result cannot replace what is
     there.
     """
-    folder = places.nearest_existing(destination.parent)
+    folder = places.nearest_existing_path(destination.parent)
     if not os.access(folder, os.W_OK, effective_ids=os.name != "nt"):
         if hasattr(os, "statvfs") and os.statvfs(folder).f_flag & os.ST_RDONLY:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), str(folder))
@@ -46,7 +46,9 @@ def check_destination(destination: Path, *, is_folder: bool) -> None:
 
 
 def is_on_same_mount(one: Path, other: Path) -> bool:
-    return len({(mount_id(each), places.nearest_existing(each.parent).stat().st_dev) for each in (one, other)}) == 1
+    return (
+        len({(mount_id(each), places.nearest_existing_path(each.parent).stat().st_dev) for each in (one, other)}) == 1
+    )
 
 
 def other_mount_error(source: Path, destination: Path) -> InvalidArgument:
@@ -122,7 +124,7 @@ def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode
     """Give the result the owner, group and mode that it must have at the destination, and sync it to disk."""
     result_stat = result.stat()
     source_stat = source.stat()
-    parent = places.nearest_existing(destination.parent).stat()
+    parent = places.nearest_existing_path(destination.parent).stat()
     is_folder = stat.S_ISDIR(result_stat.st_mode)
     uid = source_stat.st_uid
     if parent.st_mode & stat.S_ISGID:
@@ -193,7 +195,7 @@ def _umask() -> int:
 
 def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
     """Rename the result to the destination, creating missing parent folders. Return the folders that need syncing."""
-    present = places.nearest_existing(destination.parent)
+    present = places.nearest_existing_path(destination.parent)
     mode = result.stat().st_mode
     if stat.S_ISDIR(mode) and os.path.lexists(destination):  # a rename would replace an empty folder
         raise _name_taken_error(destination)

@@ -64,7 +64,7 @@ class Scratch:
         self._lock = threading.RLock()
 
     @classmethod
-    def leased(cls, path: Path, client: object, block: Block, lock: Lock | None) -> Self:
+    def register_leased(cls, path: Path, client: object, block: Block, lock: Lock | None) -> Self:
         """Register and return a scratch that a block has created and leased in a root."""
 
         def release() -> None:
@@ -80,12 +80,12 @@ class Scratch:
         return made
 
     @classmethod
-    def local(cls, name: str, mode: int | None, *, is_folder: bool) -> Self:
+    def create_local(cls, name: str, mode: int | None, *, is_folder: bool) -> Self:
         """Create and register a scratch in the system's temporary folder. It is deleted at exit at the latest."""
         path = Path(tempfile.gettempdir()).resolve() / name
         # This raises if the temporary folder is missing. The cluster may have cleaned it, and would not do so again.
         path.parent.stat()
-        needs_marker = DRAWN_NAME.search(str(path.parent)) or places.place_of(str(path.parent)).root
+        needs_marker = DRAWN_NAME.search(str(path.parent)) or places.split_into_root_and_path(str(path.parent)).root
         places.create(path, mode, is_folder=is_folder)
         made = cls(str(path), is_leased=False)
         at_exit = weakref.finalize(made, _delete, path, made._pid)
@@ -182,7 +182,7 @@ async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
         await asyncio.shield(asyncio.wrap_future(ending))
 
 
-def run_variables(folder: Path, *, is_leased: bool) -> dict[str, str]:
+def build_fallback_environment(folder: Path, *, is_leased: bool) -> dict[str, str]:
     """Return the environment variables that tell the command of `garbagetruck run --fallback` about its folder."""
     folders = _read_run_variable() | {os.path.realpath(folder): is_leased}
     return {RUN_VARIABLE: json.dumps(folders)}
@@ -219,7 +219,7 @@ def check_destination(destination: Place) -> None:
     """Raise `TargetOverlaps` if a destination of `keep_as` is inside unleased scratch, which the cluster cannot
     detect.
     """
-    location = places.location_of(destination)
+    location = places.format_path_or_url(destination)
     around = find(location, destination)
     if around is not None and not around.is_leased:
         raise TargetOverlaps(f"{location} would be deleted with the scratch {around.path}; give a path outside it")

@@ -36,7 +36,7 @@ from garbagetruck.client.errors import (
     Refused,
     invalid,
 )
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.worker.tasks import (
     Function,
     Task,
@@ -87,7 +87,7 @@ WAIT_S_MAX = 0.5
 WAIT_SHARE_MAX = 0.25
 """The largest fraction of its remaining time that a task spends waiting for a slot."""
 
-logger = logger_of("worker")
+logger = get_client_logger("worker")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -281,7 +281,7 @@ class _Worker:
         self._host = ""
         self._machine = ""
         self._threads = Threads()
-        self._begins = _Batcher(self._send_begins)
+        self._begins = _Batcher(self._request_permission_to_begin)
         self._slots = _Slots(offer.concurrency)
         self._answers = _Batcher(self._send_answers, self._slots.has_waiters)
         self._root_checks = _Batcher(self._check_root)
@@ -517,7 +517,7 @@ class _Worker:
 
     # -- Begin and Answer. Their failures are not logged, because the open Poll fails too and logs that. ---------------
 
-    async def _send_begins(self, ids: list[str]) -> list[int | None]:
+    async def _request_permission_to_begin(self, ids: list[str]) -> list[int | None]:
         """Request permission to begin these tasks, and return each task's deadline.
 
         The deadline is 0 if the task was refused, and None if the request failed.

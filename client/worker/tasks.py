@@ -27,7 +27,7 @@ from uuid import UUID
 
 from garbagetruck.client.connection.caller import hide_attributes
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import Duration
 from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.v1 import worker_pb2
@@ -43,7 +43,7 @@ A longer reason is truncated, and a longer identity is an error.
 """
 BYTES_MAX = 2**53 - 1
 
-logger = logger_of("tasks")
+logger = get_client_logger("tasks")
 
 
 @hide_attributes("answer", "clock", "sizes")

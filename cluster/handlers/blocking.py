@@ -159,9 +159,9 @@ class GatheredCalls(Generic[SharedT]):
         self._waiting.append((call, inbox, number))
         if not self._is_start_scheduled:
             self._is_start_scheduled = True
-            asyncio.get_running_loop().call_soon(self._start_hops)
+            asyncio.get_running_loop().call_soon(self._start_thread_hops)
 
-    def _start_hops(self) -> None:
+    def _start_thread_hops(self) -> None:
         """Start hops for the waiting calls, unless a running hop is still fast or `HOPS_MAX` hops are running."""
         self._is_start_scheduled = False
         while self._waiting and len(self._hops) < HOPS_MAX:
@@ -169,10 +169,10 @@ class GatheredCalls(Generic[SharedT]):
                 return
             hop = _Hop(self._waiting.popleft() for _ in range(min(len(self._waiting), self._calls_per_hop)))
             hop.is_slow = self._calls_per_hop == 1
-            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_hop(hop))
+            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_hop_in_thread(hop))
             task.add_done_callback(partial(self._on_hop_done, hop))
 
-    async def _run_hop(self, hop: "_Hop[SharedT]") -> None:
+    async def _run_hop_in_thread(self, hop: "_Hop[SharedT]") -> None:
         """Run a hop in a thread, and deliver its results.
 
         If the hop is slow, requeue the calls that have not started.
@@ -193,7 +193,7 @@ class GatheredCalls(Generic[SharedT]):
                 if hop.deliver_results() < CALLS_PER_CHECK_MIN:
                     hop.is_slow = True
                     self._waiting.extendleft(hop.remove_unstarted_calls())
-                    self._start_hops()
+                    self._start_thread_hops()
             running.result()
         except BaseException as failure:
             if running is not None:
@@ -206,7 +206,7 @@ class GatheredCalls(Generic[SharedT]):
         del self._hops[hop]
         if not task.cancelled():
             task.exception()  # Mark the exception as retrieved. Every waiting caller has already received an error.
-        self._start_hops()
+        self._start_thread_hops()
 
 
 class _Hop(Generic[SharedT]):

@@ -34,7 +34,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import list_settings, load_settings
 from garbagetruck.cluster.handlers.file.handler import configured_roots
-from garbagetruck.cluster.handlers.file.markers import leave_root
+from garbagetruck.cluster.handlers.file.markers import release_root_reservation
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.layout import EMBEDDED, LocalCluster, LocalNode, UpError, UpOptions, UpUsageError
@@ -157,7 +157,7 @@ def _release_file_roots(node: LocalNode) -> None:
     with contextlib.suppress(SettingsError, HandlerSettingsError):
         settings = load_settings(node.config, os.environ).settings
         for root in configured_roots(settings.handlers.values()):
-            leave_root(Path(root), settings.cluster.id)
+            release_root_reservation(Path(root), settings.cluster.id)
 
 
 def serve_command(node: LocalNode) -> Sequence[str]:

@@ -23,7 +23,7 @@ import pytest
 import garbagetruck
 from garbagetruck import OutcomeUnknown, temp_file
 from garbagetruck.client.connection import Connection, process
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.shared import SHARED
 from tests.support.waiting import eventually, until
 
@@ -228,7 +228,7 @@ def test_log_handler_never_holds_up_the_clients_thread(truck, fails):
             if fails:
                 raise OSError
 
-    logger = logger_of("session")
+    logger = get_client_logger("session")
     logger.addHandler(handler := Handler())
     try:
         on_client_thread(lambda: [logger.warning(each) for each in "abc"])
@@ -247,7 +247,7 @@ def test_many_slow_log_records_do_not_add_up(truck):
         def emit(self, record):
             seen.append(free.wait(0.05))
 
-    logger = logger_of("session")
+    logger = get_client_logger("session")
     logger.addHandler(handler := Handler())
     try:
         on_client_thread(lambda: [logger.warning("slow") for _ in range(200)])

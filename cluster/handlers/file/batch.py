@@ -33,7 +33,8 @@ FILES_PER_HOLD_MAX = 32
 class Batch:
     """The open folder, lock and trash that consecutive removals in one thread share.
 
-    Use it as a context manager, and call `free` afterwards. Its methods raise the errors of `Folders` and `Fence`.
+    Use it as a context manager, and call `free_disk_blocks` afterwards. Its methods raise the errors of `Folders` and
+    `Fence`.
     """
 
     def __init__(self, folders: Folders) -> None:
@@ -102,8 +103,8 @@ class Batch:
     def unlock(self, *, free_now: bool = False) -> None:
         """Release the lock if it is held, and close the descriptors that were passed to `close_later`.
 
-        The disk blocks of removed files are normally freed later, by `free`. With `free_now`, they are freed
-        immediately.
+        The disk blocks of removed files are normally freed later, by `free_disk_blocks`. With `free_now`, they are
+        freed immediately.
         """
         if self._table is None:
             return
@@ -125,7 +126,7 @@ class Batch:
             self._sockets = self._sockets or socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             socket.send_fds(self._sockets[0], [b"."], self._descriptors)
 
-    def free(self) -> None:
+    def free_disk_blocks(self) -> None:
         """Free the disk blocks of the removed files.
 
         This may wait for the disk, but does so without holding the GIL.

@@ -110,13 +110,13 @@ class RootTrash:
         with _as_trash_error(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
             return any(each.name.startswith(RESERVED_PREFIX) for each in entries)
 
-    def location(self, entry: Entry) -> str:
+    def path_in_trash(self, entry: Entry) -> str:
         """Return the absolute path at which an entry is stored inside the trash."""
         return trash_entry_path(self.root.real, entry.name)
 
     def location_within(self, folder: Entry, path: str) -> str:
         """Return the absolute path inside the trash of `path`, an original path below the trashed `folder`."""
-        return f"{self.location(folder)}{path.removeprefix(folder.path)}"
+        return f"{self.path_in_trash(folder)}{path.removeprefix(folder.path)}"
 
     def entries(self) -> Iterator[Entry]:
         """Yield all entries of the trash, in no particular order."""

@@ -30,7 +30,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import TemporaryRoot
-from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, separate_calls
+from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, running_calls_as_tasks
 from garbagetruck.cluster.handlers.blocking import (
     CALLS_PER_HOP_MAX,
     GatheredCalls,
@@ -53,7 +53,7 @@ from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.uses import (
     LongWalkError,
     may_be_reused_from_cache,
-    require_no_late_writer,
+    require_no_write_after_release,
     require_unused,
 )
 from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity, is_file_identity
@@ -308,7 +308,7 @@ class FileHandler(BatchHandler):
 
         Targets that need more than a quick check fall back to `observe`.
         """
-        async with separate_calls(answer) as start:
+        async with running_calls_as_tasks(answer) as start:
             with Inbox() as inbox:
                 for position, each in enumerate(parameters):
                     try:
@@ -333,7 +333,7 @@ class FileHandler(BatchHandler):
         """
         states = self._states.copy()
         removals = dict[int, Removal]()
-        async with separate_calls(answer) as start:
+        async with running_calls_as_tasks(answer) as start:
             with Inbox() as inbox:
                 for position, call in enumerate(calls):
                     if (removal := self._create_quick_removal(call)) is None:
@@ -414,7 +414,7 @@ class FileHandler(BatchHandler):
                     require_unused(batch, place, device, self._markers.ID_NAME, parameters.quiet_ms)
                     if parameters.orphaned_for_ms and found != ABSENT and not is_file_identity(found):
                         orphaned_for_s = parameters.orphaned_for_ms / 1_000 + waited_s
-                        require_no_late_writer(batch, place, device, orphaned_for_s, is_brief=is_brief)
+                        require_no_write_after_release(batch, place, device, orphaned_for_s, is_brief=is_brief)
             except OSError as error:
                 problem = f"{place.target}: {error}"
                 if isinstance(error, PermissionError):
@@ -505,7 +505,7 @@ class FileHandler(BatchHandler):
                 confirm = None if self._ids is None else state.require_unchanged
                 return Batch(Folders(root, identity, confirm))
 
-            queues[root.name] = GatheredCalls(self._run_blocking, begin_batch, calls_per_hop, Batch.free)
+            queues[root.name] = GatheredCalls(self._run_blocking, begin_batch, calls_per_hop, Batch.free_disk_blocks)
         return queues[root.name]
 
     def _get_fence(self, root: Root, call: CleanupCall) -> Fence:

@@ -138,7 +138,7 @@ def touch_cluster_file(folder: Path, own: str, owners: Collection[int] = ()) -> 
                 os.ftruncate(file, written)
 
 
-def leave_root(folder: Path, own: str, owners: Collection[int] = (), *, after_s: float = 0.0) -> None:
+def release_root_reservation(folder: Path, own: str, owners: Collection[int] = (), *, after_s: float = 0.0) -> None:
     """Backdate a root's cluster file, so that another cluster may take the root over in `after_s` seconds.
 
     This has no effect if a node or worker of the cluster `own` touches the file again in the meantime.

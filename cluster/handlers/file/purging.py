@@ -160,7 +160,7 @@ class Purger:
                     self._next_clock_ms = now_ms + min(CLOCK_EVERY_S * 1_000, self.period_ms or math.inf)
                 self._purge_for_free_space(trash)
                 self._measure_trash(trash, now_ms)
-                self._purge_due(trash, now_ms)
+                self._purge_due_entries(trash, now_ms)
         except FileNotFoundError:
             self.space = replace(self.space, trash_entries=0, trash_bytes=0)
         finally:
@@ -253,7 +253,7 @@ class Purger:
             self._size = survey.size
             self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=survey.file_bytes)
 
-    def _purge_due(self, trash: Trash, now_ms: int) -> None:
+    def _purge_due_entries(self, trash: Trash, now_ms: int) -> None:
         if self._pass is None and now_ms >= self._next_ms:
             latest_ms = now_ms + min(PASS_EVERY_S * 1_000, self.period_ms or math.inf)
             self._pass = _Pass(trash.shards(), latest_ms)

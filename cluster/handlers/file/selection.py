@@ -48,7 +48,7 @@ class Selected:
     The operator may mean these.
     """
 
-    def in_purge_order(self) -> list[Entry]:
+    def sorted_for_purge(self) -> list[Entry]:
         """Return the entries with files before folders.
 
         On a full disk, purging the files first frees the space that renaming a folder may need.

@@ -66,7 +66,7 @@ def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_
         raise TimedWait(STILL_WRITTEN, again_in_s=min(left_s, quiet_ms / 1_000))
 
 
-def require_no_late_writer(
+def require_no_write_after_release(
     batch: Batch, place: Place, device: int, orphaned_for_s: float, *, is_brief: bool = False
 ) -> None:
     """Raise `NotYet` if the target is a folder that was written recently, after its last lease had ended.

@@ -28,8 +28,8 @@ from garbagetruck.cluster.handlers.file.markers import (
     find_markers_above,
     find_marks_below,
     format_overlap_error,
-    leave_root,
     read_cluster_file,
+    release_root_reservation,
     touch_cluster_file,
 )
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
@@ -189,7 +189,7 @@ class HostRoot(Markers):
     def release_reservation(self) -> None:
         """Let this cluster's reservation of the root expire after `LEAVE_S`."""
         with suppress(OSError), pin_folder(self.real) as folder:
-            leave_root(folder, self.cluster_id, self.owners, after_s=LEAVE_S)
+            release_root_reservation(folder, self.cluster_id, self.owners, after_s=LEAVE_S)
 
     def _check_for_other_cluster(self, cluster_id: str) -> str | None:
         """Return an error message if a different cluster is using this root, and otherwise None.

@@ -23,7 +23,7 @@ ADD_AN_INDEX = (
 )
 
 
-def index_foreign_key(table: str, columns: str) -> str:
+def format_foreign_key_advice(table: str, columns: str) -> str:
     """Return the advice for a timeout in a foreign key check, which is to index the referencing columns."""
     return (
         f"the likely cause is a foreign key or cascade without an index: CREATE INDEX ON {table} ({columns}); if it has"

@@ -403,7 +403,7 @@ class Connections:
             return with_advice(self._build_redacted_error(error), advice.ADD_AN_INDEX)
         columns = ", ".join(_FOREIGN_KEY_COLUMN.findall(query["condition"]))
         return with_advice(
-            self._build_redacted_error(error, of_target=True), advice.index_foreign_key(query["table"], columns)
+            self._build_redacted_error(error, of_target=True), advice.format_foreign_key_advice(query["table"], columns)
         )
 
     def _build_redacted_error(

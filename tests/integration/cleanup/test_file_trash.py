@@ -79,7 +79,7 @@ def attempt_directly(root, call, *, trash_ms=7 * DAY_MS):
     fence, identity = removal.Fence(str(root), call.cluster_id), walk.identify_root(str(root))
     batch = removal.Batch(walk.Folders(place.root, identity))
     with contextlib.ExitStack() as stack, contextlib.closing(fence), batch:
-        stack.callback(batch.free)
+        stack.callback(batch.free_disk_blocks)
         options = {"directories": True, "remove_empty_folders": True}
         return removal.Removal(place, identity[0], fence, call, Purger(trash_ms), **options).remove(batch)
 

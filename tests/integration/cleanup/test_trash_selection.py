@@ -74,4 +74,4 @@ async def test_purges_files_before_folders(root):
     write(root, "a/1")
     await throw_away(root, "a", "b")
     with open_root_trash(str(root)) as trash:
-        assert paths(select_entries(trash, Selection()).in_purge_order()) == ["b", "a"]
+        assert paths(select_entries(trash, Selection()).sorted_for_purge()) == ["b", "a"]

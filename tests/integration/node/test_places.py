@@ -95,4 +95,4 @@ def test_only_enoent_shows_that_a_name_is_gone(tmp_path):
     (tmp_path / "dangling").symlink_to("missing")
     (tmp_path / "loop").symlink_to("loop")
     names = ("missing", "dangling", "loop/a")
-    assert [places.is_name_gone(Place(root=str(tmp_path), path=each)) for each in names] == [True, False, False]
+    assert [places.is_local_path_absent(Place(root=str(tmp_path), path=each)) for each in names] == [True, False, False]

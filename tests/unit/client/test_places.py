@@ -53,4 +53,4 @@ def test_remedy_under_credentials_names_the_unit_or_what_is_missing(tmp_path, mo
 
 def test_pipe_in_place_of_a_marker_delays_nobody(tmp_path):
     os.mkfifo(tmp_path / ".garbagetruck-host")
-    assert not places.place_of(str(tmp_path / "a")).root
+    assert not places.split_into_root_and_path(str(tmp_path / "a")).root
