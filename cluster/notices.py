@@ -341,7 +341,10 @@ def space_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
             inodes = f"{title} has {space.free_inodes:,} of {space.total_inodes:,} inodes free"
             yield Critical(f"{inodes}, so it can take hardly any more files; remove some, or enlarge its disk")
         if trash is not None and free + trash < floor:
-            text = f"{left}, and purging its trash cannot bring it back to its floor of {format_bytes(floor)}; {remedy}"
+            text = (
+                f"{left}, "
+                f"and purging its trash cannot restore its minimum free space of {format_bytes(floor)}; {remedy}"
+            )
             yield Critical(text) if is_full else text
         elif is_full:
             purge = ""
@@ -349,7 +352,9 @@ def space_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
                 purge = f"erase the {format_bytes(trash)} in its trash (`garbagetruck trash purge --help`), "
             yield Critical(f"{left}, so it is nearly full; {purge}{remedy}")
     for title, space in merge_space_reports(each for each in reports if each[1].purge_problem):
-        yield f"purging the trash in {title} fails: {space.purge_problem}; fix that, and it is tried again automatically"
+        yield (
+            f"purging the trash in {title} fails: {space.purge_problem}; fix that, and it is tried again automatically"
+        )
 
 
 def _lacks_inodes(space: Space) -> bool:
@@ -362,7 +367,8 @@ def clock_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
     for each in statuses:
         if each.clock_speed < CLOCK_SPEED_MIN:
             yield (
-                f"cluster time runs at {each.clock_speed:.0%} of real time, so leases expire late and cleanups start late;"
+                f"cluster time runs at {each.clock_speed:.0%} of real time, "
+                "so leases expire late and cleanups start late;"
                 f" check the load and the disk of the leader, {each.node_id}, and the network between the nodes"
             )
 

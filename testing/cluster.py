@@ -76,7 +76,7 @@ class Cluster:
     def endpoints(self) -> str:
         """The node's address as `"host:port"`, to pass to `connect`, `connect_sync` or `--endpoints`."""
         if self._port is None:
-            raise ClusterError("the test cluster does not run; use it in a `with` block")
+            raise ClusterError("the test cluster is not running; use it in a `with` block")
         return f"{HOST}:{self._port.getsockname()[1]}"
 
     @property
@@ -339,7 +339,7 @@ class Cluster:
         progress.
         """
         if self._entered is None or self._process is None or not self._process.is_running:
-            raise ClusterError("the test cluster does not run; use it within its test, or its `with` block")
+            raise ClusterError("the test cluster is not running; use it within its test, or its `with` block")
         if self._is_advancing:
             raise ClusterError("`advance` has not returned yet; do this before or after it")
         return self._process

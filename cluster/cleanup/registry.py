@@ -772,14 +772,14 @@ def _as_settings_error(name: str) -> Iterator[None]:
         SystemExit,
     ) as error:  # a plug-in may raise anything, or even exit, while it is imported or built
         remedy = "correct its options, or fix the package that provides it"
-        raise HandlerSettingsError(name, "", f"it could not be made: {error}", remedy) from error
+        raise HandlerSettingsError(name, "", f"the handler could not be created: {error}", remedy) from error
 
 
 def _build_handler(settings: HandlerSettings, factory: HandlerFactory) -> Handler:
     with _as_settings_error(settings.name):
         handler: object = factory(settings.options_with_secrets(), settings.name)
     if not isinstance(handler, Handler) or not _SCHEME.fullmatch(getattr(handler, "scheme", "")):
-        problem = f"its factory made {type(handler).__name__}, which is no Handler with a valid scheme"
+        problem = f"its factory returned {type(handler).__name__}, which is not a Handler with a valid scheme"
         raise HandlerSettingsError(settings.name, "kind", problem, "fix the package that provides it")
     return handler
 

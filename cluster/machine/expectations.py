@@ -75,7 +75,7 @@ def _describe_with_grace(state: State, resource: Resource, event: str) -> str:
     if resource.is_scratch:
         released_grace_ms = state.grace_ms(copy_as_if_released(resource))
         if released_grace_ms != grace_ms:
-            return f"{description}; after a release it is {format_duration(released_grace_ms)}"
+            return f"{description}; after a release the grace is {format_duration(released_grace_ms)}"
     return description
 
 

@@ -188,7 +188,7 @@ def operation_to_tagged_array(operation: Operation) -> Values:
     for form in _OF_KIND[type(operation)]:
         if form.omitted_of(fields) == form.omitted_values:
             return (form.tag, *form.carried_of(fields))
-    raise AssertionError(f"no form carries {operation!r}")
+    raise AssertionError(f"no wire format can represent {operation!r}")
 
 
 def arrays_to_operations(arrays: Sequence[Entry]) -> tuple[Any, ...]:

@@ -452,7 +452,9 @@ class TargetIndex:
         """
         duplicates = self._owners.settle()
         if duplicates:
-            raise ValueError(f"the resources of generations {duplicates[0][0]} and {duplicates[0][1]} own one target")
+            raise ValueError(
+                f"the resources of generations {duplicates[0][0]} and {duplicates[0][1]} own the same target"
+            )
 
 
 def _hash(target: str) -> int:

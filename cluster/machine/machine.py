@@ -200,7 +200,7 @@ class Machine(Queries):
         # write an entry that it cannot read.
         return Refused(
             Reason.FEATURE_NOT_ENABLED,
-            f"the leader reads only feature level {self.level}: let another one lead first",
+            f"the leader supports only feature level {self.level}; transfer leadership to another node first",
             metadata=(("level", str(self.level)), ("needed", str(needed)), ("members", "")),
         )
 

@@ -83,7 +83,7 @@ def register_member(state: State, operation: RegisterMember) -> Acknowledged | R
     if existing.disk_id and existing.disk_id != member.disk_id:
         return Refused(
             Reason.MEMBER_UNKNOWN,
-            f"member {member.id!r} is known with another data folder; a wiped node must return as a new member",
+            f"member {member.id!r} is registered with another data folder; a wiped node must return as a new member",
         )
     # A node at feature level 1 accepts duplicate addresses. All nodes must reach the same outcome (I3), so the check
     # applies only once every member has a higher level.
@@ -136,7 +136,7 @@ def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) 
         pending = _refuse_if_change_pending(state)
         assert pending is not None, "a leaving member must count as a pending membership change"
         remedy = f"name its data folder, {existing.disk_id}, as disk_id" if existing.disk_id else "name no disk_id"
-        return replace(pending, message=f"{pending.message}; to take it back, {remedy}")
+        return replace(pending, message=f"{pending.message}; to cancel the removal, {remedy}")
     if refusal := _refuse_if_change_pending(state, except_member_id=existing.id):
         return refusal
     if refusal := _refuse_if_address_taken(state, wanted):

@@ -133,7 +133,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
         return _refusal_for_stops(state, resource, stops)
     if sweep_behind:
         # The brakes have not counted all expiries yet, so this orphan may still turn out to be part of a mass loss.
-        return Refused(Reason.SWEEP_BEHIND, "expiries are still being swept", retry_after_ms=0)
+        return Refused(Reason.SWEEP_BEHIND, "the cluster is still processing expired leases", retry_after_ms=0)
     claim_ms_max = LONG_CLAIM_MS_MAX if state.features.long_claims else state.bounds.claim_ms_max
     if not 0 < operation.duration_ms <= claim_ms_max:
         return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {claim_ms_max}")
@@ -241,7 +241,11 @@ def find_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
     late_until_ms = resources.late_attempts_end_ms(state, resource)
     # Whoever placed a hold assumes that the target is safe, so warn of earlier attempts that may still delete it.
     if resource.holds and late_until_ms:
-        yield Obstacle(Wait.STRAGGLER, "an attempt from before the hold has failed, and may still land", late_until_ms)
+        yield Obstacle(
+            Wait.STRAGGLER,
+            "an attempt from before the hold has failed, but its delete request may still take effect",
+            late_until_ms,
+        )
     elif resource.holds and resource.claim is not None:
         why = "a batch of rows from before the hold may still commit"
         yield Obstacle(Wait.STRAGGLER, why, resource.claim.deadline_ms)
@@ -391,7 +395,7 @@ def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool)
             assert claim is not None, "a claimed resource must have a claim"
             pending = state.pending_verdicts.get(resource.key)
             if pending is not None:
-                verdict_text = f"{pending.actor} said that it is {pending.verdict} ({pending.reason})"
+                verdict_text = f"{pending.actor} gave its cleanup the verdict {pending.verdict} ({pending.reason})"
                 yield Obstacle(Wait.FINISHED, f"{verdict_text}, which takes effect when the claim ends")
             yield Obstacle(Wait.CLAIM, f"{claim.executor} is cleaning it (attempt {claim.attempt})", claim.deadline_ms)
         case ResourceState.DEAD_LETTER:

@@ -147,7 +147,7 @@ def encode_chunk(kind: int, rows: list[Row]) -> bytes:
     snapshot.
     """
     plain = _encoder.encode((int(kind), rows))
-    assert len(plain) <= CHUNK_BYTES_MAX, f"a {NAMES[kind]} chunk is too large: nobody can read such a snapshot"
+    assert len(plain) <= CHUNK_BYTES_MAX, f"a {NAMES[kind]} chunk is too large, and would make the snapshot unreadable"
     body = isal_zlib.compress(plain, COMPRESSION_LEVEL)
     return PREFIX.pack(len(body), isal_zlib.crc32(body)) + body
 

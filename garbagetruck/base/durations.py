@@ -55,7 +55,7 @@ def parse_duration_ms(text: str) -> int:
         duration_ms += part_ms
     if duration_ms > DURATION_MS_MAX:
         longest = f"write at most {DURATION_MS_MAX // _UNIT_MS['d']}d"
-        raise DurationError(f"{shown} is longer than any duration here can be; {longest}")
+        raise DurationError(f"{shown} is longer than the maximum duration; {longest}")
     return duration_ms
 
 

@@ -61,7 +61,7 @@ def describe_coverage(since_ms: int, until_ms: int, format_time: Callable[[int],
     """
     since = format_time(since_ms + 1_000)
     until = format_time(until_ms - 1)
-    return f"The history reaches from {since} to {until}. It says nothing of other times."
+    return f"The history reaches from {since} to {until}. It has no records outside that range."
 
 
 def describe_gap(since_ms: int, until_ms: int, reason: str, format_time: Callable[[int], str]) -> str:

@@ -27,7 +27,7 @@ def test_shared_cluster_resets_but_session_survives():
         cluster.advance("2s")
         assert (cluster.cleaned, [each.name for each in truck.namespaces.list()]) == (["a"], ["default"])
         truck.close()
-    with pytest.raises(ClusterError, match="does not run"):
+    with pytest.raises(ClusterError, match="is not running"):
         cluster.advance("1s")
 
 

@@ -67,7 +67,7 @@ async def test_settle_waits_for_running_attempt(api: Stand) -> None:
     assert (await api.cleanups.Settle(request)).waits
     (ahead,) = (await api.cleanups.Preview(cleanup_pb2.PreviewRequest(within_ms=3_600_000))).cleanups
     assert ahead.blocked_by == "finished"
-    assert "ann said that it is done (by hand)" in ahead.blocked_because
+    assert "ann gave its cleanup the verdict done (by hand)" in ahead.blocked_because
     api.gateway.apply(at_ms=api.gateway.clock_ms + 5_001)
     told = await api.resources.Explain(resource_pb2.ExplainRequest(resource="uploads/42"))
     assert told.summary == "settled by hand 0s ago (done, says ann: by hand); no handler finished the cleanup"

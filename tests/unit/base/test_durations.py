@@ -68,7 +68,7 @@ def test_zero_needs_no_unit() -> None:
 
 @pytest.mark.parametrize("text", ["999999999999999d", f"{10**20}s", "9" * 5_000 + "ms", "104249992d"])
 def test_overlong_duration_is_refused_with_maximum(text: str) -> None:
-    with pytest.raises(DurationError, match="longer than any duration here can be; write at most 104249991d") as told:
+    with pytest.raises(DurationError, match="longer than the maximum duration; write at most 104249991d") as told:
         parse_duration_ms(text)
     assert len(str(told.value)) < 200
     assert parse_duration_ms("0" * 5_000 + "104249991d") == 104_249_991 * 86_400_000

@@ -340,7 +340,7 @@ async def test_report_retries_end_with_claim() -> None:
 
 async def test_refused_claim_retries_after_delay() -> None:
     ledger = FakeLedger(due("r1"))
-    ledger.refusals.append(Refused(Reason.SWEEP_BEHIND, "expiries are still being swept"))
+    ledger.refusals.append(Refused(Reason.SWEEP_BEHIND, "the cluster is still processing expired leases"))
     handler = ProbeHandler()
     stage = Stage(ledger, {"probe": handler}, ExecutorSettings(rest_ms=20))
     async with leading(stage):

@@ -132,12 +132,14 @@ def test_plug_in_error_names_handler() -> None:
     def refuse(_options: Mapping[str, object], _name: str) -> Handler:
         raise ValueError("bucket: is missing; name one")
 
-    with pytest.raises(HandlerSettingsError, match=r"handlers\.probe: it could not be made: bucket: is missing"):
+    with pytest.raises(
+        HandlerSettingsError, match=r"handlers\.probe: the handler could not be created: bucket: is missing"
+    ):
         build(settings(), factory=refuse)
 
 
 def test_factory_must_return_handler() -> None:
-    with pytest.raises(HandlerSettingsError, match="made object, which is no Handler"):
+    with pytest.raises(HandlerSettingsError, match="returned object, which is not a Handler"):
         build(settings(), factory=lambda _options, _name: object())  # type: ignore[arg-type, return-value]
 
 

@@ -19,4 +19,4 @@ async def test_i1_hold_warns_of_late_attempt(attempted: bool) -> None:
         arguments = ["resource", "hold", "r", "--reason", "audit", "--endpoints", f"127.0.0.1:{api.port}", "-o", "name"]
         placed = await asyncio.to_thread(lambda: CliRunner().invoke(app, arguments))
         assert (placed.exit_code, len(placed.stdout.split())) == (0, 1)
-        assert ("may still land" in placed.stderr) is attempted
+        assert ("may still take effect" in placed.stderr) is attempted

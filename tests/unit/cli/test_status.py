@@ -145,7 +145,7 @@ async def test_a_shared_store_is_shown_once(api):
         (4, 5, 50, "", ""),
         (1, 5, 50, "", "nearly full"),
         (5, 5, 2, "", "nearly full"),
-        (15, 20, 0, "", "cannot bring it back to its floor of 20 B"),
+        (15, 20, 0, "", "cannot restore its minimum free space of 20 B"),
         (15, 20, None, "", ""),
         (50, 0, 1, "a: Permission denied", "fails: a: Permission denied"),
     ],

@@ -101,7 +101,7 @@ def test_lagging_leader_cannot_remove_itself() -> None:
     log = cluster(1, 2, machine=Machine(level=OLDEST))
     why = log.machine.check_feature_level((log.removing("n1"),))
     assert why is not None
-    assert "let another one lead first" in why.message
+    assert "transfer leadership to another node first" in why.message
 
 
 def test_second_lagging_member_blocks_removal() -> None:

@@ -26,7 +26,7 @@ def test_every_field_of_an_operation_has_a_form(kind):
     assert [each.level for each in own] == sorted(each.level for each in own), "the oldest form comes first"
     for field in msgspec.structs.fields(kind):
         written = any(each.omitted.get(field.name, object()) != field.default for each in own)
-        assert written, f"no form carries {field.name}: add a form with a new tag to forms.FORMS"
+        assert written, f"no wire format can represent {field.name}: add a form with a new tag to forms.FORMS"
 
 
 @pytest.mark.parametrize(
@@ -67,5 +67,5 @@ def test_form_rejects_field_of_later_form():
 
 
 def test_field_without_form_fails_encoding():
-    with pytest.raises(AssertionError, match="no form carries"):
+    with pytest.raises(AssertionError, match="no wire format can represent"):
         codec.encode_operations([replace(LOG.releasing("a"), actor="ann")])

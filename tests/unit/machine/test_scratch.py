@@ -151,7 +151,7 @@ def test_explain_names_both_graces_until_the_lease_has_ended(log):
 
     made = lease(log)
     assert told().summary.endswith("; it is cleaned 10s after a release (15m after expiry)")
-    assert told().resource.expected_end.description.endswith("then 15m of grace; after a release it is 10s")
+    assert told().resource.expected_end.description.endswith("then 15m of grace; after a release the grace is 10s")
     log.release(made)
     assert (told().resource.grace_ms, "left alone for 10s" in told().summary) == (SHORT_MS, True)
     lease(log, "other", is_drawn=False)

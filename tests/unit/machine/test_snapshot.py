@@ -269,7 +269,7 @@ def test_two_owners_of_one_target_are_damage(log: MachineDriver) -> None:
         resources = [msgspec.convert(row, Resource) for row in rows]
         return [replace(each, cleanup=file("f0")) for each in resources]
 
-    with pytest.raises(Unreadable, match="own one target"):
+    with pytest.raises(Unreadable, match="own the same target"):
         snapshot.read([*chunks[:place], forged(chunks[place], one_target_for_all), *chunks[place + 1 :]])
 
 
@@ -296,5 +296,5 @@ def test_i2_oversized_chunk_is_not_written(monkeypatch: pytest.MonkeyPatch) -> N
     """The log is cut behind a snapshot that was written."""
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 100)
     assert snapshot.encode_chunk(ChunkKind.END, [7])
-    with pytest.raises(AssertionError, match="nobody can read"):
+    with pytest.raises(AssertionError, match="would make the snapshot unreadable"):
         snapshot.encode_chunk(RESOURCES, [b"x" * 100])

@@ -123,7 +123,7 @@ async def test_joiner_with_other_disk_is_refused(node: Node, tmp_path: Path) -> 
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="new", joined=True)
     registering = asyncio.create_task(enrolling.register(node.gateway))
-    with pytest.raises(IdentityError, match="known with another data folder"):
+    with pytest.raises(IdentityError, match="registered with another data folder"):
         await registering  # it asked the leader, which knows
 
 
