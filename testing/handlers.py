@@ -172,11 +172,11 @@ class AnyHandlers(HandlerRegistry):
                 Path(root.location, ID_FILE).unlink(missing_ok=True)  # noqa: ASYNC240 - the test waits anyway
         before = self._handlers.copy()
         after = before | {each.settings.name: each for each in given}
-        await self.change_to(HandlerRegistry([*after.values()]), no_check)
+        await self.replace_handlers(HandlerRegistry([*after.values()]), no_check)
         if self._start_tasks:
             await asyncio.wait(self._start_tasks.values())
         for name, reason in dict(self.disabled).items():
-            await self.change_to(HandlerRegistry([self._handlers[each] for each in before]), no_check)
+            await self.replace_handlers(HandlerRegistry([self._handlers[each] for each in before]), no_check)
             raise HandlerSettingsError(name, "", f"the handler cannot start: {reason}", "correct its options")
 
 

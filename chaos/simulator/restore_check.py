@@ -8,7 +8,7 @@ TTL has passed once more. Every keep must still be remembered (I14).
 from collections.abc import Callable, Iterator
 
 from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, format_of
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, required_batch_format
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import LeaseState, MemberRecord, Succession
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation, ResumeCleanups
@@ -76,6 +76,8 @@ class RestoreCheck:
     def _apply_batch(self, *operations: Operation) -> None:
         """Apply one batch with these operations to the state machine, at the current cluster time."""
         self._sequence += 1
-        batch = Batch(format_of(operations), self._epoch, self._at_ms, FOUNDER.id, self._sequence, operations)
+        batch = Batch(
+            required_batch_format(operations), self._epoch, self._at_ms, FOUNDER.id, self._sequence, operations
+        )
         applied = self._machine.apply(codec.encode_batch(batch))
         assert applied.refused is None, applied.refused

@@ -283,7 +283,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
             return False
         if resource.state is not ResourceState.LIVE:
             return resource.due_ms <= until_ms
-        end = machine.end_by_leases(resource)
+        end = machine.expected_end_from_leases(resource)
         return end.kind is not Wait.LEASE and end.until_ms <= until_ms
 
     states = ResourceState if request.with_timers else LISTED_STATES
@@ -385,7 +385,7 @@ def _preview_message(
     obstacle = _find_obstacle(view, missing, resource, until_ms)
     message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource))
     if resource.state is ResourceState.LIVE:
-        message.due_ms = view.machine.end_by_leases(resource).until_ms
+        message.due_ms = view.machine.expected_end_from_leases(resource).until_ms
         message.due_wall_ms = view.machine.time_of_day(message.due_ms)
         message.due_in_ms = max(0, message.due_ms - view.clock_ms)
     postponed_ms = view.machine.postponed_until_ms(resource, until_ms)

@@ -215,7 +215,7 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
     for handler, row in machine.stores().items():
         stems = {each.spelling.rpartition("/")[0] for each in row.stores if each.spelling.startswith(BUCKET_TARGETS)}
         for stem in stems or {BUCKET_TARGETS + handler}:
-            found = machine.ownership(f"{stem}/{bucket}/{quote(key)}")
+            found = machine.find_ownership(f"{stem}/{bucket}/{quote(key)}")
             if found.owner is not None or found.is_going or found.contains_owned:
                 raise missing_handler_error(handler)
     if DRAWN_NAME.search(key) and not PLAIN_BUCKET.fullmatch(bucket):

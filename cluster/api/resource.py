@@ -132,7 +132,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     await call.require_namespace()
     missing_handlers = await find_missing_handlers(call)
     view = await call.read_with_budget(request.consistency)
-    story = view.machine.story(call.namespace, request.resource, view.clock_ms)
+    story = view.machine.build_story(call.namespace, request.resource, view.clock_ms)
     if story is None:
         what = f"nothing is known of a resource {request.resource!r} in namespace {call.namespace!r}"
         advice = "" if call.node.history is None else "cleanup history"

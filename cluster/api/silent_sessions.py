@@ -12,7 +12,7 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.overdue import Spared, close_refusal
+from garbagetruck.cluster.machine.overdue import Spared, silent_close_refusal
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 
 ASK_S_MAX = 2.0
@@ -25,7 +25,7 @@ async def require_disconnected(call: Call, session_id: str) -> int:
     """
     view = await call.read()
     session = view.machine.session(session_id, view.clock_ms)
-    heard_ms = view.machine.session_heard_ms(session_id)
+    heard_ms = view.machine.last_session_renewal_ms(session_id)
     if session is None or heard_ms is None or session.namespace != call.namespace:
         return 0  # The session is unknown or has ended. The state machine handles both cases.
     stream_id = view.machine.latest_stream_id(session_id)
@@ -35,7 +35,7 @@ async def require_disconnected(call: Call, session_id: str) -> int:
     nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
     answers = await asyncio.gather(*(_query_stream_state(call, each, session_id, stream_id) for each in nodes))
     if found := _reason_to_keep_session(dict(zip(nodes, answers, strict=True))):
-        raise errors.from_refusal(close_refusal(session.holder, *found))
+        raise errors.from_refusal(silent_close_refusal(session.holder, *found))
     return heard_ms
 
 

@@ -82,7 +82,7 @@ class Watched:
     def update_last_heartbeat(self, view: ReadView) -> None:
         """Update the time of the last heartbeat from a view of the state."""
         now_s = asyncio.get_running_loop().time()
-        heard_ms = view.machine.session_heard_ms(self.session_id)
+        heard_ms = view.machine.last_session_renewal_ms(self.session_id)
         offset_s = now_s - (view.age_ms + view.machine.clock_ms) / 1_000 if view.age_ms >= 0 else -inf
         if self.heard_ms is not None and heard_ms is not None and heard_ms != self.heard_ms:
             self.heard_s = heard_ms / 1_000 + min(self.offset_s, offset_s)

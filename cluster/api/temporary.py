@@ -73,7 +73,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         folder = _choose_handler(call, request.place, for_folders=for_folders)
     else:
         folder = _default_folder(call, for_folders=for_folders)
-    if machine.ownership(folder.child(ANY_NAME).resolve_cleanup(call).target).is_part:
+    if machine.find_ownership(folder.child(ANY_NAME).resolve_cleanup(call).target).is_part:
         problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
         message = places.place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
         raise errors.from_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
@@ -450,7 +450,7 @@ def _require_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _T
 def _look_up_place(call: Call, place: temporary_pb2.Place) -> _Thing:
     """Look up the place's cleanup and owner. If several handlers match, prefer the one in which it has an owner."""
     things = [
-        _Thing(each.to_place(), cleanup := each.resolve_cleanup(call), call.node.machine.ownership(cleanup.target))
+        _Thing(each.to_place(), cleanup := each.resolve_cleanup(call), call.node.machine.find_ownership(cleanup.target))
         for each in places.find_matches(call, place)
     ]
     owned = [each for each in things if each.ownership.owner is not None]

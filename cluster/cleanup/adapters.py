@@ -310,7 +310,7 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.batch_progress(resource)
 
     @override
-    def may_continue(self, key: ResourceKey, token: int) -> bool:
+    def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
         return self._machine.may_commit_row_batch(key, token)
 
     @override
@@ -362,5 +362,5 @@ class NodeLedger(Ledger, ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        if self._leadership.leading and self._machine.has_ready():
+        if self._leadership.leading and self._machine.has_ready_cleanups():
             self._work.set()

@@ -456,7 +456,7 @@ class Attempt:
         return self._may_delete and self._context.leads() and self.is_handler_unchanged()
 
     def _must_stop_batches(self) -> bool:
-        return not self._context.ledger.may_continue(self._key, self._granted_claim.token)
+        return not self._context.ledger.may_delete_another_batch(self._key, self._granted_claim.token)
 
     def handle_clean_result(self, result: object, error: BaseException | None) -> None:
         """Set `operation` to the report for what the handler's `clean` returned or raised."""

@@ -105,7 +105,7 @@ class Ledger(Protocol):
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
         """Return how many batches of rows the resource's cleanup has used so far. See `machine/row_batches.py`."""
 
-    def may_continue(self, key: ResourceKey, token: int) -> bool:
+    def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
         """Return True if the claim `token` may delete another batch of rows.
 
         It may not once a pause, a hold or an operator's decision has intervened.

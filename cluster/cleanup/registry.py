@@ -2,7 +2,7 @@
 
 The registry builds built-in handlers and plug-ins from the settings, starts and stops them, and derives canonical
 targets. It polls each handler's stores. It disables a handler that cannot run safely, cannot reach its stores, or has
-different stores than the cluster has recorded. `change_to` is the only way to replace a running handler.
+different stores than the cluster has recorded. `replace_handlers` is the only way to replace a running handler.
 
 Invariants:
 
@@ -548,7 +548,7 @@ class HandlerRegistry:
 
     # -- changes while the node runs --------------------------------------------------------------------------
 
-    async def change_to(
+    async def replace_handlers(
         self, wanted: "HandlerRegistry", check: Callable[[], Awaitable[None]], *, renew: Collection[str] = ()
     ) -> None:
         """Replace the running handlers with those of `wanted`, which must not have been started. Run one change at a

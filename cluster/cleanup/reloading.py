@@ -159,7 +159,7 @@ class HandlerReloader:
             versions = await self._run_blocking(partial(_read_watched_file_versions, wanted.handlers))
             if await self._run_blocking(read_versions) != found:
                 return _ChangedMeanwhile()
-            await registry.change_to(wanted, partial(self._check_resources, wanted), renew=renew)
+            await registry.replace_handlers(wanted, partial(self._check_resources, wanted), renew=renew)
         except Exception as error:  # noqa: BLE001 - all nodes read the same file, so a bad one must not crash them
             return error
         if only:

@@ -123,8 +123,8 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
 def _required_format(used_forms: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
     """Return the lowest batch format that can hold these operations.
 
-    The result equals `features.format_of`. This is faster, because most operations need no inspection: their wire
-    format alone determines their level.
+    The result equals `features.required_batch_format`. This is faster, because most operations need no
+    inspection: their wire format alone determines their level.
     """
     batch_format = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
     for form in used_forms:

@@ -362,7 +362,7 @@ LEVEL_BY_VALUE = frozenset({AdoptLevel, RegisterMember, ReportCleanup, SettleCle
 """The operation types whose required feature level depends on their field values, and not only on their wire format."""
 
 
-def level_of(operation: Operation) -> int:
+def required_feature_level(operation: Operation) -> int:
     """Return the feature level that every member must support before this operation can be applied."""
     level = forms.form_for_operation(operation).level
     return max(level, level_required_by_values(operation)) if type(operation) in LEVEL_BY_VALUE else level
@@ -383,10 +383,10 @@ def level_required_by_values(operation: Operation) -> int:
             return LEVEL_OLDEST
 
 
-def format_of(operations: Iterable[Operation], unix_ms: int = 0) -> int:
+def required_batch_format(operations: Iterable[Operation], unix_ms: int = 0) -> int:
     """Return the format number for a batch: the highest feature level that its operations and `unix_ms` require."""
     time_of_day_level = Features.time_of_day.level if unix_ms else LEVEL_OLDEST
-    return max([time_of_day_level, *map(level_of, operations)])
+    return max([time_of_day_level, *map(required_feature_level, operations)])
 
 
 # -- The level of the cluster ------------------------------------------------------------------------------------------
@@ -442,7 +442,7 @@ def refuse_if_not_enabled(members: Iterable[MemberRecord], used: int, operation:
 
     `used` is the highest level that the cluster has ever used.
     """
-    needed = level_of(operation)
+    needed = required_feature_level(operation)
     if needed == LEVEL_OLDEST:
         return None
     readers = _required_readers(tuple(members), operation)

@@ -201,7 +201,7 @@ def array_types_for(operations: object) -> Any:
     return reduce(or_, (form.array for kind in get_args(operations) for form in _OF_KIND[kind]))
 
 
-def shorten_verdict(verdict: op.SettleCleanup) -> op.SettleCleanup:
+def to_short_verdict_form(verdict: op.SettleCleanup) -> op.SettleCleanup:
     """Return the operation with `short=True` if it is a plain retry or discard, which feature level 1 can represent.
 
     Return any other operation unchanged.

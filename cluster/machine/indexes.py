@@ -252,7 +252,7 @@ class HashedNumbers:
         self._buckets: dict[int, tuple[array[int], array[int]]] = {}
         """For each bucket, an array of hashes in ascending order, and a parallel array of their numbers."""
         self._unsettled: deque[tuple[array[int], array[int]]] = deque()
-        """The entries that were passed to `fill`, and that `settle` has not sorted into buckets yet.
+        """The entries that were passed to `bulk_load`, and that `finish_loading` has not sorted into buckets yet.
 
         Sorting them in one go is twice as fast as distributing them over thousands of buckets between other work.
         """
@@ -279,12 +279,12 @@ class HashedNumbers:
         numbers.insert(position, number)
         return True
 
-    def fill(self, hashes: Iterable[int], numbers: Iterable[int]) -> None:
-        """Queue many entries to be added. Call `settle` afterwards, before using the map."""
+    def bulk_load(self, hashes: Iterable[int], numbers: Iterable[int]) -> None:
+        """Queue many entries to be added. Call `finish_loading` afterwards, before using the map."""
         self._unsettled.append((array("Q", hashes), array("Q", numbers)))
 
-    def settle(self) -> list[tuple[int, int]]:
-        """Add the entries that `fill` queued. Return (kept number, dropped number) for each duplicate hash."""
+    def finish_loading(self) -> list[tuple[int, int]]:
+        """Add the entries that `bulk_load` queued. Return (kept number, dropped number) for each duplicate hash."""
         buckets = self._buckets
         while self._unsettled:
             for hashed, number in zip(*self._unsettled.popleft(), strict=True):
@@ -427,10 +427,13 @@ class TargetIndex:
             self._latest = (target, _hash(target))
         return self._latest[1]
 
-    def fill(self, owned: Sequence[tuple[str, int]]) -> None:
-        """Add many (target, owner) pairs, hashing the parent paths only once per folder. Call `settle` afterwards."""
+    def bulk_load(self, owned: Sequence[tuple[str, int]]) -> None:
+        """Add many (target, owner) pairs, hashing the parent paths only once per folder.
+
+        Call `finish_loading` afterwards.
+        """
         self._parents_are_unowned = False
-        self._owners.fill([_hash_bytes(target.encode()) for target, _ in owned], [owner for _, owner in owned])
+        self._owners.bulk_load([_hash_bytes(target.encode()) for target, _ in owned], [owner for _, owner in owned])
         for folder, count in Counter([target.rpartition("/")[0] for target, _ in owned]).items():
             self._adjust_counts_below(map(_hash, parent_paths(folder + "/")), count)
 
@@ -445,12 +448,12 @@ class TargetIndex:
             else:
                 del below[container]
 
-    def settle(self) -> None:
-        """Finish adding the targets that were passed to `fill`.
+    def finish_loading(self) -> None:
+        """Finish adding the targets that were passed to `bulk_load`.
 
         Raise ValueError if two resources own the same target.
         """
-        duplicates = self._owners.settle()
+        duplicates = self._owners.finish_loading()
         if duplicates:
             raise ValueError(
                 f"the resources of generations {duplicates[0][0]} and {duplicates[0][1]} own the same target"

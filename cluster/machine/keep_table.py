@@ -88,7 +88,7 @@ class BlockIndex:
         """
         return fingerprint[2:4] in self._buckets[fingerprint[0] << 8 | fingerprint[1]]
 
-    def numbers(self, fingerprint: bytes) -> Iterator[int]:
+    def candidate_block_numbers(self, fingerprint: bytes) -> Iterator[int]:
         """Yield the numbers of the blocks that may contain the fingerprint, in the order in which they were added.
 
         Once the iteration has started, changes to the index do not affect it.
@@ -169,7 +169,7 @@ class KeepTable(Table[int, KeepBlock]):
         """
         if self._index is None or fingerprint not in self._index:
             return ()
-        found = map(self.rows.get, self._index.numbers(fingerprint))
+        found = map(self.rows.get, self._index.candidate_block_numbers(fingerprint))
         return (block for block in found if block is not None and _contains(block, fingerprint))
 
     def fingerprints_kept_under_name(self, name: bytes) -> set[bytes]:
@@ -294,16 +294,19 @@ class KeepTable(Table[int, KeepBlock]):
 
     # -- rows -------------------------------------------------------------------------------------------------
 
-    def fill(self, rows: Sequence[KeepBlock]) -> None:
-        """Load blocks from a snapshot, and raise ValueError if one is malformed. Call `settle` after the last block."""
+    def bulk_load(self, rows: Sequence[KeepBlock]) -> None:
+        """Load blocks from a snapshot, and raise ValueError if one is malformed.
+
+        Call `finish_loading` after the last block.
+        """
         for row in rows:
             has_partial_entry = len(row.keeps) % KEEP.size or len(row.folders) % FOLDER.size
             if has_partial_entry or not row.keeps or not self._newest_number() < row.number < 1 << 32:
                 raise ValueError(f"block {row.number} of the keeps is malformed, or out of order")
             self.put(row.number, row)
 
-    def settle(self) -> None:
-        """Build the index for the blocks that `fill` loaded. Code that only inspects a snapshot can skip this."""
+    def finish_loading(self) -> None:
+        """Build the index for the blocks that `bulk_load` loaded. Code that only inspects a snapshot can skip this."""
         for block in self.rows.values():
             index = self._index = self._index or BlockIndex()
             for each in _fingerprints(block):

@@ -117,7 +117,7 @@ class Machine(Queries):
 
         Before `Features.all_verdicts`, a plain retry or discard must be written to the log in its short form.
         """
-        return verdict if self.features.all_verdicts else forms.shorten_verdict(verdict)
+        return verdict if self.features.all_verdicts else forms.to_short_verdict_form(verdict)
 
     def find_similar_name(self, namespace: str, name: str, token: int = 0) -> str:
         """Return the name of another resource that is easily confused with `name`, or "" if there is none.
@@ -192,7 +192,7 @@ class Machine(Queries):
         """
         if self._state.level_used == features.LEVEL_NEWEST:
             return None
-        needed = features.format_of(operations)
+        needed = features.required_batch_format(operations)
         refusal = None if needed <= self._state.level_used else super().check_feature_level(operations)
         if refusal is not None or needed <= self.level:
             return refusal
@@ -234,7 +234,7 @@ def _apply_if_enabled(state: State, operation: Operation) -> Outcome:
         state, operation
     )
     if not isinstance(outcome, Refused):
-        migrations.migrate(state, features.level_of(operation))
+        migrations.migrate(state, features.required_feature_level(operation))
     return outcome
 
 
@@ -306,11 +306,11 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.BoundStories: sweep.set_history_age_limit,
     operations.EnterEpoch: membership.enter_epoch,
     operations.CreateCluster: membership.create_cluster,
-    operations.NameIncarnation: membership.name_incarnation,
+    operations.NameIncarnation: membership.set_incarnation_id,
     operations.RegisterMember: membership.register_member,
     operations.AddMember: membership.add_member,
     operations.RemoveMember: membership.remove_member,
-    operations.SettleMember: membership.settle_member,
+    operations.SettleMember: membership.complete_member_change,
     operations.SetBounds: membership.set_bounds,
     operations.NoteDigest: membership.note_digest,
     operations.ReportDigest: membership.report_digest,

@@ -133,7 +133,7 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     lost = _count_holders(evidence.lost)
     idle_missing_max = len(evidence.idle_exits) + sum(1 for _ in idle_holders.iter_silent_idle_holders(state))
     missing_max = lost + _count_holders(evidence.unheard) + evidence.estimated + idle_missing_max
-    counted_twice_max = sum(_bound_lost_with_leases(state, name) for name in evidence.lost)
+    counted_twice_max = sum(_upper_bound_of_lost_with_leases(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
     known_min = exclude_growth(known_min, scope, evidence.verdicts)
 
@@ -222,7 +222,7 @@ def _count_lost_with_leases(state: State, name: str) -> int:
     return count
 
 
-def _bound_lost_with_leases(state: State, name: str) -> int:
+def _upper_bound_of_lost_with_leases(state: State, name: str) -> int:
     """Return a cheap upper bound on `_count_lost_with_leases`, from its cached result.
 
     The count rises only through an expiry or an acquire. Each of those emits an event, so the number of events since

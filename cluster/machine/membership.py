@@ -2,7 +2,7 @@
 
 A member's record holds the role that the member should have. Which members actually vote is decided by Raft's
 configuration, which the state machine cannot see. An operator changes the record, the leader reconfigures Raft, and
-`settle_member` records the result.
+`complete_member_change` records the result.
 
 Invariants:
 - While one member is joining or leaving, no other member can be added or removed. A leaving member can be added back.
@@ -60,7 +60,7 @@ def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Ref
     return Acknowledged()
 
 
-def name_incarnation(state: State, operation: NameIncarnation) -> Acknowledged | Refused:
+def set_incarnation_id(state: State, operation: NameIncarnation) -> Acknowledged | Refused:
     """Set the incarnation's random id. Only the first id is accepted, in case two leaders have each generated one."""
     if not _INCARNATION_ID.fullmatch(operation.id):
         return Refused(Reason.INVALID_ARGUMENT, "an incarnation's id must be 1 to 64 letters and digits")
@@ -175,7 +175,7 @@ def remove_member(state: State, operation: RemoveMember) -> MemberChanged | Refu
     return MemberChanged(member)
 
 
-def settle_member(state: State, operation: SettleMember) -> Acknowledged | Refused:
+def complete_member_change(state: State, operation: SettleMember) -> Acknowledged | Refused:
     """Record that Raft has finished a membership change: a learner has become a voter, or a leaving member is gone.
 
     This is idempotent, because a new leader may repeat its predecessor's operation.

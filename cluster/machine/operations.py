@@ -510,7 +510,7 @@ class SettleCleanup(OnResource, frozen=True):
     short: bool = False
     """True for a plain retry or discard in the short form of feature level 1.
 
-    See `forms.shorten_verdict`.
+    See `forms.to_short_verdict_form`.
     """
 
 

@@ -173,7 +173,7 @@ class Spared(StrEnum):
     NODE_RESTARTED = "node_restarted"
 
 
-def close_refusal(holder: str, because: Spared, predicate: str) -> Refused:
+def silent_close_refusal(holder: str, because: Spared, predicate: str) -> Refused:
     """Return the refusal to close a session as silent. `predicate` completes the message "its holder NAME ..."."""
     metadata = (("because", because.value), ("holder", holder))
     return Refused(Reason.SESSION_NOT_SILENT, f"its holder {holder} {predicate}", "session_id", metadata=metadata)
@@ -188,11 +188,13 @@ def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refus
     heard_ms = state.last_heartbeat_ms(session)
     is_within_ttl = state.clock_ms <= heard_ms + session.ttl_ms
     if is_within_ttl or heard_ms != since_ms:
-        return close_refusal(
+        return silent_close_refusal(
             session.holder, Spared.HEARD, f"sent a heartbeat {format_remaining(state.clock_ms - heard_ms)} ago"
         )
     if lockouts.is_refused(state, session):
-        return close_refusal(session.holder, Spared.REFUSED, "was not allowed to renew, so it may still be running")
+        return silent_close_refusal(
+            session.holder, Spared.REFUSED, "was not allowed to renew, so it may still be running"
+        )
     return None
 
 

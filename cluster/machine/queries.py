@@ -426,7 +426,7 @@ class Queries:
 
         Call this before the operations enter the log, because a member with a lower level would stop at their entry.
         """
-        if features.format_of(operations) == features.LEVEL_OLDEST:
+        if features.required_batch_format(operations) == features.LEVEL_OLDEST:
             return None
         members = tuple(self._state.members.values())
         used = self._state.level_used
@@ -725,7 +725,7 @@ class Queries:
         stream = self._state.streams.get(session_id)
         return "" if stream is None else stream.stream_id
 
-    def session_heard_ms(self, session_id: str) -> int | None:
+    def last_session_renewal_ms(self, session_id: str) -> int | None:
         """Return when the session's holder last renewed it, or None if the session is not open."""
         session = self._state.sessions.get(session_id)
         return None if session is None else self._state.last_heartbeat_ms(session)
@@ -797,7 +797,7 @@ class Queries:
         """Return for each cleanup whether its target is tracked, kept or untracked, considering all namespaces."""
         return classify_targets(self._state, cleanups)
 
-    def ownership(self, target: str) -> Ownership:
+    def find_ownership(self, target: str) -> Ownership:
         """Return which resource owns this target, and whether the target is kept or is being deleted."""
         return find_ownership(self._state, target)
 
@@ -876,7 +876,7 @@ class Queries:
         """Return True if the claim with this token may commit another batch of rows."""
         return obstacles.may_commit_row_batch(self._state, key, token)
 
-    def story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
+    def build_story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
         """Return what `explain` shows about the latest generation of a resource name, or None if nothing is known.
 
         A name that is kept or under embargo always has a result, even after all its other records have been dropped.
@@ -928,7 +928,7 @@ class Queries:
         """
         return expectations.expected_end(self._state, resource, of_node)
 
-    def end_by_leases(self, resource: Resource) -> Obstacle:
+    def expected_end_from_leases(self, resource: Resource) -> Obstacle:
         """Return an obstacle that lasts until a live resource's last lease, and the grace after it, have ended."""
         return expectations.expected_end_from_leases(self._state, resource)
 
@@ -1069,7 +1069,7 @@ class Queries:
 
         return list(islice(round_robin(map(claimable_in_namespace, _claimable_namespaces(state))), limit))
 
-    def has_ready(self) -> bool:
+    def has_ready_cleanups(self) -> bool:
         """Return True if any cleanup may be claimed now, or is waiting for a host's worker.
 
         The cost depends only on the number of namespaces, not on the number of cleanups.

@@ -98,7 +98,7 @@ def apply_once(state: State, operation: Repeatable, apply: Callable[[State, Any]
         known = state.requests.get(key)
         # During an upgrade, the attempts of one request may be logged in either the long or the short format.
         if known is None or known.payload_hash != payload:
-            payload = payload_hash(forms.shorten_verdict(operation))
+            payload = payload_hash(forms.to_short_verdict_form(operation))
     first = find_first_attempt(state, key, payload, kind)
     is_full = isinstance(first, Refused) and first.reason is Reason.REQUEST_TABLE_FULL
     if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.may_bypass_limits(state, operation):

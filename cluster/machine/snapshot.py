@@ -460,9 +460,9 @@ class Loader:
             state.resources.number: self._load_resources,
             state.ended_leases.number: self._load_ended_leases,
             state.deletions.number: self._load_deletions,
-            state.requests.number: state.requests.fill,
+            state.requests.number: state.requests.bulk_load,
             state.embargoes.number: self._load_embargoes,
-            state.keeps.number: state.keeps.fill,
+            state.keeps.number: state.keeps.bulk_load,
             ChunkKind.EXPIRED_HOLDERS: self._load_expired_holders,
             ChunkKind.BRAKE_MISSING: self._load_brake_missing,
             ChunkKind.EVENTS: state.events.extend,
@@ -486,10 +486,10 @@ class Loader:
     def finish(self) -> None:
         """Complete the indexes after the last chunk. Raises `Unreadable` if a target or request appears twice."""
         try:
-            self.state.targets.settle()
+            self.state.targets.finish_loading()
             self.state.requests.finish_loading()
             self.state.resources.finish_loading()
-            self.state.keeps.settle()
+            self.state.keeps.finish_loading()
         except ValueError as error:
             raise Unreadable(f"a snapshot contradicts itself: {error}") from error
 
@@ -505,7 +505,7 @@ class Loader:
             if row.session_id:
                 force_setattr(row, "session_id", intern(row.session_id, row.session_id))
         _intern_lease_times(rows)
-        leases.fill([row.id for row in rows], tokens, rows)
+        leases.bulk_load([row.id for row in rows], tokens, rows)
         self._lease_chunks.append((tokens, [row.resource for row in rows]))
         _index_leases(self.state, rows)
 
@@ -517,7 +517,7 @@ class Loader:
         for row in rows:
             force_setattr(row, "namespace", intern(row.namespace, row.namespace))
             force_setattr(row, "holder", intern(row.holder, row.holder))
-        sessions.fill([intern(row.id, row.id) for row in rows], tokens, rows)
+        sessions.bulk_load([intern(row.id, row.id) for row in rows], tokens, rows)
         for row in rows:
             self.state.index_session(row)
 
@@ -534,11 +534,11 @@ class Loader:
         names, numbers = self._build_intern_maps(generations)
         keys = [(intern(each.namespace, each.namespace), names.get(each.name, each.name)) for each in outlines]
         generations = [numbers.get(each, each) for each in generations]
-        state.resources.fill(keys, generations, encoded)
+        state.resources.bulk_load(keys, generations, encoded)
         owned = [(each.cleanup.target, each.generation) for each in outlines if each.cleanup is not None]
         for resource in others:
             owned += [(step.target, resource.generation) for step in resource.cleanups if step != resource.cleanup]
-        state.targets.fill(owned)
+        state.targets.bulk_load(owned)
         live: dict[str, list[int]] = defaultdict(list)
         for each, generation in zip(outlines, generations, strict=True):
             if each.state is ResourceState.LIVE:

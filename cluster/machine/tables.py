@@ -781,7 +781,7 @@ class DeadlineTable(Table[K, D]):
     whole record. A row's number is its token.
     """
 
-    def fill(self, keys: Sequence[K], tokens: Sequence[int], rows: Sequence[D]) -> None:
+    def bulk_load(self, keys: Sequence[K], tokens: Sequence[int], rows: Sequence[D]) -> None:
         """Add many records from a snapshot, sorted by token. Raises ValueError if a key appears twice."""
         before = len(self.rows)
         self.rows.update(zip(keys, rows, strict=True))
@@ -872,7 +872,7 @@ class ResourceRows:
         """Pack and append rows. Their numbers must be increasing."""
         self._order.extend(numbers, list(map(_pack_row, names, rows)))
 
-    def fill(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
+    def bulk_load(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
         """Append rows from a snapshot as one block, without packing them. Their numbers must be increasing."""
         self._order.extend(numbers, [_RowBlock(numbers, rows)] * len(rows))
 
@@ -1166,7 +1166,7 @@ class ResourceTable(BaseTable):
         self._size_bytes += growth + ROW_BYTES * (len(new) - len(old))
         self._digest.total += _sum_of_hashes(new, self._salt) - _sum_of_hashes(old, self._salt)
 
-    def fill(self, keys: Sequence[ResourceKey], generations: Sequence[int], rows: Sequence[bytes]) -> None:
+    def bulk_load(self, keys: Sequence[ResourceKey], generations: Sequence[int], rows: Sequence[bytes]) -> None:
         """Add many encoded resources from a snapshot, sorted by generation.
 
         Raises ValueError if a name appears twice.
@@ -1181,12 +1181,12 @@ class ResourceTable(BaseTable):
         if sum(map(len, filled)) != before + len(keys):
             raise ValueError("a resource appears twice")
         self._digest.total += _sum_of_hashes(rows, self._salt)
-        self._rows.fill(generations, rows)
+        self._rows.bulk_load(generations, rows)
         self._length += len(rows)
         self._size_bytes += ROW_BYTES * len(rows) + sum(map(len, rows))
 
     def finish_loading(self) -> None:
-        """Build the index of names. Call this after the last `fill`, and before any other change."""
+        """Build the index of names. Call this after the last `bulk_load`, and before any other change."""
         self._names = SortedSets()
         for namespace, generation_by_name in self._generations.items():
             self._names.extend(namespace, sorted(generation_by_name))
@@ -1372,11 +1372,11 @@ class RequestTable(BaseTable):
             self._oldest_ms = None
         self._digest.total += _hash_bytes(encoded, self._salt)
 
-    def fill(self, rows: Sequence[tuple[RequestKey, RequestRecord]]) -> None:
+    def bulk_load(self, rows: Sequence[tuple[RequestKey, RequestRecord]]) -> None:
         """Add many rows from a snapshot. After the last call, call `finish_loading` before using any other method."""
         parts = [_encode(part) for row in rows for part in row]
         numbers = range(self._last + 1, self._last + 1 + len(rows))
-        self._numbers.fill([_hash_bytes(encoded_key) for encoded_key in parts[::2]], numbers)
+        self._numbers.bulk_load([_hash_bytes(encoded_key) for encoded_key in parts[::2]], numbers)
         self._digest.total += sum([_hash_bytes(encoded, self._salt) for encoded in parts[1::2]])
         done = 0
         while done < len(parts):
@@ -1387,8 +1387,8 @@ class RequestTable(BaseTable):
         self._oldest_ms = None
 
     def finish_loading(self) -> None:
-        """Complete the index of keys after the last `fill`. Raises ValueError if a request appears twice."""
-        for number, other in self._numbers.settle():
+        """Complete the index of keys after the last `bulk_load`. Raises ValueError if a request appears twice."""
+        for number, other in self._numbers.finish_loading():
             encoded_key = self._read_encoded_key(other)
             if encoded_key == self._read_encoded_key(number) or encoded_key in self._collisions:
                 raise ValueError("a request appears twice")

@@ -98,10 +98,10 @@ def check_records(state: State) -> None:
 
 def check_keeps(state: State) -> None:
     loaded, index = keep_table.KeepTable(DigestSum(), 0), state.keeps._index
-    loaded.fill(list(state.keeps.values()))
+    loaded.bulk_load(list(state.keeps.values()))
     assert (loaded.counts, loaded.weights) == (state.keeps.counts, state.keeps.weights)
     pairs = [(each, block.number) for block in loaded.values() for each in keep_table._fingerprints(block)]
-    assert all(number in index.numbers(each) for each, number in pairs), "the index lacks a fingerprint"
+    assert all(number in index.candidate_block_numbers(each) for each, number in pairs), "the index lacks a fingerprint"
     if index is not None:  # nearly all of its 65,536 buckets are empty
         assert sum(map(len, filter(None, index._buckets))) == len(pairs) * index.PAIR.size, "the index has too many"
     for block in state.keeps.values():
@@ -162,7 +162,7 @@ def check_lease_indexes(state: State) -> None:
     assert len(state.leases_by_session) == len(sessions)
     _check_sets(state.holders, holders, "")
     for name, lost in state.expired_holders.items():
-        assert sum(each in state.renewed_leases[name] for each in lost) <= mass_losses._bound_lost_with_leases(
+        assert sum(each in state.renewed_leases[name] for each in lost) <= mass_losses._upper_bound_of_lost_with_leases(
             state, name
         )
     marked = {*state.leases, *map("\n".join, holders), *(f"\n{each}" for each in (*state.sessions, *state.draining))}

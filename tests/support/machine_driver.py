@@ -9,7 +9,7 @@ from typing import Self, TypeVar
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, format_of, level_of
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, required_batch_format, required_feature_level
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
@@ -139,7 +139,7 @@ def leader_defaults(level: int, at_ms: int) -> list[Operation]:
         BoundStories(at_ms, "", "", STORIES_MS, first=True),
         SetFleetBrake(at_ms, "", "", FleetSettings()),
     ]
-    return [each for each in defaults if level_of(each) <= level]
+    return [each for each in defaults if required_feature_level(each) <= level]
 
 
 @dataclass
@@ -192,7 +192,7 @@ class MachineDriver:
 
     def write(self, *operations: Operation) -> Applied:
         told_ms = self.machine.time_of_day_to_log(self.at_ms, self.wall_ms)
-        needed = format_of(operations, told_ms)
+        needed = required_batch_format(operations, told_ms)
         batch = Batch(needed, self.epoch, self.at_ms, EXECUTOR, len(self.payloads) + 1, operations, told_ms)
         return self.write_bytes(codec.encode_batch(batch))
 

@@ -109,7 +109,9 @@ class Stores:
             await asyncio.sleep(RELOAD_S)
             if node.is_listening and (wanted := self._configured_places(node)) != places:
                 with suppress(HandlerSettingsError):
-                    await node.parts.world.handlers.change_to(self._build_registry(node, wanted), accept_any_change)
+                    await node.parts.world.handlers.replace_handlers(
+                        self._build_registry(node, wanted), accept_any_change
+                    )
                     self.world.note(f"{node.name} has reloaded its handlers: {wanted}")
                     places = wanted
 

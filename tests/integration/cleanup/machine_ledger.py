@@ -87,7 +87,7 @@ class MachineLedger(Ledger):
         return self.driver.machine.batch_progress(resource)
 
     @override
-    def may_continue(self, key: ResourceKey, token: int) -> bool:
+    def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
         return self.driver.machine.may_commit_row_batch(key, token)
 
     @override

@@ -128,7 +128,7 @@ async def unwritable_root_in_a_change(api, root):
     registry = registry_of(root)
     await registry.start()
     with mock.patch("os.access", return_value=False), pytest.raises(HandlerSettingsError) as raised:
-        await registry.change_to(registry_of(root), mock.AsyncMock(), renew=["file"])
+        await registry.replace_handlers(registry_of(root), mock.AsyncMock(), renew=["file"])
     await registry.stop()
     report_refusal(api, raised.value)
 

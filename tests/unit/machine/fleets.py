@@ -103,7 +103,9 @@ class Pods(Fleet):
 
     def closing(self, number):
         namespace, session = self.sessions[number]
-        return NoteStreamClosed(self.log.at_ms, namespace, session, "first", self.log.machine.session_heard_ms(session))
+        return NoteStreamClosed(
+            self.log.at_ms, namespace, session, "first", self.log.machine.last_session_renewal_ms(session)
+        )
 
     def kill(self, *numbers):
         for number in numbers:

@@ -35,7 +35,7 @@ def test_released_resource_is_cleaned_under_brake(fleet):
     log.release(log.lease("finished", "healthy", cleanup=file("finished")).id)
 
     assert fleet.ready() == {"finished"} == {each.name for each in restored(log.machine).ready(100)}
-    assert log.machine.story(log.namespace, "finished", log.at_ms).obstacles == ()
+    assert log.machine.build_story(log.namespace, "finished", log.at_ms).obstacles == ()
     log.claim("finished")
     refused(log.one(log.claiming("r5")), Reason.CLEANUPS_PAUSED)
 
@@ -78,7 +78,7 @@ def test_i1_missing_holders_get_minute_after_release(fleet):
 def test_brake_releases_after_one_day(fleet):
     log = fleet.log
     all_die(fleet)
-    (obstacle,) = log.machine.story(log.namespace, "r5", log.at_ms).obstacles
+    (obstacle,) = log.machine.build_story(log.namespace, "r5", log.at_ms).obstacles
     assert obstacle.until_ms == log.at_ms + DAY_MS
     log.advance(DAY_MS - 1)
     assert fleet.ready() == set()

@@ -92,7 +92,7 @@ def test_story_explains_embargo_after_records_expire(log: MachineDriver) -> None
     log.outlast(60_000)
     log.lease("other")
     refusal_of(log, "r")
-    told = log.machine.story("default", "r", log.at_ms)
+    told = log.machine.build_story("default", "r", log.at_ms)
     assert told is not None
     assert (told.record, told.events, told.embargo_until_ms) == (None, (), made.deadline_ms + 3_600_001)
     assert "the name is blocked for" in summarize_story(told, ReadView(log.machine, log.at_ms, 0, 0))

@@ -125,7 +125,7 @@ def test_erasure_outlasts_a_reader_but_not_a_new_use():
         log.outlast(1_000)
         log.outlast(500)
         assert why(clean(log)) == expected
-        assert not log.machine.story("default", "r", log.at_ms).events[-1].holder
+        assert not log.machine.build_story("default", "r", log.at_ms).events[-1].holder
 
 
 def test_giving_up_names_operator_and_reason():

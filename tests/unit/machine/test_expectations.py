@@ -147,7 +147,7 @@ def test_i1_grace_follows_the_hold(waited_ms):
     log.advance(60 * DAY_MS)
     assert log.resource().holds
     log.advance(1)
-    assert log.machine.story("default", "r", log.at_ms).events[-1].type is EventType.HOLD_REMOVED
+    assert log.machine.build_story("default", "r", log.at_ms).events[-1].type is EventType.HOLD_REMOVED
     log.settings(cleanup=replace(AT_ONCE, grace_ms_min=100))  # the grace is counted again
     log.advance(500)
     assert (end(log), is_ready(log)) == (("grace", 1), False)

@@ -48,7 +48,7 @@ def offered(log):
 
 
 def obstacles(log):
-    return [each.kind for each in log.machine.story(log.namespace, "r", log.at_ms).obstacles]
+    return [each.kind for each in log.machine.build_story(log.namespace, "r", log.at_ms).obstacles]
 
 
 def goes_on(log):

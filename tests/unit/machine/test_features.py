@@ -120,15 +120,15 @@ def test_higher_level_is_refused_before_founding() -> None:
 
 
 def test_batch_format_is_highest_operation_level() -> None:
-    assert features.format_of(()) == OLDEST
-    assert features.format_of((EnterEpoch("n1"),)) == OLDEST
-    assert features.format_of((EnterEpoch("n1"), NOTE)) == 2
-    assert features.format_of((NOTE, NAME)) == 3
-    assert features.format_of((NOTE, KeepChronicles())) == 4
-    assert features.format_of((NOTE, NAME, OpenBreaker("http", "it is down", 1_000, 1_000))) == 4
-    assert features.format_of((KeepChronicles(), BoundStories(0, "", "", 1))) == 5
-    assert features.format_of((KeepChronicles(), AdoptLevel(7))) == 7
-    assert features.format_of((AdoptLevel(0),)) == 7
+    assert features.required_batch_format(()) == OLDEST
+    assert features.required_batch_format((EnterEpoch("n1"),)) == OLDEST
+    assert features.required_batch_format((EnterEpoch("n1"), NOTE)) == 2
+    assert features.required_batch_format((NOTE, NAME)) == 3
+    assert features.required_batch_format((NOTE, KeepChronicles())) == 4
+    assert features.required_batch_format((NOTE, NAME, OpenBreaker("http", "it is down", 1_000, 1_000))) == 4
+    assert features.required_batch_format((KeepChronicles(), BoundStories(0, "", "", 1))) == 5
+    assert features.required_batch_format((KeepChronicles(), AdoptLevel(7))) == 7
+    assert features.required_batch_format((AdoptLevel(0),)) == 7
 
 
 def test_older_node_rejects_only_newer_batches() -> None:

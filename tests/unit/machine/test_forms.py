@@ -38,16 +38,16 @@ def test_every_field_of_an_operation_has_a_form(kind):
         (LOG.releasing("a", keep=True), 12, 1),
         (LOG.revoking("a"), 15, 7),
         (RETRY, 46, 5),
-        (forms.shorten_verdict(RETRY), 42, 1),
-        (forms.shorten_verdict(replace(RETRY, reason="mended")), 46, 5),
-        (forms.shorten_verdict(LOG.settling(OperatorVerdict.DISCARD)), 43, 1),
-        (forms.shorten_verdict(LOG.settling(OperatorVerdict.DISCARD, generation=3)), 46, 7),
-        (forms.shorten_verdict(replace(RETRY, target="file:/b")), 84, 7),
+        (forms.to_short_verdict_form(RETRY), 42, 1),
+        (forms.to_short_verdict_form(replace(RETRY, reason="mended")), 46, 5),
+        (forms.to_short_verdict_form(LOG.settling(OperatorVerdict.DISCARD)), 43, 1),
+        (forms.to_short_verdict_form(LOG.settling(OperatorVerdict.DISCARD, generation=3)), 46, 7),
+        (forms.to_short_verdict_form(replace(RETRY, target="file:/b")), 84, 7),
     ],
 )
 def test_operation_uses_oldest_sufficient_form(operation, tag, level):
     written = codec.encode_operations([operation])
-    assert (msgspec.msgpack.decode(written)[0][0], features.level_of(operation)) == (tag, level)
+    assert (msgspec.msgpack.decode(written)[0][0], features.required_feature_level(operation)) == (tag, level)
     assert codec.decode_operations(written) == (operation,)
     assert len(written) <= codec.size_bytes_max([operation])
     batch = codec.encode_batch(Batch(0, 1, 0, "n1", 1, (ACQUIRE, operation)), lowest_format=True)

@@ -41,10 +41,10 @@ def test_bulk_fill_matches_single_adds(seed: int) -> None:
         added.add(hashed, number)
     middle = len(known) // 2
     for part in (slice(middle), slice(middle, None)):
-        filled.fill(list(known)[part], list(known.values())[part])
-    assert filled.settle() == []
+        filled.bulk_load(list(known)[part], list(known.values())[part])
+    assert filled.finish_loading() == []
     assert dict(filled.items()) == dict(added.items()) == known
     assert all(filled.get(hashed) == number for hashed, number in known.items())
-    filled.fill([hashes[7]], [1_000])
-    assert filled.settle() == [(known[hashes[7]], 1_000)]
+    filled.bulk_load([hashes[7]], [1_000])
+    assert filled.finish_loading() == [(known[hashes[7]], 1_000)]
     assert dict(filled.items()) == known

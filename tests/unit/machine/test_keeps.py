@@ -35,7 +35,7 @@ def log():
 
 
 def obstacles(log, name="r"):
-    return [each.kind for each in log.machine.story(log.namespace, name, log.at_ms).obstacles]
+    return [each.kind for each in log.machine.build_story(log.namespace, name, log.at_ms).obstacles]
 
 
 def ending(log):
@@ -167,7 +167,7 @@ def test_i14_keep_inside_target_blocks_all_steps(log, namespace):
     assert (granted.kept, granted.contains_kept) == (False, True)
     log.advance(1_000)
     for machine in log.machine, restored(log.machine):
-        assert not machine.has_ready()
+        assert not machine.has_ready_cleanups()
         assert not machine.has_sweep_backlog()
         assert machine.summary().contains_kept == machine.usage(namespace).contains_kept == 1
     assert obstacles(log) == ["contains_kept"]
@@ -278,7 +278,7 @@ def test_unkeep_of_a_large_folder_is_spread_over_batches(log):
     granted = abandon(log, "r", file("d"), unkeep=True)
     assert not granted.contains_kept
     assert obstacles(log) == ["sweep"]
-    assert not log.machine.has_ready()
+    assert not log.machine.has_ready_cleanups()
     follower, seen = restored(log.machine), len(log.payloads)
     assert log.settle() > 1
     for payload in log.payloads[seen:]:

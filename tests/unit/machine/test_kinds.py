@@ -178,7 +178,7 @@ def test_revoked_ticket_names_its_cause(log):
 
 def test_obstacle_says_how_each_kind_ends(log):
     def told():
-        return log.machine.story("default", "r", log.at_ms).obstacles[0].description
+        return log.machine.build_story("default", "r", log.at_ms).obstacles[0].description
 
     ticket(log)
     assert told() == "it is protected by 1 ticket, until it ends"

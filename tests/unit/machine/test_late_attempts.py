@@ -30,7 +30,7 @@ def log() -> MachineDriver:
 
 
 def obstacles(log: MachineDriver) -> dict[str, int]:
-    told = log.machine.story("default", "r", log.at_ms)
+    told = log.machine.build_story("default", "r", log.at_ms)
     assert told is not None
     return {each.kind: each.until_ms for each in told.obstacles}
 

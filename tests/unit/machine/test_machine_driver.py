@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST, format_of
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST, required_batch_format
 from garbagetruck.cluster.machine.model import FleetSettings
 from garbagetruck.cluster.machine.operations import OperatorVerdict
 from tests.support.machine_driver import STORIES_MS, MachineDriver
@@ -25,5 +25,5 @@ def test_old_level_gets_only_readable_operations(level):
 
 def test_the_newest_level_gets_the_newest_forms():
     log = MachineDriver().begin()
-    assert format_of([log.reporting(1)]) > LEVEL_OLDEST
+    assert required_batch_format([log.reporting(1)]) > LEVEL_OLDEST
     assert (log.retrying().verdict, log.discarding().verdict) == (OperatorVerdict.RETRY, OperatorVerdict.DISCARD)

@@ -8,7 +8,7 @@ from tests.support.machine_driver import MachineDriver, file, refused
 
 
 def obstacles(log):
-    return [each.kind for each in log.machine.story("default", "r", log.at_ms).obstacles]
+    return [each.kind for each in log.machine.build_story("default", "r", log.at_ms).obstacles]
 
 
 @pytest.mark.parametrize("left_ms", [0, 1, 500])

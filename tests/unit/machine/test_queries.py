@@ -143,7 +143,7 @@ def test_waiting_cleanups_are_read_lazily(log: MachineDriver, monkeypatch: pytes
 
     monkeypatch.setattr(ResourceTable, "__getitem__", note)
     assert log.machine.ready_counts() == {"unknown": 500, "file": 5}
-    assert log.machine.has_ready()
+    assert log.machine.has_ready_cleanups()
     waiting = log.machine.claimable_by_namespace("file")
     assert read == []
     assert [next(waiting["default"]).name for _ in range(2)] == ["r0", "r1"]
@@ -160,7 +160,7 @@ def test_paused_namespace_is_counted_not_listed(log: MachineDriver) -> None:
     assert log.machine.ready_counts() == {"file": 2}
     log.one(log.pausing())
     assert log.machine.claimable_by_namespace("file") == {}
-    assert not log.machine.has_ready()
+    assert not log.machine.has_ready_cleanups()
 
 
 def test_cleanups_take_turns_between_handlers(log: MachineDriver) -> None:

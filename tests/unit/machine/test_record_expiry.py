@@ -46,7 +46,7 @@ def test_ended_records_expire_at_age_limit(log: MachineDriver) -> None:
     assert remembered(log) == [0, 0, 0, 0]
     log.bounds(Bounds(events_max=1))
     log.lease("other")
-    assert log.machine.story("default", "r", log.at_ms) is None
+    assert log.machine.build_story("default", "r", log.at_ms) is None
     integrity.check(log.machine)
 
 
@@ -79,7 +79,7 @@ def test_tracked_resource_keeps_story_past_limit(log: MachineDriver) -> None:
     for _ in range(3):
         log.advance(1)
     assert [name for _, name in state_of(log.machine).chronicles] == ["dead"]
-    told = log.machine.story("default", "dead", log.at_ms)
+    told = log.machine.build_story("default", "dead", log.at_ms)
     assert told is not None
     assert EventType.CLEANUP_DEAD_LETTER in [each.type for each in told.events]
     log.one(log.discarding("dead"))

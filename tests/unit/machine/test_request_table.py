@@ -88,7 +88,7 @@ def test_bulk_fill_matches_single_puts(table: RequestTable) -> None:
     for row in rows:
         table.put(*row)
     for part in (rows[:3], rows[3:4], rows[4:39], rows[39:]):
-        filled.fill(part)
+        filled.bulk_load(part)
     filled.finish_loading()
     for number in range(60, 80):
         for each in (table, filled):
@@ -100,7 +100,7 @@ def test_bulk_fill_matches_single_puts(table: RequestTable) -> None:
 
 @pytest.mark.parametrize("again", [0, 4, 29])
 def test_a_request_that_is_loaded_twice_is_noticed(table: RequestTable, again: int) -> None:
-    table.fill([(key_of(number), RequestRecord(number, number, "lease:x")) for number in range(30)])
-    table.fill([(key_of(again), RequestRecord(1, 1, "lease:y"))])
+    table.bulk_load([(key_of(number), RequestRecord(number, number, "lease:x")) for number in range(30)])
+    table.bulk_load([(key_of(again), RequestRecord(1, 1, "lease:y"))])
     with pytest.raises(ValueError, match="twice"):
         table.finish_loading()

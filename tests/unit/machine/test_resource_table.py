@@ -69,7 +69,7 @@ def test_bulk_fill_matches_single_puts(seed: int) -> None:
     for each in rows:
         put.put(("default", each.name), each)
     for part in (rows[:7], rows[7:600], rows[600:]):
-        filled.fill(
+        filled.bulk_load(
             [("default", each.name) for each in part],
             [each.generation for each in part],
             [msgspec.msgpack.encode(each.fields_to_write()) for each in part],

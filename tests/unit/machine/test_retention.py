@@ -28,9 +28,9 @@ def orphan(log, name="r", days=0):
 
 def is_due_after(log, span_ms):
     log.advance(span_ms)
-    early = log.machine.has_ready()
+    early = log.machine.has_ready_cleanups()
     log.advance(1)
-    return log.machine.has_ready() and not early
+    return log.machine.has_ready_cleanups() and not early
 
 
 @pytest.mark.parametrize("orphaned", [False, True])
@@ -64,7 +64,7 @@ def test_claims_wait_while_raised_minimum_is_applied(log):
         orphan(log, name)
     retain(log, 30)
     log.machine = integrity.restored(log.machine)
-    assert not log.machine.has_ready()
+    assert not log.machine.has_ready_cleanups()
     refused(log.one(log.claiming()), Reason.SWEEP_BEHIND)
     assert log.machine.next_deadline_ms() == log.at_ms
     log.settle()
@@ -82,8 +82,8 @@ def test_ended_grace_survives_raise_not_new_lease(log):
     orphan(log, days=7)
     log.one(log.settling(OperatorVerdict.NOW))
     retain(log, 30)
-    assert log.machine.has_ready()
-    story = log.machine.story("default", "r", log.at_ms)
+    assert log.machine.has_ready_cleanups()
+    story = log.machine.build_story("default", "r", log.at_ms)
     assert (EventType.GRACE_ENDED, "seen to") in [(each.type, each.detail) for each in story.events]
     orphan(log)
     retain(log, 40)

@@ -101,7 +101,7 @@ def test_repeated_report_under_a_verdict_counts_once(driver):
 
 def test_hold_during_a_claim_warns_until_the_report(driver):
     def obstacles():
-        return {each.kind for each in driver.machine.story("default", "r", driver.at_ms).obstacles}
+        return {each.kind for each in driver.machine.build_story("default", "r", driver.at_ms).obstacles}
 
     token = claim(driver)
     accepted(driver.one(driver.holding()), ResourceChanged)

@@ -147,7 +147,9 @@ def test_it_is_unset_by_default_and_has_bounds(log):
 
 def test_explain_names_both_graces_until_the_lease_has_ended(log):
     def told():
-        return story_message(log.machine.story("default", "r", log.at_ms), ReadView(log.machine, log.at_ms, 0, 0), None)
+        return story_message(
+            log.machine.build_story("default", "r", log.at_ms), ReadView(log.machine, log.at_ms, 0, 0), None
+        )
 
     made = lease(log)
     assert told().summary.endswith("; it is cleaned 10s after a release (15m after expiry)")

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.features import format_of
+from garbagetruck.cluster.machine.features import required_batch_format
 from garbagetruck.cluster.machine.model import EventType, ReportResult, ResourceState, Succession, Tombstone
 from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import CleanupReported, Reason, ResourceChanged
@@ -140,13 +140,13 @@ def test_verdict_records_actor_and_reason(log: MachineDriver) -> None:
     revision = log.resource("r").revision
     log.one(log.settling(OperatorVerdict.DONE))
     assert log.resource("r").revision == revision, "saying it twice is saying it once"
-    told = log.machine.story("default", "r", log.at_ms)
+    told = log.machine.build_story("default", "r", log.at_ms)
     assert told is not None
     assert [each.kind for each in told.obstacles] == ["finished", "claim"]
     log.outlast(5_000)
     tombstone = accepted(log.machine.resource("default", "r"), Tombstone)
     assert (tombstone.claim_token, tombstone.attempts) == (0, 1)
-    told = log.machine.story("default", "r", log.at_ms)
+    told = log.machine.build_story("default", "r", log.at_ms)
     assert told is not None
     assert [(each.type, each.holder) for each in told.events[-2:]] == [
         (EventType.CLEANUP_FINISHED, "operator"),
@@ -183,7 +183,7 @@ def test_i6_old_and_new_verdict_forms_are_one_request(verdict, upgraded_first):
     log = dead_letter_at_level_6()
     new = replace(log.settling(verdict, request_id="q"), reason="")
     old = log.machine.to_compatible_verdict(new)
-    assert format_of([old]) == 1
+    assert required_batch_format([old]) == 1
     if upgraded_first:
         log.upgrade()
     first = accepted(log.one(log.machine.to_compatible_verdict(new)), ResourceChanged)

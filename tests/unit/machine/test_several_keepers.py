@@ -17,7 +17,7 @@ def log():
 
 
 def is_told_kept(log, name):
-    return log.machine.story(log.namespace, name, log.at_ms).kept_ms is not None
+    return log.machine.build_story(log.namespace, name, log.at_ms).kept_ms is not None
 
 
 @pytest.mark.parametrize(("own", "erased"), [("d/a", "d/a"), ("elsewhere", "d/a"), ("d", "d")])

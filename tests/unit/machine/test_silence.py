@@ -107,7 +107,7 @@ def test_status_and_explain_name_the_command_that_ends_the_wait():
     assert notice.description.startswith("service-0 in namespace default has been silent for 5m")
     assert notice.go_on == f"garbagetruck session close --if-silent -n default {session}"
     assert [f"garbagetruck {each.advice}" for each in log.machine.silent_sessions()] == [notice.go_on]
-    end = log.machine.end_by_leases(log.machine.resource("default", "r0"))
+    end = log.machine.expected_end_from_leases(log.machine.resource("default", "r0"))
     assert (end.kind, end.until_ms) == (Wait.SILENT, notice.ends_ms + 1)
     log.one(CloseSession(log.at_ms, "default", session, on_behalf=True, actor="ann"))
     log.advance(2)

@@ -23,7 +23,7 @@ def silent(level=LEVEL_NEWEST):
 
 
 def closing(log, session):
-    heard_ms = log.machine.session_heard_ms(session)
+    heard_ms = log.machine.last_session_renewal_ms(session)
     return CloseSession(log.at_ms, "default", session, on_behalf=True, actor="ann", if_silent_since_ms=heard_ms)
 
 

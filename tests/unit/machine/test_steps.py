@@ -146,7 +146,7 @@ def test_dead_letter_blocks_later_steps(log, error, flag):
     orphan(log)
     attempt(log, ReportResult.FAILED_FOR_GOOD, error)
     log.outlast(5_000)
-    assert not log.machine.has_ready()
+    assert not log.machine.has_ready_cleanups()
     (notice,) = notices.held_back_notices(log.machine, log.at_ms, {}, {})
     assert notice.go_on == f"garbagetruck cleanup retry -n default {flag}"
     log.one(log.retargeting("file:/new"))

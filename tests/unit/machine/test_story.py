@@ -27,7 +27,7 @@ def log() -> MachineDriver:
 
 
 def story(log: MachineDriver, name: str = "r") -> Story:
-    found = log.machine.story(log.namespace, name, log.at_ms)
+    found = log.machine.build_story(log.namespace, name, log.at_ms)
     assert found is not None
     return found
 
@@ -145,7 +145,7 @@ class TestWhatIsRemembered:
         assert story(log).ended_leases == ()
 
     def test_unknown_resource_has_no_story(self, log: MachineDriver) -> None:
-        assert log.machine.story("default", "never", log.at_ms) is None
+        assert log.machine.build_story("default", "never", log.at_ms) is None
 
     def test_uneventful_resource_stores_no_chronicle(self, log: MachineDriver) -> None:
         log.release(log.lease("r").id)
@@ -185,8 +185,8 @@ class TestLevels:
         log.one(log.holding("s"))
         copy = integrity.restored(log.machine)
         assert copy.digest() == log.machine.digest()
-        assert copy.story("default", "r", log.at_ms) == story(log)
-        assert copy.story("default", "s", log.at_ms) == story(log, "s")
+        assert copy.build_story("default", "r", log.at_ms) == story(log)
+        assert copy.build_story("default", "s", log.at_ms) == story(log, "s")
         integrity.check(copy)
 
 

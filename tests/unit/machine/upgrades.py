@@ -39,7 +39,9 @@ class BackedUp(Replicas):
     @override
     def write(self, epoch, at_ms, *operations):
         self.unix_ms *= features.for_level(self.level).time_of_day
-        return super().write(epoch, at_ms, *(each for each in operations if features.level_of(each) <= self.level))
+        return super().write(
+            epoch, at_ms, *(each for each in operations if features.required_feature_level(each) <= self.level)
+        )
 
     @override
     def _encoded(self, batch):

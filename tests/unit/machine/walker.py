@@ -342,14 +342,14 @@ class Walker:
         if not self.replicas.leader.features.departures:
             return self.renew_sessions()
         session_id, namespace, _ = self.some_session()
-        heard_ms = self.replicas.leader.session_heard_ms(session_id) or 0
+        heard_ms = self.replicas.leader.last_session_renewal_ms(session_id) or 0
         return NoteStreamClosed(self.at_ms, namespace, session_id, "stream", heard_ms)
 
     def close_session(self) -> Operation:
         session_id, namespace, _ = self.some_session()
         actor = "op" * self.replicas.leader.features.causes
         if self.replicas.leader.features.silent_closes and self.rng.random() < 0.3:
-            heard_ms = self.replicas.leader.session_heard_ms(session_id) or 0
+            heard_ms = self.replicas.leader.last_session_renewal_ms(session_id) or 0
             return CloseSession(self.at_ms, namespace, session_id, True, actor, heard_ms)
         return self.or_newer(CloseSession(self.at_ms, namespace, session_id), on_behalf=True, actor=actor)
 

@@ -12,7 +12,7 @@ from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import Consistency, ReadView
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, level_of
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, required_feature_level
 from garbagetruck.cluster.machine.operations import (
     AddMember,
     CreateCluster,
@@ -115,7 +115,7 @@ async def test_a_node_that_joined_founds_no_cluster(node: Node, tmp_path: Path) 
 
 async def test_founder_writes_only_level_1_operations(node: Node, tmp_path: Path) -> None:
     opening = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk").build_first_operations()
-    assert {level_of(each) for each in opening} == {1}
+    assert {required_feature_level(each) for each in opening} == {1}
 
 
 async def test_joiner_with_other_disk_is_refused(node: Node, tmp_path: Path) -> None:

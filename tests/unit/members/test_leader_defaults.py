@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoQuorum
-from garbagetruck.cluster.machine.features import Features, level_of
+from garbagetruck.cluster.machine.features import Features, required_feature_level
 from garbagetruck.cluster.machine.model import FleetBrake, FleetSettings
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.replication.leadership import PAUSE_MS, STORIES_MS, BackgroundProposal, LeaderDefaults
 from tests.unit.replication.rig import Rig, turns
 
-LEVEL = level_of(SetFleetBrake(0, "", "", FleetSettings()))
+LEVEL = required_feature_level(SetFleetBrake(0, "", "", FleetSettings()))
 
 
 class RecordingQueue:
@@ -95,7 +95,7 @@ async def test_chronicles_start_at_their_feature_level() -> None:
 
 
 async def test_default_story_age_yields_to_operator_value() -> None:
-    async with leading(level=level_of(BoundStories(0, "", "", STORIES_MS))) as (rig, _):
+    async with leading(level=required_feature_level(BoundStories(0, "", "", STORIES_MS))) as (rig, _):
         await hold(rig, 1)
         assert rig.machine.stories_ms_max == STORIES_MS
         await rig.queue.submit((BoundStories(0, "", "ann", 30 * STORIES_MS),), timeout_s=1)

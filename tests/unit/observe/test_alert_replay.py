@@ -70,7 +70,11 @@ class Site:
             if how == "sigterm":
                 log.one(log.closing(session))
             elif how == "sigkill" and service != "legacy":
-                log.one(NoteStreamClosed(log.at_ms, service, session, "stream", log.machine.session_heard_ms(session)))
+                log.one(
+                    NoteStreamClosed(
+                        log.at_ms, service, session, "stream", log.machine.last_session_renewal_ms(session)
+                    )
+                )
 
     def deploy(self, service, how, at_once):
         size = len(self.pods[service])

@@ -109,13 +109,13 @@ async def test_finishing_a_step_by_hand_lets_the_next_one_run(site):
 async def test_pausing_needs_no_reason_and_resuming_does(site, scope):
     await orphan(site.api, "a", "a")
     await site.confirm(await site.follow(f"/cleanups{scope}", "/do/pause"), reason="")
-    assert (site.machine.has_ready(), site.machine.cleanups_paused) == (False, not scope)
+    assert (site.machine.has_ready_cleanups(), site.machine.cleanups_paused) == (False, not scope)
     with site.api.untouched():
         asked = await site.follow("/", "/do/resume")
         assert (await site.confirm(asked, reason=" ")).status == 400
     assert "Up to 1 resource" in asked.text
     await site.confirm(asked)
-    assert site.machine.has_ready()
+    assert site.machine.has_ready_cleanups()
 
 
 async def test_brake_release_previews_deletions(site):
@@ -203,7 +203,7 @@ async def test_holders_page_sorts_by_silence_and_ends_leases(site):
     assert quiet.endswith("quiet")
     assert "300 leases ended" in (await site.confirm(await site.get(busy))).text
     site.wait(5_000)
-    assert (site.machine.summary().leases, site.machine.has_ready()) == (1, False)
+    assert (site.machine.summary().leases, site.machine.has_ready_cleanups()) == (1, False)
 
 
 async def test_end_of_the_wait_spares_a_connected_holder(site):

@@ -75,9 +75,9 @@ async def test_keep_for_holds_until_the_announced_end(site):
     assert "ticket 7 0s ago in 60d" in (await site.get("/r/default/a")).text
     site.wait(60 * DAY_MS)
     site.wait(1_000)
-    assert not site.machine.has_ready()
+    assert not site.machine.has_ready_cleanups()
     site.wait(1_002)
-    assert site.machine.has_ready()
+    assert site.machine.has_ready_cleanups()
 
 
 @pytest.mark.parametrize(

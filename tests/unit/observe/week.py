@@ -88,7 +88,7 @@ class Site:
         log = self.log
         for pod in list(pods):
             self.pods.remove(pod)
-            heard_ms = self.machine.session_heard_ms(pod.session)
+            heard_ms = self.machine.last_session_renewal_ms(pod.session)
             if log.at_ms - heard_ms < ON_TIME_MS:
                 log.one(NoteStreamClosed(log.at_ms, "default", pod.session, "stream", heard_ms))
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import format_of
+from garbagetruck.cluster.machine.features import required_batch_format
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import (
     Batch,
@@ -121,7 +121,9 @@ class Trio:
     def commit(self, *operations: Operation) -> Sequence[Outcome]:
         """Apply one entry everywhere; the answer is n1's, which leads."""
         sequence = len(self.payloads) + 1
-        payload = codec.encode_batch(Batch(format_of(operations), 1, sequence * 10, "n1", sequence, operations))
+        payload = codec.encode_batch(
+            Batch(required_batch_format(operations), 1, sequence * 10, "n1", sequence, operations)
+        )
         self.payloads.append(payload)
         for node in self.nodes.values():
             if not node.fatal:
