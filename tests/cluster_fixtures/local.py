@@ -51,11 +51,13 @@ import json
 import sys
 from contextlib import nullcontext
 from pathlib import Path
+from unittest import mock
 from garbagetruck.cluster.node.local import supervisor
 from garbagetruck.cluster.node.local.layout import UpOptions
 from garbagetruck.cluster.node.local.supervisor import up
 if storage := json.loads(sys.argv[4]):
-    supervisor.database = lambda *_: nullcontext(storage)
+    name = "database" if hasattr(supervisor, "database") else "set_up_postgres"  # the releases have the former
+    mock.patch.object(supervisor, name, lambda *_: nullcontext(storage)).start()
 handlers = Path(sys.argv[5]) if sys.argv[5] else None
 options = UpOptions(data_dir=Path(sys.argv[1]), base_port=int(sys.argv[2]), nodes=int(sys.argv[3]), handlers=handlers)
 sys.exit(up(options, new_cluster_id=sys.argv[6]))

@@ -68,7 +68,7 @@ def test_cluster_cleans_over_tls(python, tmp_path):
 
 def test_bench_draws_its_chart(python, tmp_path):
     rows = [{"scenario": "growth", "target": "self", "leases": 1_000, "rate_per_s": 500.0}]
-    script = f"from garbagetruck.cli.commands.bench import draw_growth; draw_growth({rows}, 'growth.png')"
+    script = f"from garbagetruck.cli.commands.bench import draw_growth_chart; draw_growth_chart({rows}, 'growth.png')"
     run(python, "-c", script, cwd=tmp_path)
     assert (tmp_path / "growth.png").read_bytes().startswith(b"\x89PNG")
 

@@ -134,7 +134,7 @@ FAULTS = {
         "api_tls.certificate",
         "api_tls_not_taken",
     ),
-    "swapped clients' CA": (lambda site: site.put("clients", OTHER_CA), "keep the old one", EXITS),
+    "swapped clients' CA": (lambda site: site.put("clients", OTHER_CA), "keep the old CA", EXITS),
     "shared CA": (lambda site: site.file("ca.pem").write_bytes(pem_of(NODES_CA, API_CA)), "pass for a node", EXITS),
     "grants": (lambda site: site.file("grants").write_text("["), "access.grants", "grants_not_taken"),
     "typo": (lambda site: site.configure("raft", hartbeat="1s"), "did you mean", EXITS),
