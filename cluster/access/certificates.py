@@ -63,7 +63,7 @@ class Certificates:
     served: Chain
     """The API's certificate and the CAs above it, which come from the certificate file and `client_authority`."""
 
-    def why_invalid(self, tls: ApiTls, wall_ms: int) -> str:
+    def explain_invalid_dates(self, tls: ApiTls, wall_ms: int) -> str:
         """Return an error message if a certificate is expired or not yet valid at `wall_ms`, or else "".
 
         Only certificates whose dates would prevent clients from connecting are reported.
@@ -116,7 +116,7 @@ def _validate_tls_files(tls: ApiTls, chain: bytes, key: bytes, authority: bytes 
     if not key_matches:
         raise OSError(f"api_tls.key: {tls.key} is not the key of {tls.certificate}")
     found = Certificates(chain, key, authority, served)
-    if tls.serves_api and (problem := _why_unusable(found, int(time.monotonic() // HANDSHAKE_CACHE_S))):
+    if tls.serves_api and (problem := _explain_unusable_certificate(found, int(time.monotonic() // HANDSHAKE_CACHE_S))):
         raise OSError(
             f"api_tls.certificate: no client could connect with {tls.certificate} ({problem}); use a certificate for"
             " servers, with a host name and an RSA, P-256 or P-384 key"
@@ -125,7 +125,7 @@ def _validate_tls_files(tls: ApiTls, chain: bytes, key: bytes, authority: bytes 
 
 
 @lru_cache(maxsize=1)
-def _why_unusable(found: Certificates, _period: int) -> str:
+def _explain_unusable_certificate(found: Certificates, _period: int) -> str:
     """Return the reason why clients that trust the certificate could not connect, or "" if they could.
 
     The certificate's dates are ignored. `_period` is only part of the cache key, so that a cached result expires.
@@ -174,16 +174,19 @@ def is_valid_server_certificate(chain: bytes) -> bool:
 
 
 def update_saved_authorities(authorities: bytes, copy: Path) -> None:
-    """Update the node's saved copy of the client CAs. Raise `OSError` if `check_keeps_an_authority` fails."""
+    """Update the node's saved copy of the client CAs.
+
+    Raise `OSError` if `require_overlap_with_saved_authorities` fails.
+    """
     with suppress(OSError):
         if copy.read_bytes() == authorities:
             return
-    check_keeps_an_authority(authorities, copy)
+    require_overlap_with_saved_authorities(authorities, copy)
     with suppress(OSError):  # A full disk must not block a CA rotation. The next call retries the write.
         replace_file(copy, authorities)
 
 
-def check_keeps_an_authority(authorities: bytes, copy: Path) -> None:
+def require_overlap_with_saved_authorities(authorities: bytes, copy: Path) -> None:
     """Raise `OSError` unless the new client CAs include at least one of the CAs that are saved in the file `copy`.
 
     The node never sees a client whose TLS handshake fails. A wrong CA file would therefore make all clients look dead,

@@ -15,8 +15,10 @@ RECENT_MS = HOUR_MS
 """How long after its last call a credential can still count as in use."""
 IDLE_MS_MIN = 5 * MINUTE_MS
 IDLE_GAPS = 3
-"""An expiring certificate counts as unused once it has been idle for this many times its longest gap between calls, and
-for at least `IDLE_MS_MIN`.
+"""The factor that decides when an expiring certificate counts as no longer used.
+
+With 3, a certificate that was used at least every 10 minutes counts as unused after 30 idle minutes. It must also have
+been idle for at least `IDLE_MS_MIN`.
 """
 USES_MAX = 256
 """The most certificates that are tracked for one entry in a grant's `proofs`.
@@ -74,7 +76,7 @@ class Validity(NamedTuple):
         return 0 < self.lifetime_ms < LONG_LIFETIME_MS
 
 
-def most_urgent(validities: Sequence[Validity], now_ms: int) -> Validity:
+def most_urgent_expiry(validities: Sequence[Validity], now_ms: int) -> Validity:
     """Return the validity period with the highest urgency.
 
     If several are equally urgent, return the first to expire.
@@ -82,13 +84,15 @@ def most_urgent(validities: Sequence[Validity], now_ms: int) -> Validity:
     return min(validities, key=lambda each: (-each.urgency(now_ms), each.expires_ms))
 
 
-def most_urgent_in_chain(chain: Sequence[Validity], now_ms: int) -> Validity:
+def most_urgent_expiry_in_chain(chain: Sequence[Validity], now_ms: int) -> Validity:
     """Return the most urgent validity period in a certificate chain.
 
     A short-lived certificate is considered only if it is the first in the chain to expire.
     """
     first_ms = min(each.expires_ms for each in chain)
-    return most_urgent([each for each in chain if each.expires_ms == first_ms or not each.is_short_lived], now_ms)
+    return most_urgent_expiry(
+        [each for each in chain if each.expires_ms == first_ms or not each.is_short_lived], now_ms
+    )
 
 
 @dataclass(slots=True)
@@ -99,7 +103,10 @@ class _Use:
     last_call_ms: int
     longest_gap_ms: int = 0
     has_successor: bool = False
-    """True if a later-expiring certificate with the same name was first used after this credential's last call."""
+    """True if this certificate appears to have been replaced.
+
+    That is so if, after its last call, a new certificate with the same name and a later expiry came into use.
+    """
 
     @property
     def is_overdue(self) -> bool:
@@ -119,10 +126,10 @@ class _Use:
         return is_token or idle_ms <= max(IDLE_MS_MIN, IDLE_GAPS * self.longest_gap_ms)
 
     def may_be_forgotten(self, now_ms: int) -> bool:
-        """Return True if this record is no longer needed.
+        """Return True if this usage record is no longer needed.
 
-        The record of an overdue credential is kept until the credential expires, so that the long gap between the calls
-        of a nightly job is known when the job next runs.
+        If a credential was still used after it should have been renewed, its record is kept until it expires. A nightly
+        job calls only once a day, and the record has to last until the next call to measure that interval.
         """
         may_call_again = self.is_overdue and now_ms < self.validity.expires_ms
         return now_ms - self.last_call_ms > RECENT_MS and not may_call_again
@@ -162,7 +169,7 @@ class CallerExpiries:
         by_name: dict[str, list[Validity]] = {}
         for (name, _), uses in self._uses.items():
             by_name.setdefault(name, []).extend(each.validity for each in uses.values() if each.is_reported(now_ms))
-        rows = [(name, most_urgent(validities, now_ms)) for name, validities in by_name.items() if validities]
+        rows = [(name, most_urgent_expiry(validities, now_ms)) for name, validities in by_name.items() if validities]
         return sorted(rows, key=lambda row: (-row[1].urgency(now_ms), row[1].expires_ms, row[0]))
 
     def forget_unused(self, now_ms: int) -> None:

@@ -7,7 +7,7 @@ Invariants:
 - There are no deny rules. Each proof belongs to one grant, and whatever that grant does not allow is refused.
 - Error messages never quote a proof or a token.
 
-Must not know: gRPC, the node, or the time.
+This module does not deal with gRPC or with a node's state, and never reads the current time.
 """
 
 import hashlib
@@ -85,9 +85,9 @@ class Grant:
     handlers: tuple[str, ...] = ()
     requests_per_second: int = REQUESTS_PER_SECOND
     longer: tuple["Grant", ...] = field(default=(), repr=False)
-    """The grants whose names extend this grant's name, as `web-api` extends `web`.
+    """The other grants whose names begin with this grant's name. For the grant `web`, this could be `web-api`.
 
-    Their default holder names are excluded from this grant's default holders. This field does not affect the digest.
+    By default, `web` may not use the default holder names of `web-api`. This field does not affect the digest.
     """
     spelled: tuple[str, ...] = field(default=(), repr=False, compare=False)
     """The canonical targets that the paths and URLs in `cleanups` resolve to on this node. See `spellings.py`."""
@@ -126,11 +126,13 @@ class Grant:
     def owns(self, namespace: str, holder: str) -> bool:
         """Return True if the grant's callers may use this holder name in the namespace."""
         return _matches_holder_pattern(holder, self.holders) and not (
-            self.longer and self.other_grant_owning(namespace, holder)
+            self.longer and self.find_other_grant_for_holder(namespace, holder)
         )
 
-    def other_grant_owning(self, namespace: str, holder: str) -> str:
-        """Return the name of the grant in `longer` that owns this holder name, or "" if there is none."""
+    def find_other_grant_for_holder(self, namespace: str, holder: str) -> str:
+        """Return the name of a grant with a longer name (see `longer`) that may use this holder name, or "" if there is
+        none.
+        """
         for each in self.longer:
             named = _matches_holder_pattern(holder, _default_holders(each.name))
             if named and each.covers_namespace(namespace) and _matches_holder_pattern(holder, each.holders):
@@ -159,7 +161,10 @@ def _matches_path_pattern(name: str, patterns: tuple[str, ...]) -> bool:
 
 
 class Proven(NamedTuple):
-    """The grant that a proof belongs to, and the proof's expiry in milliseconds since 1970 (0 if it never expires)."""
+    """The grant that a token or certificate name belongs to, and when that credential expires.
+
+    The expiry is in milliseconds since 1970, or 0 for never.
+    """
 
     grant: Grant
     expires_ms: int
@@ -167,7 +172,7 @@ class Proven(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """The parsed grants file, indexed by grant name and by proof."""
+    """The parsed grants file, indexed by grant name and by proof (a token's hash, or a name in a certificate)."""
 
     by_name: Mapping[str, Grant]
     by_proof: Mapping[str, Proven]
@@ -330,9 +335,10 @@ def _parse_proof(place: str, entry: object) -> tuple[str, int]:
 
 
 def certificate_proofs(uris: list[str], dns_names: list[str]) -> tuple[str, ...]:
-    """Return the proofs that a client certificate with these subject alternative names can match in the grants file.
+    """Return the entries of a grant's `proofs` list that would match a client certificate with these names.
 
-    A certificate with several URIs matches no proof. A certificate's name can never match the proof of a token.
+    The names are the certificate's subject alternative names. A certificate with several URIs matches no entry, and no
+    certificate can match a token's entry.
     """
     if len(uris) > 1:
         return ()

@@ -33,7 +33,13 @@ from garbagetruck.cluster.access.certificates import (
     update_saved_authorities,
     valid_authority_ids,
 )
-from garbagetruck.cluster.access.expiry import CallerExpiries, Urgency, Validity, most_urgent, most_urgent_in_chain
+from garbagetruck.cluster.access.expiry import (
+    CallerExpiries,
+    Urgency,
+    Validity,
+    most_urgent_expiry,
+    most_urgent_expiry_in_chain,
+)
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.access.spellings import Spellings
@@ -109,8 +115,8 @@ class AccessFacts:
 class Access:
     """Holds a node's grants and certificates, reloads them when their files change, and authenticates callers.
 
-    `load`, `refresh`, `resolve_grant_paths` and `find_useless_entries` do blocking I/O, and may run on any thread.
-    All other methods run on the node's main loop.
+    `load`, `refresh`, `resolve_grant_paths` and `find_ineffective_cleanup_entries` do blocking I/O, and may run on any
+    thread. All other methods run on the node's main loop.
     """
 
     def __init__(
@@ -211,9 +217,9 @@ class Access:
         self.history.forget_old_grants(self.wall_ms())
         self.history.save()
         known = {name: each for name, each in self._own_expiries.items() if name in self._other_certificates}
-        self._own_expiries = known | self._peer_expiries() | self._api_expiries()
+        self._own_expiries = known | self._read_peer_certificate_expiries() | self._api_certificate_expiries()
 
-    def _peer_expiries(self) -> dict[str, Validity]:
+    def _read_peer_certificate_expiries(self) -> dict[str, Validity]:
         """Return the validity period of each readable certificate file for TLS between nodes, by name.
 
         A replaced CA may stay in the CA file for a while, so the CAs that issued the node's certificates take
@@ -225,29 +231,31 @@ class Access:
         for name, path in self._other_certificates.items():
             with suppress(OSError, ValueError):  # The component that uses the file reports such errors.
                 content = read_pem(path)
-                found[name] = most_urgent_in_chain(read_validities(content), now_ms)
+                found[name] = most_urgent_expiry_in_chain(read_validities(content), now_ms)
                 contents[name] = content
         if authorities := contents.pop(PEER_AUTHORITY, None):
             issuers = [issuer_validity(chain, authorities) for chain in contents.values()]
             if in_use := [each for each in issuers if each is not None]:
-                found[PEER_AUTHORITY] = most_urgent(in_use, now_ms)
+                found[PEER_AUTHORITY] = most_urgent_expiry(in_use, now_ms)
         return found
 
-    def _api_expiries(self) -> dict[str, Validity]:
+    def _api_certificate_expiries(self) -> dict[str, Validity]:
         """Return the validity periods of the API's current certificate and of the relevant CAs, by display name."""
         if self.certificates is None:
             return {}
         now_ms = self.wall_ms()
         served = self.certificates.served.validities
         found = {"the API's certificate": min(served)}
-        weakest = most_urgent_in_chain(served, now_ms)
+        weakest = most_urgent_expiry_in_chain(served, now_ms)
         if weakest != served[0]:
             found["an authority above the API's certificate"] = weakest
         if chains := parse_authorities(self.certificates.client_authority).values():
-            found["the clients' authority"] = max(most_urgent_in_chain(each.validities, now_ms) for each in chains)
+            found["the clients' authority"] = max(
+                most_urgent_expiry_in_chain(each.validities, now_ms) for each in chains
+            )
         return found
 
-    def _all_expiries(self) -> dict[str, Validity]:
+    def _all_credential_expiries(self) -> dict[str, Validity]:
         return self._own_expiries | dict(self._caller_expiries.credentials_in_use(self.wall_ms())[:ROWS_MAX])
 
     def review_expiries(self) -> None:
@@ -260,7 +268,7 @@ class Access:
             return
         self._reviewed_ms = now_ms
         self._caller_expiries.forget_unused(now_ms)
-        expiries = self._all_expiries()
+        expiries = self._all_credential_expiries()
         urgencies = {name: each.urgency(now_ms) for name, each in expiries.items()}
         for name, urgency in urgencies.items():
             if urgency > self._logged_urgencies.get(name, Urgency.NONE):
@@ -309,7 +317,7 @@ class Access:
         self.grants = grants
         self._spellings = spellings
 
-    def find_useless_entries(self, grants: Grants) -> list[str]:
+    def find_ineffective_cleanup_entries(self, grants: Grants) -> list[str]:
         """Return a warning for each `cleanups` entry of these grants that would allow nothing on this node."""
         return list(islice(self._spellings.with_resolved_symlinks(grants).warnings(grants), WARNINGS_MAX))
 
@@ -327,7 +335,7 @@ class Access:
         now_ms = self.wall_ms()
         try:
             found = load_certificates(tls)
-            if problem := found.why_invalid(tls, now_ms):
+            if problem := found.explain_invalid_dates(tls, now_ms):
                 return problem
             for name in valid_authority_ids(before.client_authority if before else None, now_ms):
                 if (chain := parse_authorities(found.client_authority).get(name)) and (
@@ -353,11 +361,11 @@ class Access:
         """False if an expired or not yet valid certificate prevents all clients from connecting to an API port."""
         if self.tls is None or self.certificates is None or not self.tls.serves_api:
             return True
-        return not self.certificates.why_invalid(self.tls, self.wall_ms())
+        return not self.certificates.explain_invalid_dates(self.tls, self.wall_ms())
 
     def mark_removal_reported(self, authorities: frozenset[str]) -> None:
         """Record that the removal of these client CAs has been committed to the cluster's state."""
-        self.history.mark_reported(authorities)
+        self.history.mark_removals_reported(authorities)
         self._authority_removed_ms = self.wall_ms()
         _log.warning("client_authority_removed", authorities=sorted(authorities))
 
@@ -381,7 +389,9 @@ class Access:
     def known_grants(self, credentials: Credentials) -> list[Grant]:
         """Return the current and recent grants of these credentials, reduced to their namespaces and holder names."""
         token = credentials.token_proof
-        return self.history.grants_of((token,) if token else self._parse_client_certificate(credentials).proofs)
+        return self.history.find_grants_for_proofs(
+            (token,) if token else self._parse_client_certificate(credentials).proofs
+        )
 
     def _parse_client_certificate(self, credentials: Credentials) -> ClientCertificate:
         authorities = self.certificates.client_authority if self.certificates else None
@@ -412,28 +422,32 @@ class Access:
             if is_use:
                 proof = next(each for each in proofs if each in by_proof)
                 self._record_credential_use(*found[0], proof, certificate, kind)
-            return self._caller_after_expiry_check(*found[0], certificate.expires_ms, kind)
+            return self._build_caller_checking_expiry(*found[0], certificate.expires_ms, kind)
         return Caller(NOBODY, problem, 0, certificate.expires_ms)
 
     def _record_credential_use(
         self, grant: Grant, proof_ms: int, proof: str, certificate: ClientCertificate, kind: str
     ) -> None:
-        """Record that a credential which can expire was used. `proof_ms` is the proof's expiry, or 0 for never."""
+        """Record that a token or certificate which can expire was used.
+
+        `proof_ms` is the expiry time that the grants file gives for the credential, or 0 for never.
+        """
         chain = certificate.validities
         if proof_ms:
             chain += (Validity(proof_ms),)
         if not chain:
             return
         now_ms = self.wall_ms()
-        weakest = most_urgent_in_chain(chain, now_ms)
+        weakest = most_urgent_expiry_in_chain(chain, now_ms)
         if weakest in certificate.validities:
             kind = "certificate"
         self._caller_expiries.record_call(f'a {kind} of grant "{grant.name}"', proof, weakest, now_ms)
 
-    def _caller_after_expiry_check(self, grant: Grant, proof_ms: int, certificate_ms: int, kind: str) -> Caller:
-        """Return the `Caller` for a recognized credential, taking the expiry of its proof and certificate into account.
+    def _build_caller_checking_expiry(self, grant: Grant, proof_ms: int, certificate_ms: int, kind: str) -> Caller:
+        """Return the `Caller` for a recognized token or certificate, with a `problem` if the credential has expired.
 
-        `proof_ms` and `certificate_ms` are the two expiry times, where 0 means never.
+        `proof_ms` is the expiry time that the grants file gives, and `certificate_ms` is the certificate's own. 0 means
+        never.
         """
         ends_ms = min(proof_ms or certificate_ms, certificate_ms or proof_ms)
         if not ends_ms:
@@ -474,7 +488,7 @@ class Access:
         if not (self.identifies_callers or self._path or self._other_certificates):
             return None
         since_ms = self.wall_ms() - RECENT_MS
-        expiries = self._all_expiries()
+        expiries = self._all_credential_expiries()
         return AccessFacts(
             self.mode.value,
             self.grants.digest,

@@ -27,7 +27,7 @@ _log = structlog.get_logger(__name__)
 
 class _File(msgspec.Struct, frozen=True):
     grants: tuple[tuple[str, Grant, int], ...] = ()
-    """Rows of (hash of a proof, its grant, end time).
+    """Rows of (hash of a credential, the credential's grant, end time).
 
     The end time is when the grant was changed or removed, in milliseconds since 1970. It is 0 for a current grant.
     """
@@ -36,7 +36,9 @@ class _File(msgspec.Struct, frozen=True):
 
 
 def _fingerprint(proof: str) -> str:
-    """Return the hash under which a proof is recorded, so that only the grants file contains the proof itself."""
+    """Return the hash under which an entry of a grant's `proofs` is recorded, so that the history file does not contain
+    it.
+    """
     return hashlib.sha256(proof.encode()).hexdigest()
 
 
@@ -44,7 +46,7 @@ class History:
     """The current and earlier grants and client CAs of one node.
 
     Only one thread at a time may load, change or save the history. The main loop may concurrently read it, and call
-    `mark_reported`.
+    `mark_removals_reported`.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -100,8 +102,8 @@ class History:
         self._known = _File(grants, self._known.authorities)
         self._by_proof = by_proof
 
-    def grants_of(self, proofs: Iterable[str]) -> list[Grant]:
-        """Return the current and earlier grants of these proofs, reduced to their namespaces and holder names."""
+    def find_grants_for_proofs(self, proofs: Iterable[str]) -> list[Grant]:
+        """Return the current and earlier grants of these credentials, reduced to their namespaces and holder names."""
         return [grant for proof in proofs for grant in self._by_proof.get(_fingerprint(proof), ())]
 
     def record_authorities(self, current: frozenset[str]) -> None:
@@ -119,6 +121,6 @@ class History:
         """The client CAs that were removed, but whose removal has not been reported to the cluster yet."""
         return self._known.authorities - self._current_authorities - self._reported_removed
 
-    def mark_reported(self, removed: frozenset[str]) -> None:
+    def mark_removals_reported(self, removed: frozenset[str]) -> None:
         """Record that the removal of these CAs has been reported to the cluster."""
         self._reported_removed = removed

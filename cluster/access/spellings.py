@@ -9,7 +9,8 @@ Invariants:
 - A symlink is not followed inside a root, or if another user could change it. Otherwise a tenant could widen its own
   grant.
 
-Only `trace_symlinks`, and `with_resolved_symlinks` which calls it, do blocking I/O. Must not know: callers, the node.
+Only `trace_symlinks`, and `with_resolved_symlinks` which calls it, do blocking I/O. This module does not deal with
+authenticating callers, or with a node's other components.
 """
 
 import os
@@ -39,7 +40,8 @@ class Spellings:
     stores: Mapping[str, Sequence[StoreRecord]] = field(default_factory=dict)
     """The stores of each handler, by handler name.
 
-    A record that has a `spelling` but no `prefix` gives only the start of some targets, and no location.
+    If a record has no `prefix`, the store's location is unknown. Its `spelling` then tells only how some of its targets
+    begin.
     """
     routes: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """For each `cleanups` entry that is a path, the steps of resolving its symlinks. See `trace_symlinks`."""
@@ -50,7 +52,7 @@ class Spellings:
 
     def with_resolved_symlinks(self, grants: Grants) -> "Spellings":
         """Return a copy in which the symlinks in the paths of these grants are resolved. This does blocking I/O."""
-        paths = {entry: _entry_path(entry) for each in grants.by_name.values() for entry in each.cleanups}
+        paths = {entry: _extract_file_path(entry) for each in grants.by_name.values() for entry in each.cleanups}
         return replace(self, routes={entry: self.trace_symlinks(path) for entry, path in paths.items() if path})
 
     def trace_symlinks(self, path: str) -> list[str]:
@@ -99,7 +101,7 @@ class Spellings:
         handler_stores = [each for handler in grant.handlers or self.stores for each in self.stores.get(handler, ())]
         if entry == ALL or any(_overlaps_prefix(entry, each.spelling) for each in handler_stores if each.prefix):
             return (), ""
-        route = self.routes.get(entry) or [_entry_path(entry) or entry.removeprefix(_FILE)]
+        route = self.routes.get(entry) or [_extract_file_path(entry) or entry.removeprefix(_FILE)]
         path = next(
             (path for path in route if any(_target_under_root(path, each) for each in self._stores_with_prefix)),
             route[-1],
@@ -127,15 +129,17 @@ class Spellings:
         return targets, ""
 
 
-def _entry_path(entry: str) -> str:
-    """Return the file system path of an entry that is an absolute path or a `file://` URL, or else ""."""
+def _extract_file_path(entry: str) -> str:
+    """Return the file system path in an entry of a grant's `cleanups`, or "" unless it is an absolute path or `file://`
+    URL.
+    """
     if entry.startswith(_FILE_URL):
         return unquote(entry.removeprefix("file://"))
     return entry if entry.startswith("/") else ""
 
 
 def _overlaps_prefix(entry: str, prefix: str) -> bool:
-    """Return True if the entry covers at least one target that begins with `prefix` and a slash."""
+    """Return True if this entry of a grant's `cleanups` allows any target that begins with `prefix` and a slash."""
     start = f"{prefix}/"
     return bool(prefix) and (entry.startswith(start) or (entry.endswith("/") and start.startswith(entry)))
 
@@ -154,7 +158,9 @@ def _target_under_root(path: str, store: StoreRecord) -> str:
 
 
 def _target_in_store(entry: str, path: str, store: StoreRecord) -> str:
-    """Return the canonical target that the entry resolves to in this store, or "" if it does not refer to the store."""
+    """Return the canonical target that an entry of a grant's `cleanups` names in this store, or "" if it names none
+    there.
+    """
     if entry.startswith(BUCKET_SCHEME):
         bucket, slash, key = entry.removeprefix(BUCKET_SCHEME).partition("/")
         is_there = store.prefix.startswith("s3:/") and store.name == bucket

@@ -43,9 +43,10 @@ from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2, session_pb2
 
 LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
-"""The most holder-to-proof comparisons that `CheckGrants` makes before it yields to the event loop.
+"""The most comparisons of a holder with a credential that `CheckGrants` makes before it yields to the event loop.
 
-Each new holder is compared with every proof, so with a large grants file fewer leases are checked at a time.
+Each new holder is compared with every credential in the grants file. So with a large file, fewer leases are checked at
+a time.
 """
 CHANGES_MAX = 1_000
 NOT_RENEWED = Refused(
@@ -57,9 +58,10 @@ PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "roo
 async def authorize(call: Call, request: Any) -> None:
     """Check the caller's access to the method, and its rate limit. Raise `CallError` if the call is refused.
 
-    Some refused calls are first recorded as signs that the holder is alive: renewals, releases with `keep_resource`
-    (whose lease would otherwise end in a cleanup), and the other calls that a holder uses to stay alive. Calls for the
-    reserved holder of tickets are never recorded, because that name does not belong to a running program.
+    A refused call can show that its holder is still running. So before some calls are refused, they are recorded as
+    signs of life, which prevents the deletion of the holder's resources. These calls are renewals, releases with
+    `keep_resource`, and the other calls that a holder uses to stay alive. Calls under the holder name that is reserved
+    for tickets are never recorded, because that name does not belong to a running program.
     """
     rights = call.rights
     try:
@@ -70,12 +72,14 @@ async def authorize(call: Call, request: Any) -> None:
         if is_reserved(getattr(request, "holder", "")):
             raise
         if rights.is_renewal_or_keep(request):
-            named = {f"{field}s": _ids_in_field(request, field) for field in ("lease_id", "session_id")}
-            await wait_until_recorded(call, queue_sign_of_life(call, holder=getattr(request, "holder", ""), **named))
+            named = {f"{field}s": _read_ids_from_request(request, field) for field in ("lease_id", "session_id")}
+            await wait_for_sign_of_life_commit(
+                call, queue_sign_of_life(call, holder=getattr(request, "holder", ""), **named)
+            )
         elif rights.right.sustains:
-            signs = (*_signs_for_named_items(call, request), *_signs_for_former_grants(call, request))
+            signs = (*_signs_of_life_for_named_items(call, request), *_signs_of_life_for_former_grants(call, request))
             for sign in [call.node.signs.add(each) for each in signs]:
-                await wait_until_recorded(call, sign)
+                await wait_for_sign_of_life_commit(call, sign)
         elif isinstance(request, worker_pb2.PollRequest):
             await worker.report_refused_worker(call, request)
         raise
@@ -118,17 +122,18 @@ def resumes_expired_session(call: Call, request: session_pb2.OpenSessionRequest)
     )
 
 
-def _signs_for_named_items(call: Call, request: Any) -> Iterator[NoteRefusal]:
-    """Yield the signs of life for what a refused request names: its resources, its ticket, or the leases that it lists.
+def _signs_of_life_for_named_items(call: Call, request: Any) -> Iterator[NoteRefusal]:
+    """Yield `NoteRefusal` operations for the resources, the ticket or the leases that a refused request names.
 
-    Unlike `_signs_for_former_grants`, this also applies to callers whose credentials were never valid.
+    These operations record that the holder is still alive. Unlike `_signs_of_life_for_former_grants`, this function
+    also applies to callers whose credentials were never valid.
     """
     if isinstance(request, lease_pb2.AcquireRequest):
-        yield _sign_for_acquires(call, (request,))
+        yield _build_sign_of_life_for_acquires(call, (request,))
     elif isinstance(request, lease_pb2.BatchAcquireRequest):
-        yield _sign_for_acquires(call, request.items[:ITEMS_PER_OPERATION_MAX])
+        yield _build_sign_of_life_for_acquires(call, request.items[:ITEMS_PER_OPERATION_MAX])
     elif isinstance(request, temporary_pb2.KeepRequest) and is_lost_keep(call, request):
-        yield from signs_of_lost_keep(call, request)
+        yield from signs_of_life_for_lost_keep(call, request)
     elif isinstance(request, temporary_pb2.FindOwnerRequest) and request.ticket:
         yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, (tickets.lease_id_of(request.ticket),))
     elif isinstance(request, lease_pb2.ListLeasesRequest):
@@ -138,15 +143,16 @@ def _signs_for_named_items(call: Call, request: Any) -> Iterator[NoteRefusal]:
         if request.session_id:
             yield replace(blank, session_ids=(request.session_id,))
         elif request.resource:
-            yield _sign_for_acquires(call, (request,))
+            yield _build_sign_of_life_for_acquires(call, (request,))
         elif request.holder:
             yield replace(blank, holder=request.holder)
 
 
-def _signs_for_former_grants(call: Call, request: Any) -> Iterator[NoteRefusal]:
-    """Yield the signs of life for a refused caller whose credentials used to be allowed to lease.
+def _signs_of_life_for_former_grants(call: Call, request: Any) -> Iterator[NoteRefusal]:
+    """Yield `NoteRefusal` operations for a refused caller whose credentials used to be allowed to lease.
 
-    The signs cover the holders that the request names. If it names none, they cover all holders of the former grant.
+    These operations record that the holders named in the request are still alive. If the request names no holder, they
+    apply to all holders of the caller's former grant.
     """
     if not call.rights.had_lease_grant:
         return
@@ -168,10 +174,13 @@ def _signs_for_former_grants(call: Call, request: Any) -> Iterator[NoteRefusal]:
                     yield NoteRefusal(0, namespace, grant.name, prefixes=prefixes)
 
 
-def _sign_for_acquires(call: Call, items: Sequence[Any]) -> NoteRefusal:
-    """Build the sign of life for refused acquires. Overlong names are truncated, so that a queued sign stays small."""
+def _build_sign_of_life_for_acquires(call: Call, items: Sequence[Any]) -> NoteRefusal:
+    """Build the `NoteRefusal` operation which records that a holder is alive although its acquires were refused.
+
+    Overlong names are truncated, so that the operation takes little memory while it is queued.
+    """
     named = tuple((each.resource[: RESOURCE_BYTES_MAX + 1], each.holder[: HOLDER_BYTES_MAX + 1]) for each in items)
-    lost = _names_lost_in_restore(call, (each.resource for each in items if getattr(each, "lost_generation", 0)))
+    lost = _names_to_hold_after_restore(call, (each.resource for each in items if getattr(each, "lost_generation", 0)))
     return NoteRefusal(0, call.namespace, call.rights.caller.grant.name, resources=named, lost=lost)
 
 
@@ -182,18 +191,21 @@ def is_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> bool:
     return token > 0 and call.node.machine.was_keep_lost_in_restore(token, request.earlier_lease_id, key)
 
 
-def signs_of_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> Iterator[NoteRefusal]:
-    """Yield the sign of life that puts a hold on a resource whose repeated keep was refused, if the caller
-    qualifies.
+def signs_of_life_for_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> Iterator[NoteRefusal]:
+    """Yield the operation that puts a hold on a resource after a request to keep it again was refused.
+
+    Clients repeat their keeps after the cluster is restored from a backup. Nothing is yielded unless there was a recent
+    restore, and the caller has or had a grant for the namespace.
     """
-    if lost := _names_lost_in_restore(call, (request.resource,)):
+    if lost := _names_to_hold_after_restore(call, (request.resource,)):
         yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, keep=True, lost=lost)
 
 
-def _names_lost_in_restore(call: Call, names: Iterable[str]) -> tuple[str, ...]:
+def _names_to_hold_after_restore(call: Call, names: Iterable[str]) -> tuple[str, ...]:
     """Return the resource names that should get a hold, because a recent restore may have lost their lease or keep.
 
-    The state cannot confirm what the caller lost, so the caller must have, or once have had, a grant for the namespace.
+    The cluster cannot verify that the caller really had such a lease or keep. So the result is empty unless the caller
+    has, or once had, a grant for the namespace.
     """
     rights = call.rights
     is_known = rights.grant.covers_namespace(call.namespace) or rights.former_grants(call.namespace, "")
@@ -202,28 +214,30 @@ def _names_lost_in_restore(call: Call, names: Iterable[str]) -> tuple[str, ...]:
     return tuple(each for each in names if 0 < len(each) <= RESOURCE_BYTES_MAX)
 
 
-async def record_denied_acquires(call: Call, items: Sequence[Any], *, has_allowed_items: bool) -> None:
-    """Record a sign of life for the acquires that the caller's grant does not allow.
+async def record_sign_of_life_for_denied_acquires(call: Call, items: Sequence[Any], *, has_allowed_items: bool) -> None:
+    """Record that the holder is alive, although the caller's grant does not allow these acquires.
 
-    If the batch also has allowed items, do not wait for the sign, so that it can neither delay them nor make them fail.
+    If the batch also has allowed items, do not wait until the record is committed. Waiting could delay those items, or
+    make them fail.
     """
     if not has_allowed_items:
-        await wait_until_recorded(call, call.node.signs.add(_sign_for_acquires(call, items)))
+        await wait_for_sign_of_life_commit(call, call.node.signs.add(_build_sign_of_life_for_acquires(call, items)))
     else:
         with suppress(Overloaded):
-            call.node.signs.add(_sign_for_acquires(call, items))
+            call.node.signs.add(_build_sign_of_life_for_acquires(call, items))
 
 
-def _ids_in_field(request: Any, field: str) -> tuple[str, ...]:
+def _read_ids_from_request(request: Any, field: str) -> tuple[str, ...]:
     """Return the ids in a request's singular field, such as `lease_id`, or else in its plural field, `lease_ids`."""
     one = getattr(request, field, "")
     return (one,) if one else tuple(getattr(request, f"{field}s", ())[:ITEMS_PER_OPERATION_MAX])
 
 
 def queue_sign_of_life(call: Call, owns: Owns | None = None, /, **named: Any) -> asyncio.Event:
-    """Queue a sign of life for a refused renewal or keep, and return an event that is set once it is committed.
+    """Queue a record that a holder is alive although its renewal or keep was refused.
 
-    `named` has the fields of `NoteRefusal` that name the leases, sessions or holder. Renewals of tickets are left out.
+    Return an event that is set once the record is committed. `named` has the fields of `NoteRefusal` that name the
+    leases, sessions or holder. Renewals of tickets are left out.
     """
     grant = call.rights.caller.grant.name
     keep = not call.rights.right.renews
@@ -237,10 +251,10 @@ def _is_ticket(call: Call, lease_id: str) -> bool:
     return lease is not None and lease.kind is LeaseKind.TICKET
 
 
-async def wait_until_recorded(call: Call, sign: asyncio.Event) -> None:
-    """Wait until a sign of life is committed.
+async def wait_for_sign_of_life_commit(call: Call, sign: asyncio.Event) -> None:
+    """Wait until a queued `NoteRefusal`, which records that a refused holder is alive, has been committed.
 
-    At the call's deadline raise `NoLeader`, so the caller tries another node.
+    If the call's deadline passes first, raise `NoLeader`, so that the caller tries another node.
     """
     try:
         async with asyncio.timeout_at(call.deadline):
@@ -272,7 +286,7 @@ def resolve_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSp
         raise
 
 
-async def find_foreign_positions(call: Call, ids: Sequence[str]) -> list[int]:
+async def find_positions_of_other_holders(call: Call, ids: Sequence[str]) -> list[int]:
     """Return the positions in `ids` of the leases or sessions whose holder name the caller may not use.
 
     Unknown ids are not included: the state machine refuses them later.
@@ -289,24 +303,27 @@ async def find_foreign_positions(call: Call, ids: Sequence[str]) -> list[int]:
     return [position for position, name in enumerate(holders) if name in others] if others else []
 
 
-async def refuse_foreign_renewals(call: Call, field: str, ids: tuple[str, ...]) -> dict[int, Refused]:
-    """Return a refusal, by position, for each id that the caller may not renew. Record these ids as signs of life."""
+async def refuse_renewals_of_other_holders(call: Call, field: str, ids: tuple[str, ...]) -> dict[int, Refused]:
+    """Return a refusal, by position, for each lease or session id that the caller may not renew.
+
+    Also record in the cluster that the holders of these ids are still alive.
+    """
     try:
-        positions = await find_foreign_positions(call, ids)
+        positions = await find_positions_of_other_holders(call, ids)
     except asyncio.CancelledError:  # The caller disconnected before the access check was finished.
         if call.rights.enforced:
             with suppress(Overloaded):
                 queue_sign_of_life(call, call.rights.owns, **{field: ids})
         raise
-    denied = _deny_positions(call, "renew", positions)
-    await record_denied_ids(call, field, ids, denied)
+    denied = _build_permission_refusals(call, "renew", positions)
+    await record_sign_of_life_for_denied_ids(call, field, ids, denied)
     return {at: NOT_RENEWED if _is_ticket(call, ids[at]) else refusal for at, refusal in denied.items()}
 
 
-def refuse_foreign_releases(call: Call, ids: tuple[str, ...], positions: list[int]) -> dict[int, Refused]:
-    """Return a refusal, by position, for each lease of another holder that the caller may not release as an operator.
+def refuse_releases_of_other_holders(call: Call, ids: tuple[str, ...], positions: list[int]) -> dict[int, Refused]:
+    """Return a refusal, by position, for each lease that belongs to another holder and that the caller may not release.
 
-    `positions` are the positions of other holders' leases in `ids`.
+    Releasing such a lease requires an operator's permissions. `positions` are the positions of these leases in `ids`.
     """
     grant = call.rights.grant
     machine = call.node.machine
@@ -316,15 +333,17 @@ def refuse_foreign_releases(call: Call, ids: tuple[str, ...], positions: list[in
         lease = machine.lease(lease_id, machine.clock_ms)
         return operates and grant.covers(call.namespace, lease.resource if lease is not None else "")
 
-    return _deny_positions(call, "release", [position for position in positions if not may_operate(ids[position])])
+    return _build_permission_refusals(
+        call, "release", [position for position in positions if not may_operate(ids[position])]
+    )
 
 
 def refuse_unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
     """Return a "not found" refusal, by position, for each lease id that this node does not know.
 
-    Call `find_foreign_positions` first, which catches up with the leader. An unknown id must not be sent to the state
-    machine, because its holder could not be checked. A lease id can be derived in advance, so another holder's acquire
-    could create that lease just before the release is applied.
+    Call `find_positions_of_other_holders` first, which catches up with the leader. An unknown id must not be sent to
+    the state machine, because this node could not check who holds the lease. Lease ids can be computed in advance, so
+    another holder could acquire that lease just before the release is applied.
     """
     if not call.rights.enforced:
         return {}
@@ -333,7 +352,7 @@ def refuse_unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused
     return {at: lease_not_found(ids[at], call.namespace) for at in unknown}
 
 
-def _deny_positions(call: Call, action: str, positions: list[int]) -> dict[int, Refused]:
+def _build_permission_refusals(call: Call, action: str, positions: list[int]) -> dict[int, Refused]:
     """Return a PERMISSION_DENIED refusal for each position. If access is not enforced, only count the refusal."""
     try:
         if positions:
@@ -343,22 +362,25 @@ def _deny_positions(call: Call, action: str, positions: list[int]) -> dict[int, 
     return {}
 
 
-async def record_denied_ids(call: Call, field: str, ids: tuple[str, ...], denied: dict[int, Refused]) -> None:
-    """Record a sign of life for the denied ids.
+async def record_sign_of_life_for_denied_ids(
+    call: Call, field: str, ids: tuple[str, ...], denied: dict[int, Refused]
+) -> None:
+    """Record that the holders of the denied lease or session ids are still alive.
 
-    If the batch also has allowed ids, do not wait for the sign, so that it can neither delay them nor make them fail.
+    If the batch also has allowed ids, do not wait until the record is committed. Waiting could delay those ids, or make
+    them fail.
     """
     if len(denied) == len(ids):
-        await wait_until_recorded(call, queue_sign_of_life(call, **{field: ids}))
+        await wait_for_sign_of_life_commit(call, queue_sign_of_life(call, **{field: ids}))
     elif denied:
         with suppress(Overloaded):
             queue_sign_of_life(call, **{field: tuple(ids[position] for position in denied)})
 
 
-def record_if_certificate_expires(call: Call, field: str, ids: tuple[str, ...]) -> None:
-    """Record a sign of life if the caller's certificate will expire within the TTL of a renewed lease or session.
+def record_sign_of_life_if_certificate_expires(call: Call, field: str, ids: tuple[str, ...]) -> None:
+    """Record that the holder is alive if its certificate will expire before the renewed lease or session does.
 
-    This is needed below feature level 7, where the state does not record when a holder's certificate expires.
+    This is needed in clusters below feature level 7, whose state does not record when a holder's certificate expires.
     """
     machine = call.node.machine
     left_ms = call.rights.caller.certificate_expires_ms - call.node.access.wall_ms()
@@ -387,7 +409,7 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
         new = await asyncio.to_thread(parse_grants, request.content)
     except GrantsError as error:
         raise errors.invalid("content", str(error)) from None
-    warnings = await asyncio.to_thread(call.node.access.find_useless_entries, new)
+    warnings = await asyncio.to_thread(call.node.access.find_ineffective_cleanup_entries, new)
     leases, resources = await _find_unrenewable_leases(call, old, new)
     changes = dict(_describe_changes(old, new))
     for name, by_holder in leases.items():
@@ -406,7 +428,9 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
 
 
 def _proofs_by_grant(grants: Grants) -> defaultdict[str, dict[str, int]]:
-    """Return each grant's proofs with their expiry times, by grant name."""
+    """Return, for each grant name, the grant's credentials (token hashes and certificate names) and their expiry
+    times.
+    """
     found: defaultdict[str, dict[str, int]] = defaultdict(dict)
     for proof, (grant, expires_ms) in grants.by_proof.items():
         found[grant.name][proof] = expires_ms
@@ -425,7 +449,7 @@ def _describe_changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
             yield name, f"{name} {change}"
             continue
         keys = [each.name for each in fields(Grant) if each.compare]
-        keys = [each for each in keys if _comparable_field(before, each) != _comparable_field(after, each)]
+        keys = [each for each in keys if _normalize_grant_field(before, each) != _normalize_grant_field(after, each)]
         keys = list(dict.fromkeys("holders" if each == "longer" else each for each in keys))
         if old_proofs[name] != new_proofs[name]:
             keys.append("proofs")
@@ -435,7 +459,7 @@ def _describe_changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
             yield name, f"{name} changes its {', '.join(keys)}{losing}"
 
 
-def _comparable_field(grant: Grant, key: str) -> object:
+def _normalize_grant_field(grant: Grant, key: str) -> object:
     """Return a field of the grant, reduced to the parts that matter when two versions of the grant are compared."""
     if key == "longer":
         return {(each.name, each.namespaces, each.holders) for each in grant.longer}
@@ -454,9 +478,9 @@ async def _find_unrenewable_leases(
     now_ms = call.node.access.wall_ms()
 
     def grants_allowing_renewal(grants: Grants, namespace: str, holder: str) -> dict[str, Grant]:
-        """Return the grants that may renew this holder's leases, by unexpired proof.
+        """Return the grants that may renew this holder's leases, keyed by each of their unexpired credentials.
 
-        In the old grants, an admin that may use every name is ignored if the holder has a grant of its own.
+        When the old grants are examined, operators' grants are left out if an ordinary grant also allows the holder.
         """
         found = {
             proof: grant
@@ -472,7 +496,7 @@ async def _find_unrenewable_leases(
         return without_admins or found
 
     @cache
-    def locked_out_grant_name(namespace: str, holder: str) -> str | None:
+    def grant_name_if_renewal_denied(namespace: str, holder: str) -> str | None:
         """Return the name of the holder's current grant if the holder could not renew under `new`, or else None.
 
         Return "" if neither the old nor the new grants let the holder renew.
@@ -495,7 +519,7 @@ async def _find_unrenewable_leases(
             for lease in page.items:
                 if (
                     lease.kind is not LeaseKind.TICKET
-                    and (name := locked_out_grant_name(lease.namespace, lease.holder)) is not None
+                    and (name := grant_name_if_renewal_denied(lease.namespace, lease.holder)) is not None
                 ):
                     leases[name][lease.holder] += 1
                     resource = machine.resource(lease.namespace, lease.resource)

@@ -42,7 +42,7 @@ _log = structlog.wrap_logger(
 )
 
 
-def audit_filter(right: Right, request_type: type) -> Callable[[Call, Any], object] | None:
+def build_audit_predicate(right: Right, request_type: type) -> Callable[[Call, Any], object] | None:
     """Return a predicate that decides whether a call of this method is audited, or None if its calls never are.
 
     The predicate takes the call and the request. The request is None if the call failed before it was parsed.
@@ -61,7 +61,7 @@ def log_call(call: Call, method: str, peer: str, request: Any, result: object) -
 
     `result` is the response, a `CallError`, or `CANCELLED`. An error's message is not logged, because it may quote ids.
     """
-    outcome = _outcome_fields(request, result)
+    outcome = _build_outcome_log_fields(request, result)
     if isinstance(request, BatchAcquireRequest):
         request = BatchAcquireRequest(namespace=request.namespace, items=_items_with_unkeep(request))
     arguments = None if request is None else _loggable_fields(request, call.node.machine)
@@ -75,12 +75,12 @@ def _acts_for_other_holder(call: Call, request: Any) -> bool:
 
 
 def _items_with_unkeep(request: Any) -> list[Any]:
-    """Return the items of an acquire request that make a kept target temporary again."""
+    """Return the items of an acquire request that set `unkeep`, which makes a permanent file temporary again."""
     items = request.items if isinstance(request, BatchAcquireRequest) else (request,)
     return [each for each in items if each.unkeep or each.unkeep_all]
 
 
-def _outcome_fields(request: Any, result: Any) -> dict[str, object]:
+def _build_outcome_log_fields(request: Any, result: Any) -> dict[str, object]:
     """Return the log fields that describe how the call ended."""
     if result is CANCELLED:
         return {"outcome": "cancelled"}

@@ -2,7 +2,7 @@
 
 Invariant: an operation passes `Call.check` before it is committed, so an invalid operation never enters the Raft log.
 
-Must not know: gRPC, how operations reach the leader, or what they do.
+This module does not deal with gRPC, with how operations reach the leader, or with what the operations do.
 """
 
 import asyncio
@@ -145,7 +145,10 @@ class Backend:
     session_streams: set["Call"] = field(default_factory=set, init=False)
     """The open `AttachSession` calls. They have a separate limit, and a stopping node does not wait for them."""
     worker_machines: dict[str, tuple[float, set[str]]] = field(default_factory=dict, init=False)
-    """A cache of the leader's information on workers' roots: (time of the request, machine identities) by host id."""
+    """A cache of the leader's answers about which machines a host's workers run on.
+
+    The key is the host id, and the value is (time of the request, machine identities).
+    """
     feed: EventFeed = field(init=False)
     signs: SignsOfLife = field(init=False)
     stream_closes: StreamCloses = field(init=False)
@@ -208,15 +211,19 @@ class Call:
         """The current cluster time, for the `entered_ms` field of a new operation."""
         return self.node.gateway.entered_ms()
 
-    def actor(self, claimed: str = "") -> str:
-        """Return the name under which events record the caller: its grant's name, or else the name that it claimed."""
+    def resolve_actor_name(self, claimed: str = "") -> str:
+        """Return the name under which events record the caller.
+
+        This is the name of the caller's grant. Without a grant it is `claimed`, the name that the caller gave in its
+        request.
+        """
         return self.rights.grant.name or claimed
 
     def with_certificate_expiry(self, operation: OperationT) -> OperationT:
-        """Return the operation with the expiry time of the caller's client certificate added, if it has one.
+        """Return the operation with the expiry time of the caller's client certificate added, if the caller has one.
 
-        The state machine needs this time, because afterwards the caller cannot connect, so no refusal shows that it is
-        alive.
+        Once the certificate has expired, the caller cannot even connect, and looks like a program that has died. The
+        state machine needs the expiry time to tell the two cases apart.
         """
         caller = self.rights.caller
         if not caller.certificate_expires_ms or not self.node.machine.features.callers:
@@ -231,7 +238,7 @@ class Call:
         if refused is not None:
             raise errors.from_refusal(refused)
 
-    def check_items(self, name: str, count: int) -> None:
+    def check_item_count(self, name: str, count: int) -> None:
         """Raise `CallError` if the request's list `name` is empty, or has too many items."""
         most = self.node.limits.items_per_request_max
         if count == 0:
@@ -255,8 +262,8 @@ class Call:
     async def catch_up(self) -> None:
         """Wait until this node has caught up with the leader, unless it has already done so since it started.
 
-        Call this before deriving targets for a write, because their canonical form depends on the stores recorded in
-        the state.
+        Call this before computing a cleanup's target for a write. The target's canonical form depends on the stores
+        that are recorded in the replicated state.
         """
         if not self.node.has_caught_up():
             await self.read()
@@ -275,10 +282,10 @@ class Call:
         return await self.node.gateway.submit(operations, timeout_s=self.timeout_s) if operations else ()
 
     async def commit_items(self, operations: Sequence[ClientOperation]) -> Sequence[Outcome]:
-        """Commit the operations of a batch, and return one outcome for each.
+        """Commit the operations of a batch, and return one outcome for each operation.
 
-        If all of them are refused as too old because this node lags, raise `CallError`, so that the client tries
-        another node.
+        If this node lags behind the leader, the state machine may refuse all of the operations as too old. In that case
+        raise `CallError`, so that the client tries another node.
         """
         outcomes = await self.commit(operations)
         too_old = [each for each in outcomes if isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD]
@@ -294,11 +301,11 @@ class Call:
         self._view = await self.node.gateway.read(wanted, timeout_s=self.timeout_s)
         return self._view
 
-    async def read_with_budget(self, consistency: int, line: str = "lists") -> ReadView:
-        """Read the state for expensive work, such as a listing, and then wait for a turn in the node's CPU budget.
+    async def read_for_expensive_query(self, consistency: int, line: str = "lists") -> ReadView:
+        """Return a view of the state for expensive work, such as a listing, once the node has CPU time to spare for it.
 
-        `line` names the queue to wait in. The returned view is at least as new as the view that `read` would return
-        now.
+        `line` names the queue in which the call waits for its turn. The returned view is at least as new as the view
+        that `read` would return now.
         """
         view = await self.read(consistency)
         await self.node.budget.wait(line)

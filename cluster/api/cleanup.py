@@ -56,22 +56,22 @@ WALL_MS_MAX = 2**53
 async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) -> cleanup_pb2.ListCleanupsResponse:
     """List one page of the pending cleanups, or of the finished cleanups if the state CLEANED is requested."""
     size = pages.page_size(request.page_size)
-    after = pages.page_after(request, request.page_token)
+    after = pages.parse_numeric_page_token(request, request.page_token)
     states = translate.parse_resource_states(request.states, LISTED_STATES | {ResourceState.CLEANED})
     _check_filters(request, states)
-    namespace_or_all(request)
+    selected_namespace_filter(request)
     await call.require_namespace()
     missing = await find_missing_handlers(call)
-    view = await call.read_with_budget(request.consistency)
+    view = await call.read_for_expensive_query(request.consistency)
     since_ms = 0
     if ResourceState.CLEANED in states:
         since_ms = view.machine.deletions_since_ms
-        cleanups, after = await _finished_cleanups_page(call, request, view.machine, after, size)
+        cleanups, after = await _list_finished_cleanups_page(call, request, view.machine, after, size)
     else:
         cleanups, after = await pages.read_page(
             call,
-            namespace_or_all(request),
-            partial(_pending_cleanups_page, call, request, view, states),
+            selected_namespace_filter(request),
+            partial(_list_pending_cleanups_page, call, request, view, states),
             lambda each: _pending_cleanup_message(call, view, missing, each),
             lambda each: each.generation,
             after=after,
@@ -92,7 +92,7 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
     if not isinstance(resource, Resource):
-        gone = "" if resource is None else f": its cleanup is over ({translate.describe_ending(resource)})"
+        gone = "" if resource is None else f": its cleanup is over ({translate.describe_cleanup_outcome(resource)})"
         raise errors.from_reason(
             "RESOURCE_NOT_FOUND",
             f"no resource {request.resource!r} in namespace {call.namespace!r}{gone}",
@@ -115,7 +115,7 @@ async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.Re
         call.entered_ms,
         call.namespace,
         request.request_id,
-        call.actor(request.actor),
+        call.resolve_actor_name(request.actor),
         request.resource,
         OperatorVerdict.RETRY,
         "",
@@ -125,7 +125,13 @@ async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.Re
 
 
 async def discard(call: Call, request: cleanup_pb2.DiscardRequest) -> cleanup_pb2.DiscardResponse:
-    common = (call.entered_ms, call.namespace, request.request_id, call.actor(request.actor), request.resource)
+    common = (
+        call.entered_ms,
+        call.namespace,
+        request.request_id,
+        call.resolve_actor_name(request.actor),
+        request.resource,
+    )
     verdict = SettleCleanup(*common, OperatorVerdict.DISCARD, request.reason)
     await call.submit(call.node.machine.to_compatible_verdict(verdict), ResourceChanged)
     return cleanup_pb2.DiscardResponse()
@@ -137,7 +143,7 @@ async def settle(call: Call, request: cleanup_pb2.SettleRequest) -> cleanup_pb2.
         call.entered_ms,
         call.namespace,
         request.request_id,
-        call.actor(request.actor),
+        call.resolve_actor_name(request.actor),
         request.resource,
         _parse_verdict(request.verdict),
         request.reason,
@@ -150,7 +156,7 @@ async def settle(call: Call, request: cleanup_pb2.SettleRequest) -> cleanup_pb2.
 
 async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> cleanup_pb2.BatchSettleResponse:
     """Apply one operator's verdict to many cleanups, and report the items that were refused."""
-    call.check_items("items", len(request.items))
+    call.check_item_count("items", len(request.items))
     namespace = call.namespace
     verdict = _parse_verdict(request.verdict)
     entered_ms = call.entered_ms
@@ -159,7 +165,7 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
             entered_ms,
             namespace,
             item_request_id(request.request_id, position),
-            call.actor(request.actor),
+            call.resolve_actor_name(request.actor),
             item.resource,
             verdict,
             request.reason,
@@ -183,7 +189,7 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
     await call.require_namespace()
     refusals = await _refuse_wrong_targets(call, operations)
     if verdict is OperatorVerdict.NOW:
-        refusals.update(_refuse_possibly_kept(call, operations))
+        refusals.update(_refuse_possibly_kept_resources(call, operations))
     for position, operation in enumerate(operations):
         try:
             call.rights.require_access(OPERATE, namespace, operation.resource)
@@ -200,7 +206,11 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
 
 async def pause(call: Call, request: cleanup_pb2.PauseRequest) -> cleanup_pb2.PauseResponse:
     operation = PauseCleanups(
-        call.entered_ms, namespace_or_all(request), request.request_id, call.actor(), request.reason
+        call.entered_ms,
+        selected_namespace_filter(request),
+        request.request_id,
+        call.resolve_actor_name(),
+        request.reason,
     )
     await call.submit(operation, Acknowledged)
     return cleanup_pb2.PauseResponse()
@@ -215,9 +225,9 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
         call.rights.require_reason(request.reason, "end the wait")
     operation = ResumeCleanups(
         call.entered_ms,
-        namespace_or_all(request),
+        selected_namespace_filter(request),
         request.request_id,
-        call.actor(),
+        call.resolve_actor_name(),
         request.reason,
         request.release_brake,
         request.end_wait,
@@ -230,7 +240,7 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
 
 
 async def _end_all_restore_waits(call: Call, operation: ResumeCleanups) -> None:
-    """End the wait after a restore in every namespace.
+    """Let cleanups start again in every namespace that is still waiting after a restore from a backup.
 
     Each namespace gets its own operation, because an operation without a namespace would lift the cluster-wide pause.
     """
@@ -251,7 +261,9 @@ async def _end_all_restore_waits(call: Call, operation: ResumeCleanups) -> None:
 
 
 async def close_breaker(call: Call, request: cleanup_pb2.CloseBreakerRequest) -> cleanup_pb2.CloseBreakerResponse:
-    operation = CloseBreaker(call.entered_ms, request.request_id, call.actor(), request.handler, request.reason)
+    operation = CloseBreaker(
+        call.entered_ms, request.request_id, call.resolve_actor_name(), request.handler, request.reason
+    )
     await call.submit(operation, Acknowledged)
     return cleanup_pb2.CloseBreakerResponse()
 
@@ -261,7 +273,7 @@ async def set_fleet_brake(call: Call, request: cleanup_pb2.SetFleetBrakeRequest)
     if not settings:
         raise errors.invalid("holders_min", "nothing is given; set at least one of enabled, holders_min, share")
     operation = SetFleetBrake(
-        call.entered_ms, request.request_id, call.actor(), FleetSettings(**settings), tuple(settings)
+        call.entered_ms, request.request_id, call.resolve_actor_name(), FleetSettings(**settings), tuple(settings)
     )
     outcome = await call.submit(operation, Acknowledged)
     return cleanup_pb2.SetFleetBrakeResponse(revision=outcome.revision)
@@ -270,11 +282,11 @@ async def set_fleet_brake(call: Call, request: cleanup_pb2.SetFleetBrakeRequest)
 async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb2.PreviewResponse:
     """List one page of the cleanups that are expected to be due within `within_ms`."""
     size = pages.page_size(request.page_size)
-    after = pages.page_after(request, request.page_token)
+    after = pages.parse_numeric_page_token(request, request.page_token)
     errors.require_range("within_ms", request.within_ms, YEAR_MS, ", a year")
     await call.require_namespace()
     missing = await find_missing_handlers(call)
-    view = await call.read_with_budget(request.consistency)
+    view = await call.read_for_expensive_query(request.consistency)
     machine = view.machine
     until_ms = view.clock_ms + request.within_ms
 
@@ -292,7 +304,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
         call,
         call.namespace,
         partial(machine.resources, wanted, matches=is_due_in_period),
-        lambda resource: _preview_message(view, missing, resource, until_ms),
+        lambda resource: _build_preview_row(view, missing, resource, until_ms),
         lambda resource: resource.generation,
         after=after,
         size=size,
@@ -302,7 +314,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     )
 
 
-def _pending_cleanups_page(
+def _list_pending_cleanups_page(
     call: Call,
     request: cleanup_pb2.ListCleanupsRequest,
     view: ReadView,
@@ -323,7 +335,12 @@ def _pending_cleanups_page(
         return fits and machine.will_be_cleaned(resource)
 
     return machine.cleanups(
-        namespace_or_all(request) or None, states, after, size, is_listed, request.resource or request.name_prefix
+        selected_namespace_filter(request) or None,
+        states,
+        after,
+        size,
+        is_listed,
+        request.resource or request.name_prefix,
     )
 
 
@@ -335,18 +352,18 @@ def _pending_cleanup_message(
     If it has failed and its target has moved, include the new target.
     """
     message = translate.cleanup_message(
-        resource, view, _obstacle_if_due(view, missing, resource), missing.obstacle(resource)
+        resource, view, _find_obstacle_if_overdue(view, missing, resource), missing.obstacle(resource)
     )
     if resource.cleanup is not None and resource.last_error:
-        target = _current_target(call, resource.cleanup)
+        target = _resolve_current_target(call, resource.cleanup)
         message.new_target = "" if target == resource.cleanup.target else target
     return message
 
 
-def _refuse_possibly_kept(call: Call, erasures: Sequence[SettleCleanup]) -> Iterator[tuple[int, Refused]]:
-    """Yield (position, refusal) for each resource whose keep may have been lost in a restore.
+def _refuse_possibly_kept_resources(call: Call, erasures: Sequence[SettleCleanup]) -> Iterator[tuple[int, Refused]]:
+    """Yield (position, refusal) for each resource that may have been made permanent by a keep that a restore lost.
 
-    An operator who cleans many resources immediately relies on kept resources being skipped.
+    An operator who deletes many resources at once expects permanent files to be skipped, so these must not be deleted.
     """
     machine = call.node.machine
     for position, each in enumerate(erasures):
@@ -359,9 +376,10 @@ def _refuse_possibly_kept(call: Call, erasures: Sequence[SettleCleanup]) -> Iter
 
 
 async def _refuse_wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dict[int, Refused]:
-    """Return a refusal, by position, for each new target that differs from the target that this node derives.
+    """Return a refusal, by position, for each operation that tries to redirect a cleanup to the wrong target.
 
-    A caller can only confirm a new target. It can never choose one.
+    The new target must equal the target that this node computes from the cleanup's parameters. So a caller can confirm
+    that a target has moved, but can never choose what is deleted.
     """
     moves = {position: each for position, each in enumerate(operations) if each.target is not None}
     if not moves:
@@ -369,19 +387,22 @@ async def _refuse_wrong_targets(call: Call, operations: Sequence[SettleCleanup])
     machine = (await call.read()).machine
     refusals = {}
     for position, each in moves.items():
-        # A retried request may find a tombstone here, if the resource was cleaned after the first attempt.
+        # If this request is a retry, the resource may already be cleaned, and this lookup returns its `Tombstone`.
         known = machine.resource(each.namespace, each.resource)
         cleanup = known.cleanup if known is not None and known.generation == each.generation else None
-        if cleanup is None or _current_target(call, cleanup) != each.target:
+        if cleanup is None or _resolve_current_target(call, cleanup) != each.target:
             why = f"the cleanup of {each.resource!r} does not resolve to {each.target!r} now; check its current target"
             refusals[position] = Refused(Reason.RESOURCE_CHANGED, why, "resource")
     return refusals
 
 
-def _preview_message(
+def _build_preview_row(
     view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int
 ) -> cleanup_pb2.Cleanup:
-    """Build one row of a preview. Temporary obstacles, such as the wait after a restore, postpone its due time."""
+    """Build the message for one row of the preview of upcoming cleanups.
+
+    If something blocks the cleanup for a limited time, such as the wait after a restore, the due time is postponed.
+    """
     obstacle = _find_obstacle(view, missing, resource, until_ms)
     message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource))
     if resource.state is ResourceState.LIVE:
@@ -393,7 +414,7 @@ def _preview_message(
     return message
 
 
-def _obstacle_if_due(view: ReadView, missing: MissingHandlers, resource: Resource) -> Obstacle | None:
+def _find_obstacle_if_overdue(view: ReadView, missing: MissingHandlers, resource: Resource) -> Obstacle | None:
     """Return what blocks a cleanup whose due time has passed. Return None if it is not blocked, or not due yet."""
     is_blocked = resource.state is ResourceState.ORPHANED and 0 < resource.due_ms <= view.machine.clock_ms
     if resource.state is not ResourceState.DUE and not is_blocked:
@@ -406,7 +427,7 @@ def _find_obstacle(view: ReadView, missing: MissingHandlers, resource: Resource,
     return view.machine.first_lasting_obstacle(resource, until_ms) or missing.obstacle(resource)
 
 
-def namespace_or_all(
+def selected_namespace_filter(
     request: cleanup_pb2.PauseRequest
     | cleanup_pb2.ResumeRequest
     | cleanup_pb2.ListCleanupsRequest
@@ -445,7 +466,7 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
             )
 
 
-async def _finished_cleanups_page(
+async def _list_finished_cleanups_page(
     call: Call, request: cleanup_pb2.ListCleanupsRequest, machine: Queries, after: int, size: int
 ) -> tuple[list[cleanup_pb2.Cleanup], int]:
     """Return one page of finished cleanups, and the position after which the next page begins."""
@@ -468,7 +489,7 @@ def _build_common_filter(
     call: Call, request: cleanup_pb2.ListCleanupsRequest, machine: Queries
 ) -> Callable[[Resource | Tombstone], bool]:
     """Return a predicate for the request's filters that apply to both pending and finished cleanups."""
-    namespace = namespace_or_all(request)
+    namespace = selected_namespace_filter(request)
     name = request.resource
     prefix = request.name_prefix
     handler = request.handler
@@ -494,15 +515,19 @@ def _build_common_filter(
 
 
 def _cleanups_to_search(record: Resource | Tombstone) -> Sequence[CleanupSpec]:
-    """Return the cleanups whose targets a search compares.
+    """Return the cleanups of this record whose targets are compared with the search text.
 
-    For a tombstone this is a single cleanup, because each finished cleanup of a resource has its own row.
+    For a finished cleanup (a `Tombstone`) this is a single cleanup, because each finished cleanup of a resource is
+    listed in its own row.
     """
     return record.cleanups if isinstance(record, Resource) else (record.cleanup,)
 
 
 def _with_new_target(operation: SettleCleanup, target: str) -> SettleCleanup:
-    """Return the operation with its new target set, if one is given. Raise `CallError` if the verdict allows none."""
+    """Return the operation with its new target set, if `target` is given.
+
+    Raise `CallError` if the operator's decision (the verdict) is not one that accepts a new target.
+    """
     if not target:
         return operation
     if operation.verdict is not OperatorVerdict.RETRY or not operation.generation:
@@ -518,7 +543,7 @@ def _parse_verdict(number: int) -> OperatorVerdict:
     return verdict
 
 
-def _current_target(call: Call, cleanup: CleanupSpec) -> str:
+def _resolve_current_target(call: Call, cleanup: CleanupSpec) -> str:
     """Return the target that the cleanup's handler and parameters resolve to now, or "" if they cannot be resolved."""
     try:
         return call.node.cleanups.resolve_cleanup(cleanup.handler, dict(cleanup.parameters)).target

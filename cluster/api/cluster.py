@@ -11,7 +11,7 @@ from contextlib import aclosing
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import invalid
-from garbagetruck.cluster.api.pages import next_page_token, page_after_name, page_size
+from garbagetruck.cluster.api.pages import next_page_token, page_size, parse_name_page_token
 from garbagetruck.cluster.api.status import cluster_status
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
@@ -59,8 +59,8 @@ async def list_members(call: Call, request: cluster_pb2.ListMembersRequest) -> c
 
 
 async def add_member(call: Call, request: cluster_pb2.AddMemberRequest) -> cluster_pb2.AddMemberResponse:
-    member = member_to_add(request.member)
-    operation = AddMember(call.entered_ms, request.request_id, call.actor(), member)
+    member = parse_new_member(request.member)
+    operation = AddMember(call.entered_ms, request.request_id, call.resolve_actor_name(), member)
     call.check(operation)
     problem = call.node.members.problem(member)
     if problem is not None:
@@ -70,10 +70,10 @@ async def add_member(call: Call, request: cluster_pb2.AddMemberRequest) -> clust
 
 
 async def remove_member(call: Call, request: cluster_pb2.RemoveMemberRequest) -> cluster_pb2.RemoveMemberResponse:
-    operation = RemoveMember(call.entered_ms, request.request_id, call.actor(), request.member_id)
+    operation = RemoveMember(call.entered_ms, request.request_id, call.resolve_actor_name(), request.member_id)
     call.check(operation)
     view = await call.read()
-    await _check_quorum_without(call, request.member_id, view.machine.members())
+    await _require_quorum_after_removal(call, request.member_id, view.machine.members())
     outcome = expect_outcome((await call.commit((operation,)))[0], MemberChanged)
     return cluster_pb2.RemoveMemberResponse(member=member_message(outcome.member))
 
@@ -83,7 +83,7 @@ async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) ->
 
     This method belongs to CleanupService. It is in this module because it queries all members.
     """
-    call.check_items("handlers", len(request.handlers))
+    call.check_item_count("handlers", len(request.handlers))
     machine = (await call.read()).machine
     if refusal := machine.check_feature_level((RecordStores(0, "", "", ()),)):
         raise errors.from_refusal(refusal)
@@ -93,9 +93,9 @@ async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) ->
     if (unknown := next((each for each in request.handlers if each not in known), None)) is not None:
         raise errors.unknown_handler(unknown[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
     report = StoreReport(members, statuses, "")
-    found = [report.build_accepted_record(each, machine.stores()) for each in dict.fromkeys(request.handlers)]
+    found = [report.build_accepted_stores_record(each, machine.stores()) for each in dict.fromkeys(request.handlers)]
     if rows := tuple(row for row, accepted_stores in found if accepted_stores.changed):
-        await call.submit(RecordStores(call.entered_ms, "", call.actor(), rows), Acknowledged)
+        await call.submit(RecordStores(call.entered_ms, "", call.resolve_actor_name(), rows), Acknowledged)
     return cleanup_pb2.AcceptStoresResponse(handlers=[accepted_stores for _, accepted_stores in found])
 
 
@@ -120,7 +120,7 @@ async def create_snapshot(call: Call, request: cluster_pb2.CreateSnapshotRequest
 
 async def list_snapshots(call: Call, request: cluster_pb2.ListSnapshotsRequest) -> cluster_pb2.ListSnapshotsResponse:
     size = page_size(request.page_size)
-    after = page_after_name(request, request.page_token)
+    after = parse_name_page_token(request, request.page_token)
     try:
         async with asyncio.timeout_at(call.deadline):
             found = await call.node.snapshots.list()
@@ -163,7 +163,7 @@ async def set_limits(call: Call, request: cluster_pb2.SetLimitsRequest) -> clust
     limits = {field.name: value for field, value in request.ListFields() if field.name != "request_id"}
     if not limits:
         raise invalid("namespaces_max", "nothing is given; set at least one limit")
-    await call.submit(SetLimits(call.entered_ms, request.request_id, call.actor(), **limits), Acknowledged)
+    await call.submit(SetLimits(call.entered_ms, request.request_id, call.resolve_actor_name(), **limits), Acknowledged)
     return cluster_pb2.SetLimitsResponse()
 
 
@@ -190,7 +190,7 @@ async def _find_snapshot_member(call: Call, member_id: str) -> MemberRecord | No
     raise errors.from_reason("MEMBER_NOT_FOUND", f"no member {member_id!r}", field="member_id")
 
 
-async def _check_quorum_without(call: Call, member_id: str, members: tuple[MemberRecord, ...]) -> None:
+async def _require_quorum_after_removal(call: Call, member_id: str, members: tuple[MemberRecord, ...]) -> None:
     """Raise `CallError` if, without this member, a majority of the remaining voters would not be reachable.
 
     Only the removal of a voter is checked. A retried request finds the member already leaving or removed, so it passes
@@ -247,7 +247,7 @@ def member_message(member: MemberRecord) -> cluster_pb2.Member:
     return build_message(cluster_pb2.Member, member, role=MEMBER_ROLES[member.role])
 
 
-def member_to_add(requested: cluster_pb2.Member) -> MemberRecord:
+def parse_new_member(requested: cluster_pb2.Member) -> MemberRecord:
     """Convert a request's `Member` to a `MemberRecord`.
 
     Raise `CallError` if it has a field that only the cluster sets.

@@ -176,9 +176,10 @@ API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
 REASONS_WITH_INCARNATION = frozenset(
     {"LEASE_NOT_FOUND", "LEASE_ENDED", "SESSION_NOT_FOUND", "SESSION_ENDED", "NAMESPACE_NOT_FOUND"}
 )
-"""The reasons whose errors include the cluster's id and incarnation.
+"""The error reasons for which the error includes the cluster's id and incarnation (a number that each restore raises).
 
-A client needs both to interpret such an error, which has another meaning after a restore, or from the wrong cluster.
+A client needs both to interpret the error. The same error means something else if it comes from a restored cluster, or
+from the wrong cluster.
 """
 
 
@@ -206,7 +207,10 @@ class CallError(Exception):
         self.metadata = metadata
 
     def add_incarnation(self, cluster_id: str, incarnation: int) -> None:
-        """Add the cluster's id and incarnation to the metadata, if the reason is in `REASONS_WITH_INCARNATION`."""
+        """Add the cluster's id and incarnation to the error's metadata, if the reason is in `REASONS_WITH_INCARNATION`.
+
+        The incarnation is a number that rises with each restore from a backup.
+        """
         if self.answer.reason in REASONS_WITH_INCARNATION:
             self.metadata = (*self.metadata, ("cluster_id", cluster_id), ("incarnation", str(incarnation)))
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import STALE, Call
-from garbagetruck.cluster.api.cleanup import namespace_or_all
+from garbagetruck.cluster.api.cleanup import selected_namespace_filter
 from garbagetruck.cluster.machine.model import Event
 from garbagetruck.cluster.machine.queries import EventsGone
 from garbagetruck.v1 import event_pb2
@@ -34,7 +34,7 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
     its next event has left the node's ring buffer, the call fails.
     """
     wanted = _build_event_filter(call, request)
-    namespace = namespace_or_all(request)
+    namespace = selected_namespace_filter(request)
     rights = call.rights
     feed = call.node.feed
     if namespace:
@@ -48,7 +48,7 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
     next_heartbeat_s = loop.time()  # The first response is sent immediately, even if it is empty.
     with feed.cursor(namespace, request.resource, index) as cursor:
         while True:
-            await call.read_with_budget(STALE, "watches")
+            await call.read_for_expensive_query(STALE, "watches")
             if rights.checked:
                 # A watch stays on its old connection after the client has renewed its certificate, so the watch
                 # does not show that the old certificate is still needed.
@@ -71,11 +71,11 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
 
 async def list_events(call: Call, request: event_pb2.ListEventsRequest) -> event_pb2.ListEventsResponse:
     size = pages.page_size(request.page_size)
-    before = pages.page_after(request, request.page_token)
+    before = pages.parse_numeric_page_token(request, request.page_token)
     wanted = _build_event_filter(call, request)
     actor = request.actor
     await call.require_namespace()
-    machine = (await call.read_with_budget(request.consistency)).machine
+    machine = (await call.read_for_expensive_query(request.consistency)).machine
     events, before = await pages.read_page(
         call,
         "",
@@ -93,7 +93,7 @@ def _build_event_filter(
 ) -> Callable[[Event], bool]:
     """Return a predicate for the events that match the request's filters, and that the caller may see."""
     types = translate.parse_event_types(request.types)
-    namespace = namespace_or_all(request)
+    namespace = selected_namespace_filter(request)
     resource = request.resource
     return lambda each: (
         namespace in ("", each.namespace)

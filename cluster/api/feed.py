@@ -32,13 +32,16 @@ SLICES_CACHED_MAX = 32
 
 @dataclass(slots=True, eq=False)
 class Cursor:
-    """The position of one watch."""
+    """The position of one `Watch` call in the stream of events."""
 
     topic: tuple[str, str]
     """The (namespace, resource) that the watch is for. An empty string matches any value."""
     after: int
     behind: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when there may be new events for the watch. While it is clear, the feed has scanned no such event."""
+    """Set when there may be new events for this watch.
+
+    While it is clear, the feed has found no new event that matches.
+    """
 
 
 class EventFeed:

@@ -30,7 +30,10 @@ NO_STORAGE = (
     " deletions without one, and `up --storage folder` or [storage] in the configuration sets one up"
 )
 _TOKEN_POSITION = re.compile(r"([0-9]{1,16}) (-?[0-9]{1,19}) (-?[0-9]{1,19})")
-"""The format of the position in a page token: the history's end time at the first page, then the storage's cursor."""
+"""Matches the position that is stored in a page token.
+
+The position consists of the time at which the history ended when the first page was read, and the storage's cursor.
+"""
 
 
 async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
@@ -50,7 +53,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     except TimeoutError:
         raise StorageAway("the storage did not answer in time; ask again, with a longer timeout") from None
     await call.node.budget.wait("lists")
-    rows, _ = pages.fit_into_response(seen, lambda each: each[1], lambda _: 0, 0)
+    rows, _ = pages.build_messages_within_size_limit(seen, lambda each: each[1], lambda _: 0, 0)
     if len(rows) < len(seen):
         next_after = seen[len(rows) - 1][0]
     response.rows.extend(rows)
@@ -129,7 +132,9 @@ def _parse_page_token(request: history_pb2.ListHistoryRequest) -> tuple[int, His
     if not request.page_token:
         return 0, None
     if not (
-        place := _TOKEN_POSITION.fullmatch(pages.page_after_name(_without_time_range(request), request.page_token))
+        place := _TOKEN_POSITION.fullmatch(
+            pages.parse_name_page_token(_without_time_range(request), request.page_token)
+        )
     ):
         raise errors.invalid("page_token", pages.NOT_OURS)
     return int(place[1]), (int(place[2]), int(place[3]))

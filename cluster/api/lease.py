@@ -63,9 +63,9 @@ A thousand results always fit if their labels are left out.
 NO_ID = "-"
 """The placeholder for a denied id in a batch, so that the other ids keep their positions. It matches no real id."""
 UNNOTICED_GRACE_MS = 2_000
-"""A namespace's minimum grace up to this length causes no warning when a program requests a shorter grace.
+"""The longest minimum grace that a namespace can impose on a request without the program being warned.
 
-Such a program wants an immediate deletion, and this is close enough.
+A program that requests an even shorter grace wants an immediate deletion, and a delay this short is close enough.
 """
 USE_SESSION = "use a session of this holder"
 
@@ -73,14 +73,18 @@ AnyAcquireRequest = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
 
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
-    await _prepare_for_acquires(call, (request,))
+    await _prefetch_state_for_acquires(call, (request,))
     try:
         operation = _build_acquire_operation(call, request, call.request_id)
     except CallError as error:
-        if _is_denial(error):
-            await access.record_denied_acquires(call, (request,), has_allowed_items=False)
+        if _is_access_denied_error(error):
+            await access.record_sign_of_life_for_denied_acquires(call, (request,), has_allowed_items=False)
         raise
-    if request.session_id and call.rights.checked and await access.find_foreign_positions(call, (request.session_id,)):
+    if (
+        request.session_id
+        and call.rights.checked
+        and await access.find_positions_of_other_holders(call, (request.session_id,))
+    ):
         call.rights.deny(USE_SESSION, call.rights.grant.holders)
     await call.require_namespace()
     (outcome,) = await call.commit((operation,))
@@ -88,8 +92,8 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
 
 
 async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> lease_pb2.BatchAcquireResponse:
-    call.check_items("items", len(request.items))
-    await _prepare_for_acquires(call, request.items)
+    call.check_item_count("items", len(request.items))
+    await _prefetch_state_for_acquires(call, request.items)
     await call.require_namespace()
     limited_items = 0 if access.is_exempt_from_limits(call, request) else len(request.items)
     async with call.node.batches.reserve(limited_items, call.timeout_s / 2):
@@ -101,10 +105,10 @@ async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> l
     return response
 
 
-async def _prepare_for_acquires(call: Call, items: Sequence[AnyAcquireRequest]) -> None:
+async def _prefetch_state_for_acquires(call: Call, items: Sequence[AnyAcquireRequest]) -> None:
     """Fetch what this node needs to check these acquires: the current state, their tickets, and their roots."""
     await call.catch_up()
-    if call.rights.checked and any(each.ticket and not tickets.lease_of(call, each.ticket) for each in items):
+    if call.rights.checked and any(each.ticket and not tickets.find_ticket_lease(call, each.ticket) for each in items):
         await call.read()  # The ticket may not have been replicated to this node yet.
     for seen in dict.fromkeys((each.root.id, each.root.machine) for each in items if each.HasField("root")):
         await places.prefetch_root_info(call, *seen)
@@ -113,7 +117,7 @@ async def _prepare_for_acquires(call: Call, items: Sequence[AnyAcquireRequest]) 
 async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> lease_pb2.BatchAcquireResponse:
     """Check and commit the items of a batch acquire, and return a lease or an error for each item."""
     sessions = list({item.session_id for item in items} - {""}) if call.rights.checked else []
-    foreign = {sessions[position] for position in await access.find_foreign_positions(call, sessions)}
+    foreign = {sessions[position] for position in await access.find_positions_of_other_holders(call, sessions)}
     response = lease_pb2.BatchAcquireResponse()
     sent: list[tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireItem]] = []
     denied: list[lease_pb2.AcquireItem] = []
@@ -128,10 +132,10 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
             sent.append((result, operation, item))
         except CallError as error:
             result.error.CopyFrom(error.status())
-            if _is_denial(error):
+            if _is_access_denied_error(error):
                 denied.append(item)
     if denied:
-        await access.record_denied_acquires(call, denied, has_allowed_items=bool(sent))
+        await access.record_sign_of_life_for_denied_acquires(call, denied, has_allowed_items=bool(sent))
     if sent and not call.request_id and all(operation.request_id for _, operation, _ in sent):
         # Every item has its own request id, so mark the whole call as safe to retry.
         call.request_id = sent[0][1].request_id
@@ -148,7 +152,7 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
 
 async def check_acquires(call: Call, request: lease_pb2.CheckAcquiresRequest) -> lease_pb2.CheckAcquiresResponse:
     """Validate the items of a batch acquire without acquiring anything, and return the errors."""
-    call.check_items("items", len(request.items))
+    call.check_item_count("items", len(request.items))
     await call.require_namespace()
     response = lease_pb2.CheckAcquiresResponse()
     async with call.node.batches.reserve(len(request.items), call.timeout_s / 2):
@@ -171,7 +175,7 @@ def _build_item_operation(call: Call, item: lease_pb2.AcquireItem, position: int
     return _build_acquire_operation(call, item, request_id or item_request_id(call.request_id, position))
 
 
-def _is_denial(error: CallError) -> bool:
+def _is_access_denied_error(error: CallError) -> bool:
     """Return True if the error denies access. GONE counts too, since it is raised for a ticket that a restore lost."""
     return error.answer.reason in ("PERMISSION_DENIED", "GONE")
 
@@ -187,7 +191,7 @@ async def renew(call: Call, request: lease_pb2.RenewRequest) -> lease_pb2.RenewR
 async def batch_renew(call: Call, request: lease_pb2.BatchRenewRequest) -> lease_pb2.BatchRenewResponse:
     if request.holder or request.page_token:
         return await _renew_holder_leases(call, request)
-    call.check_items("lease_ids", len(request.lease_ids))
+    call.check_item_count("lease_ids", len(request.lease_ids))
     lease_ids = tuple(request.lease_ids)
     outcome = await _renew_leases(call, lease_ids, request.ttl_ms)
     return lease_pb2.BatchRenewResponse(
@@ -199,7 +203,7 @@ async def batch_renew(call: Call, request: lease_pb2.BatchRenewRequest) -> lease
 async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest) -> lease_pb2.BatchRenewResponse:
     """Renew one page of a holder's leases.
 
-    They are looked up and renewed by id, so the log gets an ordinary renewal.
+    This node looks up the leases' ids first, so that the Raft log gets an ordinary renewal by id.
     """
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with holder; give one of the two")
@@ -207,7 +211,7 @@ async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest)
     if is_reserved(request.holder):
         raise errors.invalid("holder", "is the reserved holder of all tickets; renew single tickets by lease id")
     listed = lease_pb2.ListLeasesRequest(namespace=request.namespace, holder=request.holder)
-    after = pages.page_after(listed, request.page_token)
+    after = pages.parse_numeric_page_token(listed, request.page_token)
     wanted = LeaseFilter(call.namespace, holder=request.holder)
     await call.require_namespace()
     view = await call.read()
@@ -236,7 +240,7 @@ async def batch_release(call: Call, request: lease_pb2.BatchReleaseRequest) -> l
     elif request.acquire_request_ids or request.session_id:
         outcome = await _release_leases(call, request, _lease_ids_of_acquires(call, request), request.reason)
     else:
-        call.check_items("lease_ids", len(request.lease_ids))
+        call.check_item_count("lease_ids", len(request.lease_ids))
         outcome = await _release_leases(call, request, tuple(request.lease_ids), request.reason)
     return lease_pb2.BatchReleaseResponse(
         released=outcome.released, errors=await call.item_errors(outcome.refusals), remaining=outcome.remaining
@@ -250,12 +254,12 @@ async def _release_leases(
     reason: str = "",
 ) -> LeasesReleased:
     """Release the leases that the caller may release, and return the outcome with a refusal for each other id."""
-    foreign = await access.find_foreign_positions(call, ids)
-    denied = access.refuse_foreign_releases(call, ids, foreign) if foreign else {}
+    foreign = await access.find_positions_of_other_holders(call, ids)
+    denied = access.refuse_releases_of_other_holders(call, ids, foreign) if foreign else {}
     unknown = access.refuse_unknown_leases(call, ids)
     revokes_foreign = len(foreign) > len(denied)
     if request.keep_resource:
-        await access.record_denied_ids(call, "lease_ids", ids, denied)
+        await access.record_sign_of_life_for_denied_ids(call, "lease_ids", ids, denied)
     denied |= unknown
     if len(denied) == len(ids):
         await call.require_namespace()
@@ -263,7 +267,7 @@ async def _release_leases(
     operation = ReleaseLeases(call.entered_ms, call.namespace, _mask_denied_ids(ids, denied), request.keep_resource)
     if _is_revocation(call, on_behalf=request.on_behalf, foreign=revokes_foreign):
         operation = replace(
-            operation, on_behalf=True, actor=_revoking_actor(call, request, revokes_foreign), reason=reason
+            operation, on_behalf=True, actor=_resolve_revoking_actor_name(call, request, revokes_foreign), reason=reason
         )
         if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
             operation = replace(operation, unanswered=True)
@@ -271,7 +275,7 @@ async def _release_leases(
         kept_as = request.kept_as and call.node.machine.features.kept_renames
         operation = replace(operation, moved_away=True, kept_as=kept_as)
     unsafe = (
-        await _refuse_unsafe_keeps(call, ids)
+        await _refuse_keeps_in_contested_roots(call, ids)
         if request.keep_resource and places.roots_of_other_clusters(call)
         else None
     )
@@ -279,8 +283,10 @@ async def _release_leases(
     return replace(outcome, refusals=tuple(sorted((unsafe | dict(outcome.refusals)).items()))) if unsafe else outcome
 
 
-async def _refuse_unsafe_keeps(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
-    """Return a refusal, by position, for each lease whose target is in a root that another cluster cleans."""
+async def _refuse_keeps_in_contested_roots(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
+    """Return a refusal, by position, for each lease whose file cannot be kept, because another cluster cleans its
+    root.
+    """
     machine = (await call.read()).machine
     found = {}
     for position, lease_id in enumerate(ids):
@@ -293,7 +299,7 @@ async def _refuse_unsafe_keeps(call: Call, ids: tuple[str, ...]) -> dict[int, Re
 
 def _lease_ids_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -> tuple[str, ...]:
     """Return the ids of the leases that the acquires in `acquire_request_ids` have created, or would create."""
-    call.check_items("acquire_request_ids", len(request.acquire_request_ids))
+    call.check_item_count("acquire_request_ids", len(request.acquire_request_ids))
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with acquire_request_ids; give one of the two")
     if request.keep_resource:
@@ -303,10 +309,11 @@ def _lease_ids_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -
 
 
 def _derive_lease_id(session_id: str, request_id: str) -> str:
-    """Derive the lease id for an acquire from its session id and its unique request id. Every node derives the same id.
+    """Derive the lease id for an acquire from its session id and its unique request id.
 
-    A caller that got no response can therefore release the lease at any later time. Without the session id, the result
-    is as hard to guess as a random id, and nobody can make it collide with another id.
+    Every node derives the same id, so a caller that got no response can still release the lease later. To anybody who
+    does not know the session id, the lease id is as hard to guess as a random id. Nobody can make two lease ids
+    collide.
     """
     return encode_id(hashlib.blake2b(f"{session_id}\n{request_id}".encode(), digest_size=ID_LENGTH).digest())
 
@@ -326,7 +333,9 @@ async def _release_holder_leases(call: Call, request: lease_pb2.BatchReleaseRequ
         call.rights.require_reason(request.reason, "end another holder's leases")
     operation = ReleaseHolder(call.entered_ms, call.namespace, request.holder, call.node.limits.items_per_request_max)
     if _is_revocation(call, on_behalf=request.on_behalf, foreign=foreign):
-        operation = replace(operation, on_behalf=True, actor=call.actor(request.actor), reason=request.reason)
+        operation = replace(
+            operation, on_behalf=True, actor=call.resolve_actor_name(request.actor), reason=request.reason
+        )
     return await call.submit(operation, LeasesReleased)
 
 
@@ -345,17 +354,18 @@ def _is_revocation(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
     return (on_behalf or (foreign and call.rights.enforced)) and call.node.machine.features.releases_on_behalf
 
 
-def _revoking_actor(call: Call, request: object, is_foreign: bool) -> str:
-    """Return the actor to record for a lease or session that is ended on behalf of its holder.
+def _resolve_revoking_actor_name(call: Call, request: object, is_foreign: bool) -> str:
+    """Return the name to record as the one who ended a lease or session on behalf of its holder.
 
-    Return "" if a client is only tidying up after its own program. This matters because only an operator's release
-    overrides the file locks that `with` blocks hold.
+    Return "" if the caller is not an operator, but a client that is tidying up after its own program. The difference
+    matters because a `with` block protects its file with a file lock, and only an operator's release overrides that
+    lock.
     """
     claimed = getattr(request, "actor", None)
     reason = getattr(request, "reason", "")
     if claimed == "" and not (is_foreign or reason):
         return ""
-    return call.actor(claimed or "")
+    return call.resolve_actor_name(claimed or "")
 
 
 def _mask_denied_ids(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tuple[str, ...]:
@@ -364,7 +374,10 @@ def _mask_denied_ids(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tup
 
 
 def _merge_denied_refusals(outcome: ItemsT, denied: Mapping[int, Refused]) -> ItemsT:
-    """Return the outcome with the real refusals of the denied ids, in place of the refusals of their placeholders."""
+    """Return the outcome of a batch with the access refusals in `denied` filled in at their positions.
+
+    The denied ids were sent to the state machine as the placeholder `NO_ID`, whose refusals are replaced here.
+    """
     if not denied:
         return outcome
     return replace(outcome, refusals=tuple((at, denied.get(at, refused)) for at, refused in outcome.refusals))
@@ -389,12 +402,12 @@ async def get_lease(call: Call, request: lease_pb2.GetLeaseRequest) -> lease_pb2
 
 async def list_leases(call: Call, request: lease_pb2.ListLeasesRequest) -> lease_pb2.ListLeasesResponse:
     size = pages.page_size(request.page_size)
-    after = pages.page_after(request, request.page_token)
+    after = pages.parse_numeric_page_token(request, request.page_token)
     wanted = LeaseFilter(
         call.namespace, request.resource, request.holder, request.session_id, translate.labels(request.labels)
     )
     await call.require_namespace()
-    view = await call.read_with_budget(request.consistency)
+    view = await call.read_for_expensive_query(request.consistency)
     find = partial(
         view.machine.leases,
         wanted,
@@ -409,9 +422,9 @@ async def list_leases(call: Call, request: lease_pb2.ListLeasesRequest) -> lease
 
 async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lease_pb2.ListHoldersResponse:
     size = pages.page_size(request.page_size)
-    after = pages.page_after_name(request, request.page_token)
+    after = pages.parse_name_page_token(request, request.page_token)
     await call.require_namespace()
-    view = await call.read_with_budget(request.consistency)
+    view = await call.read_for_expensive_query(request.consistency)
     seen = partial(call.rights.may_see, call.namespace, "")
     find = partial(
         view.machine.list_holders, call.namespace, clock_ms=view.clock_ms, holder=request.holder, matches=seen
@@ -445,10 +458,11 @@ async def _renew_leases(call: Call, lease_ids: tuple[str, ...], ttl_ms: int) -> 
     return await _commit_renewal(call, RenewLeases(call.entered_ms, call.namespace, lease_ids, ttl_ms), "lease_ids")
 
 
-def _recorded_cleanups(call: Call, request: AnyAcquireRequest) -> Sequence[CleanupSpec]:
-    """Return the recorded cleanups of the generation that the acquire names, or () if it is not the current one.
+def _get_stored_cleanups(call: Call, request: AnyAcquireRequest) -> Sequence[CleanupSpec]:
+    """Return the cleanups that the cluster has stored for the resource that the acquire names.
 
-    A recorded cleanup can be reused even if this node lacks its handler.
+    Return () if the acquire does not name the resource's current generation. A stored cleanup can be reused even if
+    this node lacks its handler.
     """
     resource = call.node.machine.resource(call.namespace, request.resource) if request.generation else None
     return resource.cleanups if isinstance(resource, Resource) and resource.generation == request.generation else ()
@@ -480,7 +494,7 @@ def _authorize_cleanups(call: Call, request: AnyAcquireRequest) -> list[CleanupS
     """Validate and authorize the request's list of `cleanups`, and return them with their canonical targets."""
     check_count("cleanups", request.cleanups, CLEANUPS_MAX)
     found: list[CleanupSpec] = []
-    recorded = _recorded_cleanups(call, request)
+    recorded = _get_stored_cleanups(call, request)
     try:
         for spec in request.cleanups:
             found.append(authorize_cleanup(call, spec, recorded))  # noqa: PERF401 - the error needs its length
@@ -503,7 +517,7 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
     rights = call.rights
     generation = request.generation
     if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):
-        generation = tickets.allowed_generation(call, request)
+        generation = tickets.generation_allowed_by_ticket(call, request)
     elif rights.checked:
         rights.require_access(LEASE, call.namespace, request.resource)
     if rights.checked or is_reserved(request.holder):
@@ -517,7 +531,7 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
     if request.cleanups:
         cleanup, *later = _authorize_cleanups(call, request)
     elif request.HasField("cleanup"):
-        cleanup = authorize_cleanup(call, request.cleanup, _recorded_cleanups(call, request))
+        cleanup = authorize_cleanup(call, request.cleanup, _get_stored_cleanups(call, request))
         if request.HasField("root"):
             places.check_root(call, request.root, cleanup)
     is_resolvable = request.unique_request_id and request.session_id and request.request_id
@@ -541,14 +555,14 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
         generation=generation,
         unkeep_all=request.unkeep_all and features.several_keepers,
         lost_generation=request.lost_generation if features.comebacks else 0,
-        ticket_id=_ticket_id(call, ticket) if (ticket := request.ticket) else "",
+        ticket_id=_derive_ticket_lease_id(call, ticket) if (ticket := request.ticket) else "",
         is_drawn=request.drawn and (features.scratch_graces or call.node.machine.was_restored_recently),
     )
     call.check(asked)
-    return call.with_certificate_expiry(asked) if features.generations else _adapt_to_older_members(call, asked)
+    return call.with_certificate_expiry(asked) if features.generations else _adapt_acquire_to_feature_level(call, asked)
 
 
-def _ticket_id(call: Call, ticket: str) -> str:
+def _derive_ticket_lease_id(call: Call, ticket: str) -> str:
     """Return the id of the ticket's lease, or "" if there is no ticket, or the cluster's feature level is too low.
 
     The state machine decides whether the ticket exempts the call from limits.
@@ -556,7 +570,7 @@ def _ticket_id(call: Call, ticket: str) -> str:
     return tickets.lease_id_of(ticket) if ticket and call.node.machine.features.ticket_admissions else ""
 
 
-def _adapt_to_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
+def _adapt_acquire_to_feature_level(call: Call, asked: AcquireLease) -> AcquireLease:
     """Adapt an acquire to a cluster whose members do not all support its options, as during an upgrade.
 
     Options that make no difference yet are dropped. Raise `CallError` for an unsupported option that matters.
@@ -602,11 +616,11 @@ def _acquired_lease_message(
     ):
         lease.similar_resource = other
     if request.HasField("grace_ms") and (settings := machine.namespace(namespace)):
-        lease.grace_warning = _grace_warning(request, settings)
+        lease.grace_warning = _describe_grace_override(request, settings)
     return lease
 
 
-def _grace_warning(request: AnyAcquireRequest, namespace: Namespace) -> str:
+def _describe_grace_override(request: AnyAcquireRequest, namespace: Namespace) -> str:
     """Return a warning if the namespace's minimum grace overrides the requested grace, or else ""."""
     flag = "--grace-min"
     least_ms = namespace.cleanup.grace_ms_min
@@ -643,7 +657,7 @@ async def open_session(call: Call, request: session_pb2.OpenSessionRequest) -> s
     )
     if call.node.machine.features.comebacks and (request.resumes or access.resumes_expired_session(call, request)):
         operation = replace(operation, resumes=True)
-    operation = replace(operation, ticket_id=_ticket_id(call, request.ticket))
+    operation = replace(operation, ticket_id=_derive_ticket_lease_id(call, request.ticket))
     outcome = await call.submit(call.with_certificate_expiry(operation), SessionOpened)
     return session_pb2.OpenSessionResponse(session=session_message(outcome.session))
 
@@ -668,13 +682,13 @@ async def renew_one_session(call: Call, operation: RenewSessions) -> int:
 
 
 async def close_session(call: Call, request: session_pb2.CloseSessionRequest) -> session_pb2.CloseSessionResponse:
-    foreign = bool(await access.find_foreign_positions(call, (request.session_id,)))
+    foreign = bool(await access.find_positions_of_other_holders(call, (request.session_id,)))
     if foreign:
         _require_operator(call, "close a session of this holder")
     on_behalf = _is_revocation(call, on_behalf=request.on_behalf, foreign=foreign)
     operation = CloseSession(call.entered_ms, call.namespace, request.session_id, on_behalf=on_behalf)
     if on_behalf and call.node.machine.features.causes:
-        operation = replace(operation, actor=_revoking_actor(call, request, foreign))
+        operation = replace(operation, actor=_resolve_revoking_actor_name(call, request, foreign))
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)
 
@@ -683,14 +697,14 @@ async def close_silent_session(
     call: Call, request: session_pb2.CloseSilentSessionRequest
 ) -> session_pb2.CloseSilentSessionResponse:
     """Close a session, but only if its holder is silent and has no open stream to any node."""
-    if await access.find_foreign_positions(call, (request.session_id,)):
+    if await access.find_positions_of_other_holders(call, (request.session_id,)):
         _require_operator(call, "close a session of this holder")
-    actor = call.actor(request.actor)
+    actor = call.resolve_actor_name(request.actor)
     operation = CloseSession(0, call.namespace, request.session_id, on_behalf=True, actor=actor, if_silent_since_ms=0)
     call.check(operation)
     if refusal := call.node.machine.check_feature_level([operation]):
         raise errors.from_refusal(refusal)
-    heard_ms = await silent_sessions.require_disconnected(call, request.session_id)
+    heard_ms = await silent_sessions.require_holder_disconnected(call, request.session_id)
     operation = replace(operation, entered_ms=call.entered_ms, if_silent_since_ms=heard_ms)
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSilentSessionResponse(lease_count=outcome.leases_ending)
@@ -715,9 +729,9 @@ async def get_session(call: Call, request: session_pb2.GetSessionRequest) -> ses
 
 async def list_sessions(call: Call, request: session_pb2.ListSessionsRequest) -> session_pb2.ListSessionsResponse:
     size = pages.page_size(request.page_size)
-    after = pages.page_after(request, request.page_token)
+    after = pages.parse_numeric_page_token(request, request.page_token)
     await call.require_namespace()
-    view = await call.read_with_budget(request.consistency)
+    view = await call.read_for_expensive_query(request.consistency)
     tokens: dict[str, int] = {}  # Paging needs each session's token, which `SessionView` lacks.
 
     def is_visible(session: Session) -> bool:
@@ -782,12 +796,12 @@ async def _prepare_renewal(call: Call, operation: RenewLeases | RenewSessions, f
     """Validate a renewal, and separate the ids that the caller may not renew. `field` names the operation's ids."""
     call.check(operation)
     ids = getattr(operation, field)
-    denied = await access.refuse_foreign_renewals(call, field, ids) if call.rights.checked else {}
+    denied = await access.refuse_renewals_of_other_holders(call, field, ids) if call.rights.checked else {}
     if len(denied) == len(ids):
         return Renewal(None, denied)
     await call.require_namespace()
     if call.rights.caller.certificate_expires_ms and not call.node.machine.features.callers:
-        access.record_if_certificate_expires(call, field, ids)
+        access.record_sign_of_life_if_certificate_expires(call, field, ids)
     allowed = replace(operation, **{field: _mask_denied_ids(ids, denied)}) if denied else operation
     return Renewal(call.with_certificate_expiry(allowed), denied)
 
@@ -809,7 +823,7 @@ async def _prepare_stream_renewal(
     """
     call.begin(request)
     ids = tuple(getattr(request, field))
-    call.check_items(field, len(ids))
+    call.check_item_count(field, len(ids))
     if call.rights.checked:
         call.rights.identify()
         try:

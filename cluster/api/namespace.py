@@ -22,7 +22,7 @@ async def list_namespaces(
     call: Call, request: namespace_pb2.NamespaceServiceListRequest
 ) -> namespace_pb2.NamespaceServiceListResponse:
     size = pages.page_size(request.page_size)
-    after = pages.page_after_name(request, request.page_token)
+    after = pages.parse_name_page_token(request, request.page_token)
     view = await call.read(request.consistency)
     rest = [
         each
@@ -51,7 +51,7 @@ async def set_namespace(
 ) -> namespace_pb2.NamespaceServiceSetResponse:
     if request.revision < 0:
         raise errors.invalid("revision", "is negative; it must be 0 (any) or the namespace's revision")
-    operation = replace(build_set_operation(request, call.namespace, call.entered_ms), actor=call.actor())
+    operation = replace(build_set_operation(request, call.namespace, call.entered_ms), actor=call.resolve_actor_name())
     call.check(operation)
     outcome = expect_outcome((await call.commit((operation,)))[0], Acknowledged)
     return namespace_pb2.NamespaceServiceSetResponse(revision=outcome.revision)
@@ -60,7 +60,7 @@ async def set_namespace(
 async def delete_namespace(
     call: Call, request: namespace_pb2.NamespaceServiceDeleteRequest
 ) -> namespace_pb2.NamespaceServiceDeleteResponse:
-    operation = DeleteNamespace(call.entered_ms, call.namespace, request.request_id, call.actor())
+    operation = DeleteNamespace(call.entered_ms, call.namespace, request.request_id, call.resolve_actor_name())
     call.check(operation)
     # `call.submit` would require the namespace to exist, which fails for a retry after a successful deletion.
     expect_outcome((await call.commit((operation,)))[0], Acknowledged)

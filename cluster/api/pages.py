@@ -52,7 +52,7 @@ def page_size(requested: int) -> int:
     return min(requested, PAGE_SIZE_MAX) or PAGE_SIZE_DEFAULT
 
 
-def page_after(request: Message, token: str) -> int:
+def parse_numeric_page_token(request: Message, token: str) -> int:
     """Return the creation number after which the requested page begins, or 0 if the token is empty."""
     after = _read_token_position(request, token)
     if after is None:
@@ -62,7 +62,7 @@ def page_after(request: Message, token: str) -> int:
     return after
 
 
-def page_after_name(request: Message, token: str) -> str:
+def parse_name_page_token(request: Message, token: str) -> str:
     """Return the name after which the requested page begins, in a list sorted by name, or "" if the token is empty."""
     after = _read_token_position(request, token)
     if after is None:
@@ -133,7 +133,7 @@ async def read_page(
     """
     if call.rights.may_see(scanned):
         page = find(after, size)
-        return fit_into_response(page.items, build_message, number_of, page.next_after)
+        return build_messages_within_size_limit(page.items, build_message, number_of, page.next_after)
     found: list[tuple[int, M]] = []
     size_bytes = 0
     while True:
@@ -149,7 +149,7 @@ async def read_page(
         await call.node.budget.wait("lists")
 
 
-def fit_into_response(
+def build_messages_within_size_limit(
     items: Iterable[T], build_message: Callable[[T], M], number_of: Callable[[T], int], after: int
 ) -> tuple[list[M], int]:
     """Convert as many items to messages as fit into one response under gRPC's default limit of 4 MiB.

@@ -148,7 +148,7 @@ A smaller message is parsed in a few milliseconds, whatever it contains, so its 
 """
 VARINT_BYTES_MAX = 10
 CONTINUATION_BIT = 0x80
-"""The continuation bit, which is set in every byte of a varint except the last."""
+"""The bit that is set in every byte of a protobuf varint except the last."""
 VARINT, FIXED64, DELIMITED, FIXED32 = 0, 1, 2, 5
 """The protobuf wire types that the API uses. See https://protobuf.dev/programming-guides/encoding."""
 NESTING_MAX = 8
@@ -175,7 +175,7 @@ def build_parser(kind: type[M]) -> Callable[[bytes], M]:
 
     def read(raw: bytes) -> M:
         if len(raw) >= COUNTED_BYTES_MIN:  # Count first: parsing millions of empty items takes hundreds of MiB.
-            found = _find_first_fault(descriptor, raw, nested_bytes_min=2 * ITEMS_MAX)
+            found = _find_first_encoding_error(descriptor, raw, nested_bytes_min=2 * ITEMS_MAX)
             if found is not None and found.is_count:
                 raise invalid(found.path, f"{found.problem}; {found.remedy}")
         try:
@@ -190,14 +190,14 @@ def build_parser(kind: type[M]) -> Callable[[bytes], M]:
 
 def malformed_request_error(descriptor: Descriptor, raw: bytes) -> CallError:
     """Return the error for bytes that cannot be parsed as this message type. It names the bad field if possible."""
-    found = _find_first_fault(descriptor, raw) or _Fault("", "its bytes do not parse as protobuf")
+    found = _find_first_encoding_error(descriptor, raw) or _Fault("", "its bytes do not parse as protobuf")
     if found.path:
         return invalid(found.path, f"{found.problem}; {found.remedy}")
     problem = f"the request is not a {descriptor.full_name}: {found.problem}"
     return invalid("", f"{problem}; send it with the generated code")
 
 
-def _find_first_fault(descriptor: Descriptor, raw: bytes, nested_bytes_min: int = 0) -> _Fault | None:
+def _find_first_encoding_error(descriptor: Descriptor, raw: bytes, nested_bytes_min: int = 0) -> _Fault | None:
     """Return the first defect in a serialized message, or None if the bounded scan finds none.
 
     Nested messages that are shorter than `nested_bytes_min` are skipped.
@@ -247,7 +247,8 @@ def _scan_fields(descriptor: Descriptor, raw: bytes, nested_bytes_min: int, nest
 def _nested_field_path(field: Any, name: str, inner: str) -> str:
     """Return the path of a nested field for an error message.
 
-    For a map, return only the map's name: its entries are messages on the wire, but callers do not see them that way.
+    For a field inside a map, return only the map's name. Protobuf encodes map entries as nested messages, but callers
+    never see those messages.
     """
     if field.message_type.GetOptions().map_entry:
         return str(field.name)

@@ -97,10 +97,10 @@ class Match:
             raise
 
 
-def find_matches(call: Call, place: temporary_pb2.Place) -> list[Match]:
-    """Return a `Match` for each handler that can clean the place.
+def find_handlers_for_place(call: Call, place: temporary_pb2.Place) -> list[Match]:
+    """Return a `Match` for each handler that can delete the file, folder or object at `place`.
 
-    Raise `CallError` if no handler can, although the place appears to be inside a root.
+    Raise `CallError` if no handler can, although the path appears to be inside a root.
     """
     if place.host:
         root = TemporaryRoot(location=place.root, parameters={"host": place.host})
@@ -133,18 +133,21 @@ def _find_bucket_matches(call: Call, location: str, key: str) -> Iterator[Match]
 def _temporary_roots(call: Call) -> Iterator[tuple[str, TemporaryRoot]]:
     """Yield (handler, root) for this node's roots for temporary files. A root gets its recorded id, if there is one."""
     for handler, root in call.node.cleanups.temporary_roots():
-        recorded = _recorded_store(call, handler, root)
+        recorded = _find_store_record(call, handler, root)
         yield handler, replace(root, id=recorded.id) if recorded and recorded.id else root
 
 
-def _recorded_store(call: Call, handler: str, root: TemporaryRoot) -> StoreRecord | None:
+def _find_store_record(call: Call, handler: str, root: TemporaryRoot) -> StoreRecord | None:
     """Return the record of this root in the cluster's state, or None if there is none."""
     row = call.node.machine.stores().get(handler)
     return next((each for each in (row.stores if row else ()) if each.name == root.name), None)
 
 
 def roots_of_other_clusters(call: Call) -> dict[str, str]:
-    """Return the roots that another cluster or incarnation cleans, as {prefix of their targets: explanation}."""
+    """Return the roots in which another cluster deletes files, as {prefix of the root's targets: explanation}.
+
+    A copy of this cluster from before or after a restore (another incarnation) also counts as another cluster.
+    """
     taken = {}
     for root in call.node.cleanups.built_in_roots():
         conflict = call.node.machine.root_conflict(root.id)
@@ -158,7 +161,8 @@ def roots_of_other_clusters(call: Call) -> dict[str, str]:
 def explain_root_conflict(call: Call, cleanups: Sequence[CleanupSpec]) -> str:
     """Return an error message if any of these cleanups is in a root that another cluster cleans, or else "".
 
-    A repeated keep has no cleanups, so empty `cleanups` are assumed to be in any such root.
+    `cleanups` can be empty when a client repeats a keep after a restore. The root is then unknown, so a conflict over
+    any root is reported.
     """
     for start, why in roots_of_other_clusters(call).items():
         if not cleanups or any(call.node.cleanups.to_current_target(each).startswith(start) for each in cleanups):
@@ -167,50 +171,56 @@ def explain_root_conflict(call: Call, cleanups: Sequence[CleanupSpec]) -> str:
 
 
 def root_conflict_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refused | None:
-    """Return the refusal for a keep in a root that another cluster cleans, or None if the root is not taken.
+    """Return the refusal for keeping a file in a root that another cluster cleans, or None if there is no such
+    conflict.
 
-    The keep is recorded despite the refusal, because this cluster may get the root back (I12).
+    The keep is recorded despite the refusal, because this cluster may clean that root again later (I12).
     """
     return Refused(Reason.INVALID_ARGUMENT, why) if (why := explain_root_conflict(call, cleanups)) else None
 
 
 def missing_handler_error(handler: str) -> CallError:
-    """Return the error for a place whose handler this node lacks. Clients respond to it by trying another node."""
+    """Return the error for a path whose handler this node lacks.
+
+    Clients respond to this error by trying another node.
+    """
     return errors.handler_disabled(handler, "the cluster uses it for this path, but this node's configuration lacks it")
 
 
 def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
     """Raise `CallError` if a local path matched no root on this node, but appears to belong to some root."""
-    location = location_of(place)
+    location = full_path_or_url(place)
     for handler, row in call.node.machine.stores().items():
         is_meant = handler == place.handler or any(each.id and each.id == place.root_id for each in row.stores)
         if is_meant and not call.node.cleanups.has_handler(handler):
             raise missing_handler_error(handler)
     if place.host:
-        raise place_error(call, f"{place.root} is a worker's root, but the cluster has no handler for it")
+        raise invalid_place_error(call, f"{place.root} is a worker's root, but the cluster has no handler for it")
     for handler, root in _temporary_roots(call):
         is_within = any(each and f"{location}/".startswith(f"{each}/") for each in (root.location, root.real))
         if not root.id and not root.location.startswith(BUCKET_SCHEME) and (is_within or place.root_id):
             raise errors.handler_disabled(handler, call.node.cleanups.disabled().get(handler, "its root has no id yet"))
         if is_within:
-            raise place_error(
+            raise invalid_place_error(
                 call, f"{root.location} is not the folder that the nodes see there; mount their folder at that path"
             )
     if place.root_id:
-        raise place_error(call, f"{place.root} is a root of another cluster, or is no longer a root")
+        raise invalid_place_error(call, f"{place.root} is a root of another cluster, or is no longer a root")
 
 
 def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
-    """Raise `CallError` if a bucket key matched no root on this node, but may still be temporary.
+    """Raise `CallError` if an object's key matched no root on this node, but the object may still be temporary.
 
-    That is so if some stores treat the key as an alias of a key in a root, if the state shows that it is leased, or if
-    it has a generated temporary name and a malformed bucket.
+    That is the case if:
+    - some stores treat the key as an alias of a key in a root,
+    - the cluster's state shows that the object is leased, or
+    - the key has a generated temporary name, and the bucket is malformed.
     """
     machine = call.node.machine
     bucket = place.root.removeprefix(BUCKET_SCHEME)
     key = posixpath.normpath(f"/{unquote(place.path)}".replace("\\", "/")).lstrip("/")
     if key != place.path.removesuffix("/") and any(_find_bucket_matches(call, place.root, key)):
-        problem = f"{location_of(place)} is another spelling of {place.root}/{key} in some stores"
+        problem = f"{full_path_or_url(place)} is another spelling of {place.root}/{key} in some stores"
         raise errors.invalid("path", f"{problem}; write the key plainly, with one slash before it")
     for handler, row in machine.stores().items():
         stems = {each.spelling.rpartition("/")[0] for each in row.stores if each.spelling.startswith(BUCKET_TARGETS)}
@@ -219,16 +229,16 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
             if found.owner is not None or found.is_going or found.contains_owned:
                 raise missing_handler_error(handler)
     if DRAWN_NAME.search(key) and not PLAIN_BUCKET.fullmatch(bucket):
-        problem = f"{location_of(place)} has a generated temporary name, but {bucket!r} is not a bucket name"
+        problem = f"{full_path_or_url(place)} has a generated temporary name, but {bucket!r} is not a bucket name"
         raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
 
 
 async def require_bucket_known(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> str:
-    """For a key that matches no handler on this node, raise `CallError` if a handler that it lacks may clean the key.
+    """Raise `CallError` if an object's key matches no handler on this node, but a missing handler might delete it.
 
-    An operator may have removed that handler permanently. So if no node has it, and the key has no generated temporary
-    name, return a warning instead. A keep in that handler's recorded bucket is refused even then, because the handler
-    may be added again. Return "" if no missing handler could clean the key.
+    Return "" if no missing handler could delete the object. Return a warning instead of raising if no node has the
+    handler, and the key has no generated temporary name, because an operator may have removed the handler permanently.
+    A keep in that handler's recorded bucket is refused even then, because the handler may be added again.
     """
     doubt = ""
     if any(root.location == place.root for _, root in _temporary_roots(call)):
@@ -261,7 +271,7 @@ async def _fetch_voter_stores(call: Call) -> list[Sights | None]:
     )
 
 
-def may_hide_root(call: Call, mount_point: str) -> bool:
+def mount_may_hide_root(call: Call, mount_point: str) -> bool:
     """Return True if a client's mount may be a subfolder of a root that the client cannot see.
 
     A mount that contains a root cannot also be inside one, because roots are never nested.
@@ -271,11 +281,11 @@ def may_hide_root(call: Call, mount_point: str) -> bool:
     return not has_root and bool(paths or call.node.cleanups.per_host_handlers())
 
 
-def may_be_leased(call: Call, place: temporary_pb2.Place) -> bool:
-    """Return True if a path may be leased, although the client's mount hides the root above it.
+def mounted_path_may_be_leased(call: Call, place: temporary_pb2.Place) -> bool:
+    """Return True if a path may be leased, when the client has mounted only a subfolder and cannot see the root.
 
-    If the path is inside a root, its path on the mounted file system consists of the end of the root's path and then
-    the path inside the root. So each way to split it is tried.
+    It is unknown where in the path the root ends. For example, `a/b/c` on the mounted file system may be `b/c` in a
+    root that ends in `a`, or `c` in a root that ends in `a/b`. So every split is tried.
     """
     folder = MOUNT_DEVICE.sub("", place.mount).rstrip("/")
     if not folder or not place.path.startswith(place.mount_point):
@@ -305,18 +315,18 @@ def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> No
 
     Call `prefetch_root_info` first.
     """
-    check_texts("root", seen)
+    validate_string_fields("root", seen)
     if cleanup.host:
         machines = call.node.worker_machines.get(seen.id, (0.0, set()))[1]
         # Inode numbers are comparable only under the same boot id, because a sandbox has its own boot id and inodes.
         here = {each for each in machines if each.partition(":")[0] == seen.machine.partition(":")[0]}
         if seen.id != cleanup.host or (here and seen.machine not in here):
-            raise place_error(call, f"{seen.path} is only a copy of the root that its worker cleans now")
+            raise invalid_place_error(call, f"{seen.path} is only a copy of the root that its worker cleans now")
         return
     expected = (cleanup.handler, {key: value for key, value in cleanup.parameters if key != "path"}, seen.id)
     roots = (root for handler, root in _temporary_roots(call) if (handler, root.parameters, root.id) == expected)
     if not any(seen.path in (root.location, root.real) for root in roots):
-        raise place_error(call, f"{seen.path} is not the root that the handler {cleanup.handler!r} cleans now")
+        raise invalid_place_error(call, f"{seen.path} is not the root that the handler {cleanup.handler!r} cleans now")
 
 
 async def prefetch_root_info(call: Call, root_id: str, machine: str) -> None:
@@ -327,7 +337,7 @@ async def prefetch_root_info(call: Call, root_id: str, machine: str) -> None:
     if machine:
         return await _fetch_worker_roots(call, root_id, machine)
     for handler, root in _temporary_roots(call):
-        recorded = _recorded_store(call, handler, root)
+        recorded = _find_store_record(call, handler, root)
         if root.id == root_id and recorded and recorded.place != root.location:
             # Until an operator accepts the move, new files must be created where a majority of voters has the root.
             voter_stores = [(each or {}).get(handler, ()) for each in await _fetch_voter_stores(call)]
@@ -360,7 +370,7 @@ async def _fetch_worker_roots(call: Call, host: str, machine: str) -> None:
 # -- Names and choices -------------------------------------------------------------------------------------------------
 
 
-def check_texts(name: str, message: temporary_pb2.Place | lease_pb2.SeenRoot) -> None:
+def validate_string_fields(name: str, message: temporary_pb2.Place | lease_pb2.SeenRoot) -> None:
     for field, text in message.ListFields():
         check_text(f"{name}.{field.name}", text, OTHER_BYTES_MAX)
 
@@ -369,12 +379,12 @@ def is_in_bucket(place: temporary_pb2.Place) -> bool:
     return place.root.startswith(BUCKET_SCHEME)
 
 
-def location_of(place: temporary_pb2.Place) -> str:
+def full_path_or_url(place: temporary_pb2.Place) -> str:
     """Return the place's full path or URL."""
     return "/".join(filter(None, (place.root, place.path)))
 
 
-def usable_folders(call: Call, *, for_folders: bool = False) -> Iterator[Match]:
+def find_usable_folders(call: Call, *, for_folders: bool = False) -> Iterator[Match]:
     """Yield the outermost folders in the nodes' roots in which the caller may create temporary files."""
     grant = call.rights.effective_grant
     for handler, root in _temporary_roots(call):
@@ -400,7 +410,7 @@ def format_usable_folders(call: Call, *, for_folders: bool = False, handler: str
     If `handler` is given, list only the folders in that handler's roots.
     """
     grant = call.rights.effective_grant
-    folders = [each for each in usable_folders(call, for_folders=for_folders) if handler in ("", each.handler)]
+    folders = [each for each in find_usable_folders(call, for_folders=for_folders) if handler in ("", each.handler)]
     names = [f"{each.location}/" if each.is_in_bucket else each.location for each in folders]
     worker_handlers = () if handler else call.node.cleanups.per_host_handlers()
     for each in worker_handlers:
@@ -411,7 +421,7 @@ def format_usable_folders(call: Call, *, for_folders: bool = False, handler: str
     return ", ".join(dict.fromkeys(names))
 
 
-def place_error(call: Call, problem: str, *, for_folders: bool = False) -> CallError:
+def invalid_place_error(call: Call, problem: str, *, for_folders: bool = False) -> CallError:
     """Return an INVALID_ARGUMENT error for a place. Its message ends with the folders that the caller may use."""
     found = format_usable_folders(call, for_folders=for_folders)
     remedy = f"you may use: {found}" if found else "there is no root that you may use; ask the operator for one"

@@ -36,19 +36,21 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
     if not access.is_lost_keep(call, request):
         return KeepResponse()
     record = call.node.machine.resource(call.namespace, request.resource)
-    if isinstance(record, Tombstone) and _was_deleted_since(call, record, request.earlier_token):
+    if isinstance(record, Tombstone) and _was_deleted_after_restore(call, record, request.earlier_token):
         raise errors.from_reason("GONE", "it was cleaned after the restore, before the keep was repeated")
     try:
         return await _repeat_keep(call, copy(request))
     except errors.CallError:
-        for sign in access.signs_of_lost_keep(call, request):
-            await access.wait_until_recorded(call, call.node.signs.add(sign))
+        for sign in access.signs_of_life_for_lost_keep(call, request):
+            await access.wait_for_sign_of_life_commit(call, call.node.signs.add(sign))
         raise
 
 
-def _was_deleted_since(call: Call, record: Tombstone, token: int) -> bool:
-    """Return True if the resource was deleted in a later incarnation than that of `token`, and the caller may see
-    it.
+def _was_deleted_after_restore(call: Call, record: Tombstone, token: int) -> bool:
+    """Return True if the resource was deleted after a restore that followed `token`, and the caller may see the
+    resource.
+
+    `token` is the fencing token of the earlier keep. A token's high bits hold a number that each restore raises.
     """
     is_after_restore = record.claim_token >> TOKEN_COUNTER_BITS > token >> TOKEN_COUNTER_BITS
     is_visible = call.rights.may_see(call.namespace, record.name)
@@ -56,8 +58,12 @@ def _was_deleted_since(call: Call, record: Tombstone, token: int) -> bool:
 
 
 async def _repeat_keep(call: Call, request: KeepRequest) -> KeepResponse:
-    """Apply a lost keep again: by its ticket if the cluster knows it, or else by its place, or else by its resource."""
-    has_known_ticket = request.ticket and tickets.lease_of(call, request.ticket)
+    """Make a file permanent again after a restore from a backup has lost the original keep.
+
+    The file is identified by its ticket if the cluster knows the ticket, or else by its path, or else by its resource's
+    name.
+    """
+    has_known_ticket = request.ticket and tickets.find_ticket_lease(call, request.ticket)
     request.ClearField("place" if has_known_ticket else "ticket")
     if request.ticket or request.HasField("place"):
         return await temporary.keep(call, request)

@@ -43,11 +43,11 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
 
 async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest) -> resource_pb2.ListResourcesResponse:
     size = pages.page_size(request.page_size)
-    after = pages.page_after(request, request.page_token)
+    after = pages.parse_numeric_page_token(request, request.page_token)
     states = translate.parse_resource_states(request.states, LISTED_STATES)
     await call.require_namespace()
     missing = await find_missing_handlers(call)
-    view = await call.read_with_budget(request.consistency)
+    view = await call.read_for_expensive_query(request.consistency)
     labels = translate.labels(request.labels)
     wanted = ResourceFilter(call.namespace, prefix=request.name_prefix, labels=labels, states=tuple(states))
     compared: list[int] = []
@@ -83,40 +83,51 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
 async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.HoldResponse:
     hold_id = request.hold_id or _generate_hold_id(call, request)
     operation = PlaceHold(
-        call.entered_ms, call.namespace, request.request_id, call.actor(), request.resource, hold_id, request.reason
+        call.entered_ms,
+        call.namespace,
+        request.request_id,
+        call.resolve_actor_name(),
+        request.resource,
+        hold_id,
+        request.reason,
     )
     operation = replace(operation, duration_ms=request.duration_ms)
     if not call.rights.effective_grant.can(OPERATE) and call.node.machine.features.callers:
-        # Naming the caller limits it to its share of the holds that one resource can have.
-        operation = replace(operation, caller=Caller(call.actor()))
+        # A resource can have only so many holds. Recording the caller stops one caller from using all of them.
+        operation = replace(operation, caller=Caller(call.resolve_actor_name()))
     outcome = await call.submit(operation, ResourceChanged)
     return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision, timed=bool(request.duration_ms))
 
 
 async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb2.UnholdResponse:
     operation = RemoveHold(
-        call.entered_ms, call.namespace, request.request_id, call.actor(), request.resource, request.hold_id
+        call.entered_ms,
+        call.namespace,
+        request.request_id,
+        call.resolve_actor_name(),
+        request.resource,
+        request.hold_id,
     )
     if not call.rights.grant.can(OPERATE):
         known = (await call.read()).machine.resource(call.namespace, request.resource)
         holds = known.holds if isinstance(known, Resource) else ()
         for each in holds:
-            if each.id == request.hold_id and (each.actor != call.actor() or each.id in REFUSAL_HOLDS):
+            if each.id == request.hold_id and (each.actor != call.resolve_actor_name() or each.id in REFUSAL_HOLDS):
                 call.rights.deny(f'remove the hold "{each.id}"', ("its own holds",))
         if call.rights.enforced:  # The hold may be replaced meanwhile, so the state machine checks its owner again.
-            operation = replace(operation, caller=Caller(call.actor()))
+            operation = replace(operation, caller=Caller(call.resolve_actor_name()))
     outcome = await call.submit(operation, ResourceChanged)
     return resource_pb2.UnholdResponse(revision=outcome.revision)
 
 
 async def forget(call: Call, request: resource_pb2.ForgetRequest) -> resource_pb2.ForgetResponse:
-    # During an upgrade, ignore the claimed actor, so that a retry builds the same operation on an older node.
+    # Ignore `request.actor` during an upgrade, so that a retry on an older node builds the same operation.
     claimed_actor = request.actor if call.node.machine.features.causes else ""
     operation = ForgetResource(
         call.entered_ms,
         call.namespace,
         request.request_id,
-        call.actor(claimed_actor),
+        call.resolve_actor_name(claimed_actor),
         request.resource,
         request.generation,
         request.reason,
@@ -131,7 +142,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     errors.require_range("generation", request.generation, TOKEN_LIMIT)
     await call.require_namespace()
     missing_handlers = await find_missing_handlers(call)
-    view = await call.read_with_budget(request.consistency)
+    view = await call.read_for_expensive_query(request.consistency)
     story = view.machine.build_story(call.namespace, request.resource, view.clock_ms)
     if story is None:
         what = f"nothing is known of a resource {request.resource!r} in namespace {call.namespace!r}"
@@ -154,7 +165,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
 
 async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -> resource_pb2.BoundStoriesResponse:
     """Set how long the cluster keeps the events that `Explain` shows for each resource."""
-    operation = BoundStories(call.entered_ms, request.request_id, call.actor(), request.age_ms)
+    operation = BoundStories(call.entered_ms, request.request_id, call.resolve_actor_name(), request.age_ms)
     await call.submit(operation, Acknowledged)
     return resource_pb2.BoundStoriesResponse()
 
@@ -175,5 +186,7 @@ def _lease_messages(resource: Resource, view: ReadView) -> list[lease_pb2.Lease]
     """Return as many of the resource's leases as fit into a response, in the order in which they were acquired."""
     views = (view.machine.lease(lease_id, view.clock_ms) for lease_id in resource.leases)
     known = (lease for lease in views if lease is not None)
-    messages, _ = pages.fit_into_response(known, translate.lease_message, lambda lease: lease.fencing_token, 0)
+    messages, _ = pages.build_messages_within_size_limit(
+        known, translate.lease_message, lambda lease: lease.fencing_token, 0
+    )
     return messages

@@ -14,24 +14,24 @@ COPY_OVER = "copy the new files over the old ones, which needs no restart"
 def restart_warnings(statuses: Mapping[str, NodeStatus], now_ms: int) -> Iterator[WarningDetail]:
     """Yield a warning for each node that must not be stopped, with the cause and the remedy."""
     for node_id, status in sorted(statuses.items()):
-        if problem := next(_restart_problems(status, statuses, now_ms), ""):
+        if problem := next(_find_restart_problems(status, statuses, now_ms), ""):
             warning = f"{node_id} could not come back from a restart: {problem}"
             yield WarningDetail(node_id, WarningReason.CANNOT_RESTART, warning)
 
 
-def _restart_problems(status: NodeStatus, statuses: Mapping[str, NodeStatus], now_ms: int) -> Iterator[str]:
+def _find_restart_problems(status: NodeStatus, statuses: Mapping[str, NodeStatus], now_ms: int) -> Iterator[str]:
     """Yield the reasons why this node could not start again, or could not rejoin its peers."""
     if len(statuses) > 1:
-        yield from _expired_peer_certificates(status, now_ms)
+        yield from _describe_expired_peer_certificates(status, now_ms)
     if status.restart is None:
-        yield from _problems_of_unchecked_node(status)
+        yield from _find_restart_problems_of_old_node(status)
     elif status.restart.problem:
         yield status.restart.problem
     else:
         yield from _untrusted_certificate_problems(status.restart, statuses)
 
 
-def _expired_peer_certificates(status: NodeStatus, now_ms: int) -> Iterator[str]:
+def _describe_expired_peer_certificates(status: NodeStatus, now_ms: int) -> Iterator[str]:
     """Yield a problem for each expired certificate that the node currently uses for TLS between nodes.
 
     Configuring new paths would not help, because running peers keep using the old paths.
@@ -42,7 +42,7 @@ def _expired_peer_certificates(status: NodeStatus, now_ms: int) -> Iterator[str]
             yield f"{name} has expired; renew it (`garbagetruck tls renew`), and {COPY_OVER}"
 
 
-def _problems_of_unchecked_node(status: NodeStatus) -> Iterator[str]:
+def _find_restart_problems_of_old_node(status: NodeStatus) -> Iterator[str]:
     """Yield the known restart problems of a node that has not run the restart check, as before version 0.7."""
     access = status.access
     if access is None:

@@ -107,7 +107,10 @@ class Rights:
         self._counted = False
 
     def is_revoked(self, namespace: str) -> bool:
-        """Return True if the current grants no longer let the caller lease in the namespace. No refusal is recorded."""
+        """Return True if the current grants no longer let the caller lease in the namespace.
+
+        This only checks. It neither raises nor counts a refused call.
+        """
         if not self.enforced:
             return False
         self.identify()
@@ -118,9 +121,9 @@ class Rights:
         return self.right.renews or getattr(request, "keep_resource", False)
 
     def former_grants(self, namespace: str, holder: str) -> list[Grant]:
-        """Return the caller's former grants that allowed this holder in the namespace, or [] if it is still allowed.
+        """Return the caller's earlier grants that allowed it to use this holder name in the namespace.
 
-        An empty `holder` matches any holder.
+        Return [] if the caller's current grant still allows that. An empty `holder` matches any holder name.
         """
         grant = self.grant
         is_still_allowed = (
@@ -139,8 +142,9 @@ class Rights:
         return bool(self._access.known_grants(self._credentials))
 
     def check_method_access(self, request: Any) -> None:
-        """Refuse the request unless the caller is authenticated, and has the verb and scope that the method
-        requires.
+        """Refuse the request unless the caller is authenticated, and its grant allows this method.
+
+        The grant needs one of the method's permissions (verbs), and must cover enough of the cluster (the `Scope`).
         """
         if not self.checked:
             return
@@ -151,11 +155,11 @@ class Rights:
         if self.caller.problem and not (grant.name and self.is_renewal_or_keep(request)):
             self.refuse(self.caller.problem, "PERMISSION_DENIED" if right.renews else "UNAUTHENTICATED")
         if right.scope is Scope.ANYWHERE:
-            if right.verbs and not grant.can(verb := _choose_verb(right.verbs, grant.role)):
+            if right.verbs and not grant.can(verb := _choose_verb_to_check(right.verbs, grant.role)):
                 self.deny(verb, ROLES[grant.role] or ("see the status",))
             return
         resource = getattr(request, "resource", "")
-        verb = _choose_verb(right.verbs, grant.role)
+        verb = _choose_verb_to_check(right.verbs, grant.role)
         if resource and (getattr(request, "ticket", "") or (hasattr(request, "place") and request.HasField("place"))):
             resource = ""  # With a ticket or a place, the method itself checks access to the resource.
         everywhere = right.scope is Scope.CLUSTER or (
@@ -185,7 +189,7 @@ class Rights:
         if is_reserved(holder):
             raise errors.invalid("holder", f"{holder!r} is reserved for tickets; choose another name")
         if holder and not self.owns(holder):
-            longer = self.grant.other_grant_owning(self._namespace, holder)
+            longer = self.grant.find_other_grant_for_holder(self._namespace, holder)
             whose = f', which belongs to grant "{longer}"' if longer else ""
             self.deny(f'use the holder name "{holder}"{whose}', self.grant.holders, for_undo=holder == "undo")
 
@@ -213,10 +217,10 @@ class Rights:
         self.deny(f"{verb or 'see'} {what} in {where}", allowed)
 
     def deny(self, action: str, allowed: tuple[str, ...], *, for_undo: bool = False, **details: Any) -> None:
-        """Refuse `action` with a message that lists what the grant allows instead.
+        """Refuse `action` with a message that lists what the caller's grant allows instead.
 
-        Set `for_undo` if an admin needs the action to undo a mistake. The message then points to the lines that its
-        grant lacks.
+        Set `for_undo` if an admin needs the action to undo a mistake. The message then points to the lines that the
+        admin's grant lacks in the grants file.
         """
         message = f'grant "{self.grant.name}" may not {action} (it may: {", ".join(allowed) or "none"})'
         if for_undo and self.grant.can(ADMIN):
@@ -248,8 +252,11 @@ class Rights:
 
 
 @cache
-def _choose_verb(verbs: tuple[str, ...], role: str) -> str:
-    """Return the first of `verbs` that the role has. If it has none, return the first verb, or "" if there are none."""
+def _choose_verb_to_check(verbs: tuple[str, ...], role: str) -> str:
+    """Return the first permission in `verbs` that the role has.
+
+    If the role has none of them, return the first of `verbs`, or "" if `verbs` is empty.
+    """
     return next((each for each in verbs if each in ROLES[role]), verbs[0] if verbs else "")
 
 

@@ -158,9 +158,15 @@ OPTIONS = {
 }
 LOOPBACK_PEERS = ("ipv4:127.", "ipv6:[::1]:", "ipv6:%5B::1%5D:")
 STREAMS_RESERVE_SHARE = 4
-"""The reserve beyond the limit on session streams is that limit divided by this number."""
+"""The divisor for the number of extra session streams that are allowed beyond the limit.
+
+With 4, the reserve is a quarter of the limit. Only tenants with few streams may use the reserve.
+"""
 FEW_STREAMS_SHARE = 10
-"""A tenant may use the reserve of session streams if it has fewer streams than the limit divided by this number."""
+"""The divisor for the number of session streams below which a tenant may still open more when the limit is reached.
+
+With 10, a tenant must have fewer streams than a tenth of the limit.
+"""
 RENEWALS_MAX = 100_000
 """The most concurrent unary renewals. This only bounds memory, because the commit queue fills up much earlier."""
 READINESS_INTERVAL_S = 0.2
@@ -226,9 +232,11 @@ class ApiServer:
             server = aio.server(handlers=[_Routes(methods, self._build_handler)], options=list(options.items()))
         port = _bind_port(server, self._address)
         if tokens:
-            self.tls_port = _bind_port(server, tokens, _server_credentials(guard, clients=False))
+            self.tls_port = _bind_port(server, tokens, _build_tls_server_credentials(guard, clients=False))
         if certificates:
-            self.certificates_port = _bind_port(server, certificates, _server_credentials(guard, clients=True))
+            self.certificates_port = _bind_port(
+                server, certificates, _build_tls_server_credentials(guard, clients=True)
+            )
         await self._update_health()
         await server.start()
         self._server = server
@@ -313,7 +321,7 @@ class ApiServer:
         finally:
             running.discard(call)
             self._signal_if_idle()
-            is_logged = audit.audit_filter(right, type(request))
+            is_logged = audit.build_audit_predicate(right, type(request))
             if is_logged and is_logged(call, request):
                 audit.log_call(call, name, peer, request, result)
         call.fill_header(response.header, self._node.gateway.header())
@@ -350,7 +358,7 @@ class ApiServer:
         observer = self._observer.create_method_observer(service, descriptor.name, _rpc_kind(descriptor))
         # A keep-alive stream authorizes each of its messages itself.
         authorizes_here = guard.mode is not Mode.OFF and not (streams_requests and right.renews)
-        is_logged = audit.audit_filter(right, GetMessageClass(descriptor.input_type))
+        is_logged = audit.build_audit_predicate(right, GetMessageClass(descriptor.input_type))
 
         async def serve(received: Any, context: Context) -> Any:
             began_s = time.monotonic()
@@ -413,7 +421,7 @@ class ApiServer:
         if right is ATTACHES and call.rights.effective_grant.can(LEASE):
             # Session streams have their own limit, because every program has one, and each takes 25 KiB.
             running, limit = self._node.session_streams, (limits.streams_max + 1) // 2
-            if len(running) >= limit and _has_few_streams(call, peek(), running, limit):
+            if len(running) >= limit and _may_use_reserved_streams(call, peek(), running, limit):
                 limit += limit // STREAMS_RESERVE_SHARE
         elif streams:
             renews = right.renews and call.rights.effective_grant.can(LEASE)
@@ -528,7 +536,7 @@ def _has_tls(properties: Mapping[str, Iterable[bytes]]) -> bool:
     return b"ssl" in properties.get("transport_security_type", ())
 
 
-def _server_credentials(guard: Access, *, clients: bool) -> grpc.ServerCredentials:
+def _build_tls_server_credentials(guard: Access, *, clients: bool) -> grpc.ServerCredentials:
     """Return TLS server credentials that always use the node's current certificates.
 
     gRPC polls for new certificates on every connection, from its own thread. With `clients`, client certificates are
@@ -571,10 +579,11 @@ class _Routes(grpc.GenericRpcHandler):
         return None if route is None else route()
 
 
-def _has_few_streams(call: Call, request: object, running: set[Call], limit: int) -> bool:
-    """Return True if the caller's tenant has few enough session streams to use the reserve.
+def _may_use_reserved_streams(call: Call, request: object, running: set[Call], limit: int) -> bool:
+    """Return True if the caller's tenant has so few session streams that it may open one beyond the node's limit.
 
-    The tenant is the caller's grant, or else its namespace. The reserve keeps one tenant from taking all streams.
+    The tenant is the caller's grant, or else its namespace. This allowance stops one tenant from shutting out all
+    others.
     """
     tenant = call.rights.grant.name or getattr(request, "namespace", "") or DEFAULT_NAMESPACE
     return sum((each.rights.grant.name or each.namespace) == tenant for each in running) < limit // FEW_STREAMS_SHARE

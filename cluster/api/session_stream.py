@@ -34,21 +34,25 @@ A follower's clock advances only with log entries. An older last entry suggests 
 stops.
 """
 LATE_S_MAX = 2.0
-"""How much later than planned a response may arrive before the previous response's `valid_for_ms` runs out."""
+"""The allowance for a late keep-alive response, which is added to the `valid_for_ms` of the response before it."""
 PROBE_S = 0.1
-"""How long to wait between a probe response and the renewal, so that a proxy has time to close the stream."""
-PROBE_EVERY_S = 1.0
-"""The shortest interval between the probe responses that precede renewals.
+"""The delay between sending a response on a session's stream and renewing the session.
 
-A proxy may notice that a client was killed only when it forwards a response, so a response is sent shortly before a
-renewal. The interval is long enough for an hour's responses to fit into the client's flow control window.
+If the client is dead, a proxy notices that when it forwards the response. The delay gives it time to close the stream.
+"""
+PROBE_EVERY_S = 1.0
+"""The shortest interval between the probe responses that test whether a client is alive before its session is renewed.
+
+A proxy may notice that a client was killed only when it forwards a response. The interval is long enough for an hour's
+responses to fit into the client's HTTP/2 flow control window.
 """
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 0.5
 DENIED_S_MAX = 60.0
-"""How long a stream stays open after the grants have stopped allowing it.
+"""How long a session's stream stays open after the caller has lost its permission to lease.
 
-The delay lets it survive a brief mistake in the grants, because its client may be unable to open another stream.
+The delay lets the stream survive a brief mistake in the grants file. If the stream were closed, the client might be
+unable to open another one.
 """
 
 
@@ -116,7 +120,8 @@ async def _run_session_stream(
         else:
             wait_s = retry_s
             retry_s = min(2 * retry_s, RETRY_S_MAX)
-            with suppress(errors.CallError, OperatingError):  # The grant or the leader may return before the expiry.
+            # A failed renewal is retried, because access or a leader may be restored before the session expires.
+            with suppress(errors.CallError, OperatingError):
                 await _renew_attached_session(call, request)
         await asyncio.sleep(min(wait_s, min(respond_at_s, stream.next_probe_s(responded_s)) - loop.time()))
 

@@ -28,14 +28,20 @@ from garbagetruck.cluster.machine.queries import LeaseFilter
 from garbagetruck.cluster.machine.validation import ITEMS_PER_OPERATION_MAX
 
 WAITING_IDS_MAX = 200_000
-"""The limit on the total size of the queued signs, counted in ids.
+"""The size limit of the queue of refused calls that wait to be recorded, counted in lease and session ids.
 
-Once the queue is a tenth full, it refuses signs that would change nothing according to this node's state.
+Once the queue is a tenth full, it rejects records that would change nothing according to this node's state.
 """
 HOLDER_WEIGHT = 500
-"""The queue size of a sign that names a holder: looking up a holder costs about as much as this many ids."""
+"""How much a record that names a holder counts toward `WAITING_IDS_MAX`.
+
+Looking up a holder costs about as much as looking up this many lease ids.
+"""
 RESOURCE_WEIGHT = 2
-"""The queue size of each resource in a sign: looking up a resource costs about as much as this many ids."""
+"""How much each resource in a queued record counts toward `WAITING_IDS_MAX`.
+
+Looking up a resource costs about as much as looking up this many lease ids.
+"""
 ROUND_TIMEOUT_S = 3.0
 ROUND_PAUSE_S = 0.02
 PAUSE_REASON = "a holder was refused during an upgrade; check its grant and `cleanup preview` before you resume"
@@ -48,7 +54,7 @@ _log = structlog.get_logger(__name__)
 
 
 class SignsOfLife:
-    """Queues signs of life, and commits them in the background.
+    """Queues signs of life (records that a refused caller is still alive), and commits them in the background.
 
     Each round handles all queued signs with one linearizable read and at most one commit.
     """
@@ -61,10 +67,10 @@ class SignsOfLife:
         self._task: asyncio.Task[None] | None = None
 
     def add(self, sign: NoteRefusal, owns: Owns | None = None) -> asyncio.Event:
-        """Queue a sign, and return an event that is set once it is recorded. Raise `Overloaded` if the queue is full.
+        """Queue a record that a refused holder is alive, and return an event that is set once the record is committed.
 
-        Pass `owns` if the call's access check was not finished. The sign then keeps only the ids that belong to other
-        holders.
+        Raise `Overloaded` if the queue is full. Pass `owns` if the call's access check was not finished. The ids that
+        the caller owns are then dropped from the record, because those would not have been refused.
         """
         if sign.proven and not self._machine.features.wide_lockouts:
             sign = replace(sign, proven=False)
@@ -78,13 +84,14 @@ class SignsOfLife:
             self._queued_weight += _queue_weight(sign)
             self._waiting[sign, owns] = asyncio.Event()
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._commit_until_empty(), name="signs-of-life")
+            self._task = asyncio.create_task(self._commit_all_queued_signs(), name="signs-of-life")
         return self._waiting[sign, owns]
 
     async def report_lockouts(self, access: Access) -> None:
-        """Commit a sign if a removed client CA or an invalid certificate keeps holders from connecting to this node.
+        """Record in the cluster that holders cannot connect to this node, if a client CA was removed or a certificate
+        is invalid.
 
-        Such holders leave no refused calls, because the node never sees their failed handshakes.
+        These holders would otherwise look dead, because the node never sees their failed TLS handshakes.
         """
         with suppress(Overloaded):  # The next call of this method retries.
             if removed := access.history.removed_authorities:
@@ -98,7 +105,7 @@ class SignsOfLife:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _commit_until_empty(self) -> None:
+    async def _commit_all_queued_signs(self) -> None:
         while self._waiting:
             signs = list(self._waiting)
             try:
@@ -114,13 +121,14 @@ class SignsOfLife:
             await asyncio.sleep(ROUND_PAUSE_S)
 
     async def _commit_signs(self, waiting: list[tuple[NoteRefusal, Owns | None]]) -> bool:
-        """Commit the signs that would change the state. Return False if they must be retried.
+        """Commit those queued `NoteRefusal` operations that would change the state. Return False if they must be
+        retried.
 
-        If some members are too old to decode a sign, pause the cleanups of its namespace, or of the whole cluster,
-        instead.
+        If some members are too old to decode an operation, pause the cleanups of its namespace, or of the whole
+        cluster, instead.
         """
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
-        signs = (self._keep_only_foreign_ids(sign, owns) if owns else sign for sign, owns in waiting)
+        signs = (self._drop_ids_owned_by_caller(sign, owns) if owns else sign for sign, owns in waiting)
         effective = list(filter(self._would_change_state, signs))
         entered_ms = self._gateway.entered_ms()
         merged = self._merge_signs([each for each in effective if self._is_supported_by_cluster(each)])
@@ -134,8 +142,10 @@ class SignsOfLife:
         outcomes = await self._gateway.submit(operations, timeout_s=ROUND_TIMEOUT_S) if operations else ()
         return not any(isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD for each in outcomes)
 
-    def _keep_only_foreign_ids(self, sign: NoteRefusal, owns: Owns) -> NoteRefusal:
-        """Return the sign with only the ids of existing leases and sessions whose holder the caller does not own."""
+    def _drop_ids_owned_by_caller(self, sign: NoteRefusal, owns: Owns) -> NoteRefusal:
+        """Return the `NoteRefusal` with only the ids of existing leases and sessions whose holder name the caller may
+        not use.
+        """
 
         def foreign_ids(ids: tuple[str, ...]) -> tuple[str, ...]:
             holders = zip(ids, self._machine.holders_by_id(sign.namespace, ids), strict=True)
@@ -144,12 +154,15 @@ class SignsOfLife:
         return replace(sign, lease_ids=foreign_ids(sign.lease_ids), session_ids=foreign_ids(sign.session_ids))
 
     def _is_supported_by_cluster(self, sign: NoteRefusal) -> bool:
-        """Return True if the cluster's feature level allows this kind of sign in the Raft log."""
+        """Return True if the cluster's feature level allows this kind of `NoteRefusal` operation in the Raft log."""
         features = self._machine.features
         return features.wide_lockouts if sign.resources or sign.prefixes or sign.cause else features.lockouts
 
     def _would_change_state(self, sign: NoteRefusal) -> bool:
-        """Return True if committing the sign, or the pause that replaces it, would change the state."""
+        """Return True if committing this `NoteRefusal` would change the state.
+
+        If the cluster does not support the operation, check the pause of cleanups that would be committed instead.
+        """
         machine = self._machine
         namespace = machine.namespace(sign.namespace)
         if namespace is None:
@@ -167,7 +180,9 @@ class SignsOfLife:
         return known and not namespace.paused
 
     def _merge_signs(self, signs: list[NoteRefusal]) -> Iterator[NoteRefusal]:
-        """Merge the signs into few operations, without duplicate ids and ids that would change nothing."""
+        """Merge `NoteRefusal` operations into as few as possible. Drop duplicate ids, and ids that would change
+        nothing.
+        """
         groups: dict[tuple[str, str, bool, str], set[Any]] = {}
         for sign in signs:
             for field in "lease_ids", "session_ids", "resources", "lost":
@@ -182,6 +197,6 @@ class SignsOfLife:
 
 
 def _queue_weight(sign: NoteRefusal) -> int:
-    """Return the sign's size in the queue, counted in ids."""
+    """Return how much this `NoteRefusal` counts toward the queue's size limit, `WAITING_IDS_MAX`."""
     named = len(sign.lease_ids) + len(sign.session_ids) + RESOURCE_WEIGHT * (len(sign.resources) + len(sign.lost))
     return named + (HOLDER_WEIGHT if sign.holder or sign.prefixes else 1)

@@ -18,7 +18,7 @@ from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 ASK_S_MAX = 2.0
 
 
-async def require_disconnected(call: Call, session_id: str) -> int:
+async def require_holder_disconnected(call: Call, session_id: str) -> int:
     """Return the time of the session's last heartbeat.
 
     Raise `CallError` if its holder has, or may have, an open stream.

@@ -67,7 +67,8 @@ def cluster_status(
         term=header.term,
         clock_ms=view.clock_ms,
         nodes=[
-            node_message(member, statuses.get(member.id), call.node.last_heard.get(member.id)) for member in members
+            build_node_status_message(member, statuses.get(member.id), call.node.last_heard.get(member.id))
+            for member in members
         ],
         incarnation=view.machine.incarnation,
         warning_advice={warning: advice for warning, advice in advised.items() if advice},
@@ -127,9 +128,9 @@ def _reused_root_warnings(machine: Machine) -> Iterator[WarningDetail]:
 
 
 def _hide_other_tenants(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
-    """Remove the names and errors of other tenants from the status, for a grant that covers part of the cluster.
+    """Remove the names and errors of other tenants from the status, for a grant that covers only part of the cluster.
 
-    The counts stay.
+    The status still shows the cluster-wide counts.
     """
     cleanup = status.cleanup
     status.warnings[:] = [] if status.healthy else ['the cluster needs attention; only a grant on "*" can see why']
@@ -146,7 +147,9 @@ def _hide_other_tenants(status: cluster_pb2.ClusterStatus, grant: Grant) -> None
             node.access.CopyFrom(access_pb2.AccessStatus(mode=node.access.mode, refusals=own))
 
 
-def node_message(member: MemberRecord, now: NodeStatus | None, last: NodeStatus | None) -> cluster_pb2.NodeStatus:
+def build_node_status_message(
+    member: MemberRecord, now: NodeStatus | None, last: NodeStatus | None
+) -> cluster_pb2.NodeStatus:
     """Build a member's status message from its current status, or from its last known status if it did not answer."""
     known = now or last
     role = cluster_pb2.NODE_ROLE_UNREACHABLE if now is None else ROLES[now.role]
@@ -158,9 +161,9 @@ def node_message(member: MemberRecord, now: NodeStatus | None, last: NodeStatus 
         known,
         role=role,
         reachable=now is not None,
-        digest=digest_bytes(known.digest),
+        digest=encode_state_digest(known.digest),
         feature_level=member.feature_level,
-        access=None if known.access is None else access_message(known.access),
+        access=None if known.access is None else build_access_status_message(known.access),
         spaces=[build_message(cluster_pb2.Space, each) for each in known.spaces],
     )
 
@@ -171,7 +174,9 @@ def _quorum(members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus],
     A node that answers still does not count if it failed a health check, is not ready, knows no leader, or has no Raft
     connection to the leader.
     """
-    sick = [(name, warning) for name, warning in _failed_health_checks(statuses, leader_id) if name in statuses]
+    sick = [
+        (name, warning) for name, warning in _describe_failed_health_checks(statuses, leader_id) if name in statuses
+    ]
     apart = {name for each in statuses.values() for name in each.voters_apart} | dict(sick).keys()
     serving = {
         name: each
@@ -186,12 +191,12 @@ def _quorum(members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus],
     return replace(quorum, safe_to_stop=False, unsafe_because=reasons[0]) if reasons else quorum
 
 
-def _failed_health_checks(statuses: Mapping[str, NodeStatus], leader_id: str) -> Iterator[tuple[str, str]]:
+def _describe_failed_health_checks(statuses: Mapping[str, NodeStatus], leader_id: str) -> Iterator[tuple[str, str]]:
     """Yield (node id, warning) for each failed health check.
 
-    A broken link is blamed on one of its two nodes, so that all links between the nodes that are not blamed work. The
-    node with more broken links is blamed. In a tie, prefer a node that did not answer, and then a node that is not the
-    leader.
+    A broken link between two nodes is blamed on only one of them, so that the remaining nodes can all reach each other.
+    The node with more broken links is blamed. In a tie, a node that did not answer is blamed first, and then a node
+    that is not the leader.
     """
     failures = [(name, what, peer) for name, each in statuses.items() for what, peer in each.failures]
     yield from (
@@ -205,7 +210,7 @@ def _failed_health_checks(statuses: Mapping[str, NodeStatus], leader_id: str) ->
         links = {link for link in links if name not in link}
 
 
-def access_message(facts: AccessFacts) -> access_pb2.AccessStatus:
+def build_access_status_message(facts: AccessFacts) -> access_pb2.AccessStatus:
     message = access_pb2.AccessStatus(
         mode=facts.mode, grants_digest=facts.grants_digest, grants_problem=facts.grants_problem
     )
@@ -241,7 +246,7 @@ def removed_authority_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
         )
 
 
-def digest_bytes(digest: int) -> bytes:
+def encode_state_digest(digest: int) -> bytes:
     return digest.to_bytes(8, "big")
 
 
@@ -260,7 +265,7 @@ def status_warnings(
         if behind > LAG_ENTRIES_MAX:
             found.append(f"{status.node_id} has {behind} entries of the log still to apply")
     found.extend(status.membership_waits for status in statuses.values() if status.membership_waits)
-    found.extend(warning for _, warning in _failed_health_checks(statuses, leader_id))
+    found.extend(warning for _, warning in _describe_failed_health_checks(statuses, leader_id))
     found.extend(_connection_warnings(members, statuses, leader_id))
     found.extend(f"{status.node_id}: {status.archive_waits}" for status in statuses.values() if status.archive_waits)
     found.extend(
@@ -345,7 +350,10 @@ def add_notices(
     report: StoreReport,
     effective_grant: Grant,
 ) -> None:
-    """Add the notices about delayed and ineffective cleanups. Only the leader's handlers count, as only it cleans."""
+    """Add the notices about delayed and ineffective cleanups to the status.
+
+    Only the leader's handlers are considered, because only the leader runs cleanups.
+    """
     machine = view.machine
     clock_ms = view.clock_ms
     unknown = leader.unknown_handlers if leader else ()
@@ -384,7 +392,10 @@ def _may_see_notice(notice: Any, grant: Grant, may_see_namespace: Callable[[str]
 
 
 def add_removed_bytes(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> None:
-    """Add the rows with the most removed bytes, and one unnamed row for all others, so that the total is correct."""
+    """Add to the status how many bytes the cleanups have deleted.
+
+    The largest rows are listed by name. All others are summed in one unnamed row, so that the total is correct.
+    """
     ranked = sorted(rows, key=lambda each: each.deleted_bytes + each.trashed_bytes, reverse=True)
     status.removed.extend(build_message(cluster_pb2.Removed, each) for each in ranked[:NOTICES_MAX])
     if rest := ranked[NOTICES_MAX:]:

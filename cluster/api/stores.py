@@ -76,7 +76,9 @@ class StoreReport:
                 " sees the other's leases and keeps; use only one of them for the same data"
             )
 
-    def build_accepted_record(self, handler: str, records: Records) -> tuple[HandlerStores, cleanup_pb2.AcceptedStores]:
+    def build_accepted_stores_record(
+        self, handler: str, records: Records
+    ) -> tuple[HandlerStores, cleanup_pb2.AcceptedStores]:
         """Return the handler's new record with the stores that the voters see, and a summary of the change.
 
         Raise `CallError` unless a majority of the voters answered, and all of these see the same stores.
@@ -100,12 +102,16 @@ class StoreReport:
         )
 
     def _agreed_stores(self, handler: str) -> Stores:
-        """Return the handler's stores if a majority of the voters answered and all of these agree, or else ()."""
+        """Return the stores that the voting nodes see for this handler.
+
+        Return () unless a majority of the voters answered, and all that answered see the same stores.
+        """
         return get_unanimous_stores(handler, self._voters.values()) if self._has_majority else ()
 
     def _has_store_moved(self, handler: str) -> bool:
-        """Return True if the handler's stores have moved: the voters agree on them, but all have disabled the
-        handler.
+        """Return True if the handler's stores have moved to a new location that no operator has accepted yet.
+
+        That is the case if the voting nodes all see the same stores, but have all disabled the handler.
         """
         is_disabled = (handler in dict(self._statuses[voter].disabled_handlers) for voter in self._voters)
         return bool(self._agreed_stores(handler)) and all(is_disabled)

@@ -22,7 +22,10 @@ from garbagetruck.cluster.machine.operations import NoteStreamClosed
 
 PING_TIMEOUT_MS = 25_000
 FIRST_PROBE_SHARE = 0.75
-"""The delay between a heartbeat and the first probe response, as a fraction of `Watched.on_time_s`."""
+"""The delay between a heartbeat and the first probe, as a fraction of `Watched.on_time_s`.
+
+A probe is an extra response on the session's stream, which makes a proxy notice that the client was killed.
+"""
 NEXT_PROBE_SHARE = 0.06
 """The interval between further probe responses, as a fraction of `Watched.on_time_s`.
 
@@ -40,8 +43,9 @@ RETRY_S = 0.2
 def on_time_ms(heartbeat_ms: int) -> int:
     """Return how long after a heartbeat the next one counts as late. Callers also cap this at half of the TTL.
 
-    A heartbeat may still arrive after a ping was lost. So this time plus the interval between heartbeats should be less
-    than the ping timeout.
+    This time plus the interval between heartbeats should be less than the timeout of gRPC's keep-alive pings. Otherwise
+    a stream that was closed because of a lost ping could be mistaken for the program's exit, since a heartbeat can
+    still arrive after the ping was lost.
     """
     if not heartbeat_ms:
         return int(ON_TIME_MS_MAX)
@@ -60,21 +64,23 @@ class Watched:
     stream_id: str
     ttl_s: float
     on_time_s: float
-    """A close counts as the program's exit only if it comes within this time after a heartbeat."""
+    """The time after a heartbeat within which the stream must close for that to count as the program's exit."""
     heard_s: float
     """The time of the last heartbeat, on the event loop's clock."""
     heard_ms: int | None = None
     """The time of the last heartbeat in cluster time, or None if the session is not known."""
     offset_s: float = inf
-    """This node's clock minus cluster time, at the last update.
+    """The event loop's clock minus cluster time, as of the last `update_last_heartbeat`.
 
-    The offset only grows, so using the previous value dates a new heartbeat too early, never too late.
+    It converts a heartbeat's cluster time to the loop's clock. The true offset only grows, so an old value can make a
+    heartbeat seem older than it is, but never newer.
     """
 
     def next_probe_s(self, responded_s: float) -> float:
-        """Return when to send the next probe response, so that a proxy notices a killed client within `on_time_s`.
+        """Return when to send the next extra response, which makes a proxy notice that the client was killed.
 
-        Return infinity if it is already too late for that.
+        The proxy must notice within `on_time_s` of the last heartbeat. Return infinity if it is already too late for
+        that.
         """
         due_s = max(self.heard_s + FIRST_PROBE_SHARE * self.on_time_s, responded_s + NEXT_PROBE_SHARE * self.on_time_s)
         return due_s if due_s < self.heard_s + self.on_time_s else inf

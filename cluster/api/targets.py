@@ -25,13 +25,13 @@ STANDINGS = {each: resource_pb2.Standing.Value(f"STANDING_{each.name}") for each
 async def inspect_targets(
     call: Call, request: resource_pb2.InspectTargetsRequest
 ) -> resource_pb2.InspectTargetsResponse:
-    call.check_items("items", len(request.items))
+    call.check_item_count("items", len(request.items))
     machine = (await call.read()).machine  # Later slices may see a newer state, but never an older one.
     response = resource_pb2.InspectTargetsResponse()
     size_bytes = 0
     for batch in batched(request.items, ITEMS_PER_SLICE):
         await call.node.budget.wait("lists")
-        found = [_resolve_or_explain(call, each) for each in batch]
+        found = [_resolve_cleanup_or_error_message(call, each) for each in batch]
         valid = [each for each in found if isinstance(each, CleanupSpec)]
         if request.names_only:
             standings = iter([resource_pb2.STANDING_UNSPECIFIED] * len(valid))
@@ -53,7 +53,7 @@ async def inspect_targets(
     return response
 
 
-def _resolve_or_explain(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec | str:
+def _resolve_cleanup_or_error_message(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec | str:
     """Return the cleanup with its canonical target, or the error message if an acquire would reject its parameters."""
     if call.rights.checked:
         _require_handler_access(call.rights, spec.handler)

@@ -42,9 +42,9 @@ PERMANENT_PREFIX = f"{TICKET_HOLDER}/"
 OBSERVE_SHARE = 0.5
 """The fraction of a call's timeout that may be spent on asking a bucket whether an object exists."""
 KEEP_TRIES_MAX = 3
-"""The most attempts at a keep.
+"""The most attempts to make a file permanent.
 
-A keep is retried if the target's owner changes between the lookup and the commit.
+An attempt is repeated if another resource has come to track the file between the lookup and the commit.
 """
 NOT_LEASED: dict[str, Any] = {"leased": "no"}
 """The error metadata for a refused keep of a file that has no lease.
@@ -64,7 +64,7 @@ PlaceOrTicketRequest = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepReques
 
 async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> temporary_pb2.FindFolderResponse:
     """Choose the folder for a new temporary file, and return the resource prefix and cleanup to lease it with."""
-    places.check_texts("place", request.place)
+    places.validate_string_fields("place", request.place)
     await call.require_namespace()
     machine = (await call.read()).machine
     for_folders = request.for_folders
@@ -72,14 +72,14 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         request.place.path = request.place.path.rstrip("/")
         folder = _choose_handler(call, request.place, for_folders=for_folders)
     else:
-        folder = _default_folder(call, for_folders=for_folders)
+        folder = _find_default_folder(call, for_folders=for_folders)
     if machine.find_ownership(folder.child(ANY_NAME).resolve_cleanup(call).target).is_part:
         problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
-        message = places.place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
+        message = places.invalid_place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
         raise errors.from_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
     return temporary_pb2.FindFolderResponse(
         place=folder.to_place(),
-        resource_prefix=_resource_prefix(call, folder),
+        resource_prefix=_choose_resource_name_prefix(call, folder),
         cleanup=folder.child("").cleanup_spec(is_folder=for_folders),
         name_parameter=folder.path_parameter_name(is_folder=for_folders),
         cleaner_uid=folder.root.cleaner_uid,
@@ -88,12 +88,12 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     )
 
 
-def _default_folder(call: Call, *, for_folders: bool) -> Match:
+def _find_default_folder(call: Call, *, for_folders: bool) -> Match:
     """Return the default folder for temporary files. Raise `CallError` if the caller may use no default root."""
-    folder = next((each for each in places.usable_folders(call) if each.root.is_default), None)
+    folder = next((each for each in places.find_usable_folders(call) if each.root.is_default), None)
     if folder is None:
         problem = "neither `dir` nor GARBAGETRUCK_DIR is given, and no handler that you may use has a default_root"
-        raise places.place_error(call, problem, for_folders=for_folders)
+        raise places.invalid_place_error(call, problem, for_folders=for_folders)
     return _choose_handler(call, folder.to_place(), for_folders=for_folders)
 
 
@@ -103,7 +103,7 @@ def _choose_handler(call: Call, place: temporary_pb2.Place, *, for_folders: bool
     The handler must support what is to be created, and the caller must be allowed to use it. A default root is
     preferred.
     """
-    found = places.find_matches(call, place)
+    found = places.find_handlers_for_place(call, place)
     able = [each for each in found if each.root.has_folders or not for_folders]
     cleanups = {each.handler: each.child(ANY_NAME).resolve_cleanup(call) for each in able}
     allowed = [each for each in able if _may_clean(call, cleanups[each.handler])]
@@ -115,12 +115,14 @@ def _choose_handler(call: Call, place: temporary_pb2.Place, *, for_folders: bool
         problem = f"lies in a root that allows only files: the handler {found[0].handler!r} lacks `directories = true`"
     elif not allowed:
         problem = f'is not among the `cleanups` of grant "{call.rights.grant.name}"'
-        call.rights.refuse(places.place_error(call, f"{found[0].location} {problem}", for_folders=for_folders).message)
+        call.rights.refuse(
+            places.invalid_place_error(call, f"{found[0].location} {problem}", for_folders=for_folders).message
+        )
     elif len({cleanups[each.handler].target for each in allowed}) > 1:
         problem = "is in the stores of several handlers; let your grant name one of them in `handlers`"
     else:
         return next((each for each in allowed if each.root.is_default), allowed[0])
-    raise places.place_error(call, f"{places.location_of(place)} {problem}", for_folders=for_folders)
+    raise places.invalid_place_error(call, f"{places.full_path_or_url(place)} {problem}", for_folders=for_folders)
 
 
 def _may_clean(call: Call, cleanup: CleanupSpec) -> bool:
@@ -128,7 +130,7 @@ def _may_clean(call: Call, cleanup: CleanupSpec) -> bool:
     return grant.may_clean(cleanup.target) and (not grant.handlers or cleanup.handler in grant.handlers)
 
 
-def _resource_prefix(call: Call, folder: Match) -> str:
+def _choose_resource_name_prefix(call: Call, folder: Match) -> str:
     """Return the prefix for the resource names of new files in the folder.
 
     This is the folder's location if the grant covers that name ("" if it is too long), or else a prefix that the grant
@@ -149,7 +151,9 @@ def _resource_prefix(call: Call, folder: Match) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Thing:
-    """A file, folder or object that a request refers to, with its cleanup and its owner according to the state."""
+    """A file, folder or object that a request refers to, with its cleanup and its owner (the resource that tracks
+    it).
+    """
 
     place: temporary_pb2.Place
     cleanup: CleanupSpec | None = None
@@ -158,9 +162,9 @@ class _Thing:
 
 
 async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
-    """Return the resource that the caller must lease to protect a file, or report that the file has no owner."""
+    """Return the resource that the caller must lease to protect a file, or report that no resource tracks the file."""
     machine = call.node.machine
-    thing = await _look_up_request(call, request)
+    thing = await _look_up_requested_file(call, request)
     if not request.ticket and _is_kept_by_other_tenants(call, thing):
         return _respond_as_untracked(call, thing)
     cleanup = thing.cleanup if thing.ownership.owner is None else None
@@ -168,11 +172,11 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
         if request.ticket or call.rights.effective_grant.may_scan(cleanup.target):
             await _require_object_exists(call, thing.place, cleanup)
-            thing = await _look_up_request(
+            thing = await _look_up_requested_file(
                 call, request
             )  # The object may have been leased and written during the check.
         elif not thing.ownership.is_kept:
-            doubt = _warning_without_bucket_check(call, thing.place)
+            doubt = _warning_for_unverified_object(call, thing.place)
     elif thing.cleanup is None and places.is_in_bucket(thing.place):
         doubt = await places.require_bucket_known(call, thing.place)
     found = thing.ownership
@@ -180,9 +184,9 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
         if found.is_kept or request.ticket:
             doubt = ""
         elif not doubt:
-            doubt = _why_maybe_temporary(call, thing)
+            doubt = _explain_deletion_risk(call, thing)
         return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt, is_kept=found.is_kept)
-    ticket = tickets.lease_of(call, request.ticket) if request.ticket else None
+    ticket = tickets.find_ticket_lease(call, request.ticket) if request.ticket else None
     return temporary_pb2.FindOwnerResponse(
         place=thing.place,
         resource=owner.name,
@@ -194,11 +198,11 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
     )
 
 
-def _why_maybe_temporary(call: Call, thing: _Thing) -> str:
-    """Return the reason why a file without an owner may still not be permanent, or "" if there is none.
+def _explain_deletion_risk(call: Call, thing: _Thing) -> str:
+    """Return the reason why a file that no resource tracks might still be deleted, or "" if there is none.
 
-    After a restore, or in a root that another cluster cleans, a file with a generated temporary name raises `CallError`
-    instead.
+    Two such reasons are a recent restore, and a root that another cluster cleans. In these two cases, raise `CallError`
+    instead if the file has a generated temporary name.
     """
     machine = call.node.machine
     place = thing.place
@@ -220,30 +224,34 @@ def _why_maybe_temporary(call: Call, thing: _Thing) -> str:
 
 
 def _hidden_root_warning(call: Call, place: temporary_pb2.Place) -> str:
-    """Return a warning if the client's mount may hide a root above the path, or else ""."""
-    if place.root or not place.mount_point or not places.may_hide_root(call, place.mount_point):
+    """Return a warning if the client may have mounted only a subfolder of a root, and so cannot see the root, or else
+    "".
+    """
+    if place.root or not place.mount_point or not places.mount_may_hide_root(call, place.mount_point):
         return ""
     return f"this program cannot see whether a root lies above the mount of {place.mount}"
 
 
-def _warning_without_bucket_check(call: Call, place: temporary_pb2.Place) -> str:
+def _warning_for_unverified_object(call: Call, place: temporary_pb2.Place) -> str:
     """Return the warning for a caller that is not allowed to learn whether the object exists in its bucket.
 
-    Raise `CallError` if the caller may see that the object was cleaned. Deny access if it has a generated temporary
-    name.
+    Raise `CallError` if the object was cleaned, and the caller may see that. Deny access if the object has a generated
+    temporary name.
     """
-    location = places.location_of(place)
+    location = places.full_path_or_url(place)
     grant = call.rights.grant
     record = call.node.machine.resource(call.namespace, location)
     if isinstance(record, Tombstone) and grant.covers(call.namespace, location):
         raise _gone_error(place, "was cleaned")
     if DRAWN_NAME.search(place.path):
-        _deny_leasing_owner(call, place)
+        _deny_lease_without_ticket(call, place)
     return MAY_NOT_ASK.format(grant.name)
 
 
-def _deny_leasing_owner(call: Call, place: temporary_pb2.Place) -> None:
-    call.rights.deny(f"lease the owner of {places.location_of(place)} without a ticket", call.rights.grant.resources)
+def _deny_lease_without_ticket(call: Call, place: temporary_pb2.Place) -> None:
+    call.rights.deny(
+        f"lease the owner of {places.full_path_or_url(place)} without a ticket", call.rights.grant.resources
+    )
 
 
 async def _require_object_exists(call: Call, place: temporary_pb2.Place, cleanup: CleanupSpec) -> None:
@@ -266,38 +274,38 @@ async def _exists_in_store(call: Call, cleanup: CleanupSpec) -> bool | None:
 
 
 def _owner_unknown_error(place: temporary_pb2.Place, why: str) -> CallError:
-    message = f"it is not known whether {places.location_of(place)} is permanent: {why}"
+    message = f"it is not known whether {places.full_path_or_url(place)} is permanent: {why}"
     return errors.from_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
 
 
-async def _look_up_request(call: Call, request: PlaceOrTicketRequest) -> _Thing:
-    """Look up the file that the request names by place or by ticket, and its owner, after a linearizable read.
+async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> _Thing:
+    """Look up the file that the request names by path or by ticket, together with the resource that tracks the file.
 
-    Raise `CallError` if the file is gone, or the caller may not use it. The result is current until the next `await`.
+    The lookup follows a linearizable read, and its result is current until the next `await`. Raise `CallError` if the
+    file is gone, or the caller may not use it.
     """
     await _validate_and_catch_up(call, request)
     if not request.ticket:
-        thing = _look_up_place(call, request.place)
+        thing = _look_up_file_at_place(call, request.place)
         _refuse_if_another_tenant_leases(call, thing)
-        return _require_leasable(call, _require_usable(call, request.place, thing))
-    place = tickets.decode_place(call, request.ticket)
-    lease = tickets.lease_of(call, request.ticket)
+        return _require_lease_permission(call, _require_file_usable(call, request.place, thing))
+    place = tickets.decode_ticket_location(call, request.ticket)
+    lease = tickets.find_ticket_lease(call, request.ticket)
     is_in_block = isinstance(request, temporary_pb2.HandOverRequest) and request.generation
-    if is_in_block and _is_leased_by_caller(call, thing := _look_up_place(call, place)):
-        return _require_usable(
-            call, place, thing
-        )  # The caller's `with` block still has a lease, even if the ticket ended.
+    if is_in_block and _is_leased_by_caller(call, thing := _look_up_file_at_place(call, place)):
+        # The caller is inside a `with` block that still has a lease on the file, even if the ticket has ended.
+        return _require_file_usable(call, place, thing)
     if lease is None:
         raise await _unknown_ticket_error(call, place)
-    thing = _require_usable(call, place, _look_up_place(call, place))
+    thing = _require_file_usable(call, place, _look_up_file_at_place(call, place))
     is_for_permanent = lease.resource.startswith(PERMANENT_PREFIX)
     owner = thing.ownership.owner
     if owner is not None and tickets.is_lease_of_generation(lease, owner):
         return thing
     if thing.ownership.is_kept:
-        return _without_owner(thing)
+        return _as_permanent_file(thing)
     if is_for_permanent and (owner is None or lease.state is LeaseState.ACTIVE):
-        return _require_leasable(call, thing)
+        return _require_lease_permission(call, thing)
     record = call.node.machine.resource(call.namespace, lease.resource)
     if owner is None and not isinstance(record, Tombstone):
         if thing.cleanup is None or (record is not None and tickets.is_lease_of_generation(lease, record)):
@@ -313,11 +321,11 @@ async def _look_up_request(call: Call, request: PlaceOrTicketRequest) -> _Thing:
 async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallError:
     """Return the error for a ticket that the cluster does not know.
 
-    On GONE, a receiver drops the message that carried the ticket. So a ticket that a restore may have lost gets
-    TICKET_LOST.
+    The usual reason is GONE, which makes the receiving program drop the message that carried the ticket. If a restore
+    may have lost the ticket, the reason is TICKET_LOST instead, so that the message is kept.
     """
-    location = places.location_of(place)
-    thing = _look_up_place(call, place)
+    location = places.full_path_or_url(place)
+    thing = _look_up_file_at_place(call, place)
     was_restored = call.node.machine.was_restored_recently
     if thing.cleanup is None and not was_restored:  # Another cluster with the same id may have issued the ticket.
         problem = f"is for {location}, which is in a root of another cluster, or in no root any more"
@@ -336,8 +344,8 @@ async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallE
 async def _may_have_lost_ticket(call: Call, thing: _Thing) -> bool:
     """Return True if a restore may have lost the ticket for this file, while the file itself may still exist.
 
-    Anybody can forge an unknown ticket. So for a file without a generated name, the result is always True unless the
-    caller may inspect the file.
+    Anybody can forge an unknown ticket, so the result must not reveal whether a file exists. It is therefore always
+    True, unless the caller may inspect the file, or the file has a randomly generated name.
     """
     machine = call.node.machine
     found = thing.ownership
@@ -355,31 +363,37 @@ async def _may_have_lost_ticket(call: Call, thing: _Thing) -> bool:
     if is_settled:
         return False
     is_there = await _exists_in_store(call, thing.cleanup)
-    was_cleaned = isinstance(machine.resource(call.namespace, places.location_of(thing.place)), Tombstone)
+    was_cleaned = isinstance(machine.resource(call.namespace, places.full_path_or_url(thing.place)), Tombstone)
     return not was_cleaned if is_there is None else is_there
 
 
 async def _validate_and_catch_up(call: Call, request: PlaceOrTicketRequest) -> None:
-    """Validate that the request has either a place or a ticket, and catch up with a linearizable read."""
-    places.check_texts("place", request.place)
+    """Check that the request has either a `place` or a `ticket`, and then catch up with the leader."""
+    places.validate_string_fields("place", request.place)
     if request.HasField("place") == bool(request.ticket):
         raise errors.invalid("place", "and ticket are both given, or both missing; give one of the two")
     await call.require_namespace()
     await call.read()
 
 
-def _require_leasable(call: Call, thing: _Thing) -> _Thing:
-    """Return the thing, after checking that the caller may lease its owner. A kept thing needs no such access."""
+def _require_lease_permission(call: Call, thing: _Thing) -> _Thing:
+    """Return `thing`, after checking that the caller may lease the resource that tracks this file.
+
+    A file that was made permanent needs no such permission.
+    """
     owner = thing.ownership.owner
     if owner is not None and not call.rights.grant.covers(call.namespace, owner.name):
         if thing.ownership.is_kept:
-            return _without_owner(thing)
-        _deny_leasing_owner(call, thing.place)
+            return _as_permanent_file(thing)
+        _deny_lease_without_ticket(call, thing.place)
     return thing
 
 
-def _without_owner(thing: _Thing) -> _Thing:
-    """Return a kept thing without its owner, because it needs no lease on the folder that contains it."""
+def _as_permanent_file(thing: _Thing) -> _Thing:
+    """Return a copy of a permanent file's `_Thing` that names no resource to lease.
+
+    A permanent file needs no lease, even if it is inside a temporary folder.
+    """
     return _Thing(thing.place, thing.cleanup, Ownership(is_kept=True))
 
 
@@ -396,7 +410,7 @@ def _refuse_if_another_tenant_leases(call: Call, thing: _Thing) -> None:
         return
     grant = call.rights.grant
     if not grant.covers_namespace(owner.namespace) and not grant.may_scan(thing.cleanup.target):
-        action = f"use {places.location_of(thing.place)}, which is another tenant's"
+        action = f"use {places.full_path_or_url(thing.place)}, which is another tenant's"
         call.rights.deny(action, grant.cleanups, **LEASED_ELSEWHERE)
 
 
@@ -421,22 +435,22 @@ def _respond_as_untracked(call: Call, thing: _Thing) -> temporary_pb2.FindOwnerR
         doubt = MAY_NOT_ASK.format(call.rights.grant.name)
     else:
         with suppress(CallError):
-            doubt = _why_maybe_temporary(call, thing)
+            doubt = _explain_deletion_risk(call, thing)
     return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt)
 
 
-def _require_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _Thing:
-    """Return the thing, unless the state shows that it is gone, or a lease in this namespace cannot protect it.
+def _require_file_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _Thing:
+    """Return `thing`, after checking that the file is not gone, and that a lease in this namespace can protect it.
 
-    Raise `CallError` in those cases.
+    Raise `CallError` if either check fails.
     """
     found = thing.ownership
-    location = places.location_of(thing.place)
+    location = places.full_path_or_url(thing.place)
     if found.owner is None and not found.is_kept and not places.is_in_bucket(place):
         _refuse_generated_name(call, place, place.mount if place.root else f"{place.path} {place.mount}")
     if found.owner is not None and found.owner.namespace != call.namespace:
         if found.is_kept:
-            return _without_owner(thing)
+            return _as_permanent_file(thing)
         why = f"{location} belongs to another namespace than {call.namespace!r}; use it with a client of that one"
         raise errors.from_refusal(Refused(Reason.TARGET_IN_USE, why, "place"))
     if found.is_going:
@@ -447,29 +461,37 @@ def _require_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _T
     return thing
 
 
-def _look_up_place(call: Call, place: temporary_pb2.Place) -> _Thing:
-    """Look up the place's cleanup and owner. If several handlers match, prefer the one in which it has an owner."""
+def _look_up_file_at_place(call: Call, place: temporary_pb2.Place) -> _Thing:
+    """Look up the cleanup that would delete the file at `place`, and the resource that tracks the file.
+
+    If several handlers match the path, prefer a handler under which the file is already tracked.
+    """
     things = [
         _Thing(each.to_place(), cleanup := each.resolve_cleanup(call), call.node.machine.find_ownership(cleanup.target))
-        for each in places.find_matches(call, place)
+        for each in places.find_handlers_for_place(call, place)
     ]
     owned = [each for each in things if each.ownership.owner is not None]
     if len({each.ownership.owner.key for each in owned if each.ownership.owner}) > 1:
-        location = places.location_of(owned[0].place)
-        raise places.place_error(call, f"{location} is leased in the stores of several handlers; pass a ticket for it")
+        location = places.full_path_or_url(owned[0].place)
+        raise places.invalid_place_error(
+            call, f"{location} is leased in the stores of several handlers; pass a ticket for it"
+        )
     return (owned or things or [_Thing(place)])[0]
 
 
 def _refuse_generated_name(call: Call, place: temporary_pb2.Place, names: str) -> None:
-    """Raise `CallError` if `names` contains a generated temporary name. Call this for a path without an owner."""
+    """Raise `CallError` if `names` contains a generated temporary name.
+
+    Call this for a path that no resource tracks.
+    """
     if drawn := DRAWN_NAME.search(names):
-        problem = f"{places.location_of(place)} is temporary, or is in a temporary folder ({drawn[0]})"
+        problem = f"{places.full_path_or_url(place)} is temporary, or is in a temporary folder ({drawn[0]})"
         remedy = "mount the whole root where the nodes have it, or if it is permanent, rename it without that part"
-        raise places.place_error(call, f"{problem}, but this program sees no root above it; {remedy}")
+        raise places.invalid_place_error(call, f"{problem}, but this program sees no root above it; {remedy}")
 
 
 def _gone_error(place: temporary_pb2.Place, what: str) -> CallError:
-    return errors.from_reason("GONE", f"{places.location_of(place)} {what}")
+    return errors.from_reason("GONE", f"{places.full_path_or_url(place)} {what}")
 
 
 # -- Keeps -------------------------------------------------------------------------------------------------------------
@@ -479,18 +501,18 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
     """Make a file permanent, so that no cleanup deletes it. The caller needs no lease on it."""
     machine = call.node.machine
     for tries_left in reversed(range(KEEP_TRIES_MAX)):
-        thing = await _look_up_for_keep(call, request)
+        thing = await _look_up_file_to_keep(call, request)
         if thing.cleanup is None:
-            await _require_no_root(call, request, thing.place)
+            await _require_outside_all_roots(call, request, thing.place)
             return temporary_pb2.KeepResponse(place=thing.place)
         found = thing.ownership
-        location = places.location_of(thing.place)
+        location = places.full_path_or_url(thing.place)
         may_keep = found.owner is not None or bool(request.ticket) or _may_clean(call, thing.cleanup)
         if found.is_kept and not (may_keep and machine.features.target_keeps):
             return temporary_pb2.KeepResponse(place=thing.place)
         if not may_keep:
             allowed = call.rights.grant.explained or call.rights.grant.cleanups
-            may_be_at_risk = request.is_destination or request.earlier_token or _why_maybe_temporary(call, thing)
+            may_be_at_risk = request.is_destination or request.earlier_token or _explain_deletion_risk(call, thing)
             details = {} if may_be_at_risk else NOT_LEASED
             call.rights.deny(f"keep {location}, which requires the right to have it deleted", allowed, **details)
         if not machine.features.target_keeps:
@@ -498,7 +520,8 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
                 call, f"a keep without a lease needs feature level {Features.target_keeps.level}"
             )
         if places.is_in_bucket(thing.place) and not (found.owner or found.is_kept or request.earlier_token):
-            await _require_object_exists(call, thing.place, thing.cleanup)  # It had no lease, so it may be gone.
+            # No lease has protected the object, so it may already have been deleted.
+            await _require_object_exists(call, thing.place, thing.cleanup)
         generation = found.owner.generation if found.owner else 0
         asked = KeepTarget(call.entered_ms, call.namespace, request.holder, location, thing.cleanup, generation)
         asked = replace(asked, labels=translate.labels(request.labels) if machine.features.kept_renames else ())
@@ -514,36 +537,43 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
     raise AssertionError("the last attempt always raises or returns")
 
 
-async def _look_up_for_keep(call: Call, request: temporary_pb2.KeepRequest) -> _Thing:
-    """Look up the file that a `Keep` request names.
+async def _look_up_file_to_keep(call: Call, request: temporary_pb2.KeepRequest) -> _Thing:
+    """Look up the file that a `Keep` request names, together with the resource that tracks the file.
 
-    For a destination, or for a repeated keep whose owner the caller may not lease, the owner is left out. The state
-    machine then refuses the keep because of that owner, and for a repeated keep it puts a hold on the owner.
+    The resource is left out of the result in two cases, so that the state machine refuses the keep if there is one:
+    - The caller is about to write to the path (`is_destination`).
+    - The caller repeats a keep after a restore, but may not lease the resource. The resource then gets a hold.
     """
     if request.ticket and request.is_destination:
         raise errors.invalid("is_destination", "can be used only with place, not with ticket")
     if request.ticket or not (request.is_destination or request.earlier_token):
-        return await _look_up_request(call, request)
+        return await _look_up_requested_file(call, request)
     await _validate_and_catch_up(call, request)
     place = request.place
-    if request.is_destination:  # Check only its folders, because it may reuse the generated name of another file.
+    if request.is_destination:
+        # Check only the parent folders, because the new file may reuse the generated name of another file.
         _refuse_generated_name(
             call, place, place.mount if place.root else f"{place.path.rpartition('/')[0]} {place.mount}"
         )
-    thing = _look_up_place(call, place)
+    thing = _look_up_file_at_place(call, place)
     owner = thing.ownership.owner
     is_leasable = owner and owner.namespace == call.namespace and call.rights.grant.covers(*owner.key)
     return thing if is_leasable and not request.is_destination else _Thing(thing.place, thing.cleanup)
 
 
-async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place: temporary_pb2.Place) -> None:
-    """Raise `CallError` if a path that matched no root may still be inside one, so that its keep would be lost."""
+async def _require_outside_all_roots(
+    call: Call, request: temporary_pb2.KeepRequest, place: temporary_pb2.Place
+) -> None:
+    """Raise `CallError` if a path that matched no root on this node might still be inside a root.
+
+    No keep is recorded for a path outside all roots, so such a file could still be deleted.
+    """
     if places.is_in_bucket(place):
         await places.require_bucket_known(call, place, to_keep=True)
     elif doubt := _hidden_root_warning(call, place):
         what = "put anything there" if request.is_destination else "keep it"
         remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"
-        details = {} if places.may_be_leased(call, place) else NOT_LEASED
+        details = {} if places.mounted_path_may_be_leased(call, place) else NOT_LEASED
         message = f"place: {place.path} cannot be kept: {doubt}; {remedy}"
         raise errors.from_reason("INVALID_ARGUMENT", message, field="place", **details)
 
@@ -590,10 +620,10 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
         raise errors.invalid("ttl_ms", f"is too long; a ticket lasts at most {format_duration(most_ms)}")
     asked = AcquireLease(call.entered_ms, call.namespace, "", lease_id, PERMANENT_PREFIX, TICKET_HOLDER, ttl_ms)
     call.check(replace(asked, generation=request.generation))
-    thing = await _look_up_request(call, request)
+    thing = await _look_up_requested_file(call, request)
     if not call.node.machine.features.tickets:
         raise _feature_not_enabled_error(call, f"tickets need feature level {Features.tickets.level}")
-    owner = _owner_to_protect(call, request, thing)
+    owner = _find_resource_for_ticket(call, request, thing)
     ticket = tickets.encode_ticket(call, request.secret, thing.place)
     check_text("ticket", ticket, OTHER_BYTES_MAX)
     lease_id = tickets.lease_id_of(ticket)
@@ -607,15 +637,16 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
     return temporary_pb2.HandOverResponse(ticket=ticket)
 
 
-def _owner_to_protect(call: Call, request: temporary_pb2.HandOverRequest, thing: _Thing) -> Resource | None:
-    """Return the resource that the ticket must lease, or None if the file is permanent.
+def _find_resource_for_ticket(call: Call, request: temporary_pb2.HandOverRequest, thing: _Thing) -> Resource | None:
+    """Return the resource that a new ticket must lease, or None if the file is permanent.
 
-    A ticket for a permanent file only carries its name. Access is still checked, because the receiver trusts that name.
+    A ticket for a permanent file protects nothing, and only passes on the file's name. The caller's access is still
+    checked, because the ticket's receiver trusts that name.
     """
     owner = thing.ownership.owner
-    location = places.location_of(thing.place)
+    location = places.full_path_or_url(thing.place)
     if thing.cleanup is None:
-        raise places.place_error(call, f"{location} lies in no root, so it needs no ticket; pass on its name")
+        raise places.invalid_place_error(call, f"{location} lies in no root, so it needs no ticket; pass on its name")
     is_same = owner.generation == request.generation if owner else thing.ownership.is_kept
     if request.generation and not is_same:
         raise _gone_error(thing.place, "is gone")
@@ -625,9 +656,11 @@ def _owner_to_protect(call: Call, request: temporary_pb2.HandOverRequest, thing:
 
 
 async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> temporary_pb2.EndTicketResponse:
-    if tickets.lease_of(call, request.ticket) is None:  # The ticket may not have been replicated to this node yet.
+    if (
+        tickets.find_ticket_lease(call, request.ticket) is None
+    ):  # The ticket may not have been replicated to this node yet.
         await call.read()
-    tickets.decode_place(call, request.ticket)
+    tickets.decode_ticket_location(call, request.ticket)
     await call.submit(
         ReleaseLeases(call.entered_ms, call.namespace, (tickets.lease_id_of(request.ticket),)), LeasesReleased
     )

@@ -47,11 +47,11 @@ def encode_ticket(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
     return TICKET_PREFIX + base64.urlsafe_b64encode(checksum + body).decode().rstrip("=")
 
 
-def decode_place(call: Call, text: str) -> temporary_pb2.Place:
+def decode_ticket_location(call: Call, text: str) -> temporary_pb2.Place:
     """Decode a ticket, and return the location of its file. Raise `CallError` if the ticket is invalid.
 
-    A ticket that is damaged, or was sent to the wrong cluster, is not reported as GONE, because its receiver would then
-    drop the message that carried it.
+    The error's reason is not GONE for a ticket that is damaged or was sent to the wrong cluster. GONE would make the
+    receiving program drop the message that carried the ticket.
     """
     remedy = f"pass on exactly its text, which begins with {TICKET_PREFIX}"
     if not TICKET_FORM.fullmatch(text):
@@ -73,7 +73,7 @@ def lease_id_of(text: str) -> str:
     return encode_id(hashlib.blake2b(text.encode(), digest_size=ID_LENGTH, person=b"ticket").digest())
 
 
-def lease_of(call: Call, text: str) -> LeaseView | None:
+def find_ticket_lease(call: Call, text: str) -> LeaseView | None:
     """Return the ticket's lease, active or ended, from this node's state. Return None if the lease is not known."""
     machine = call.node.machine
     lease = machine.lease(lease_id_of(text), machine.clock_ms)
@@ -81,21 +81,22 @@ def lease_of(call: Call, text: str) -> LeaseView | None:
 
 
 def is_lease_of_generation(lease: LeaseView, resource: Resource) -> bool:
-    """Return True if the lease belongs to this generation of the resource.
+    """Return True if the lease belongs to the resource's current generation, and not to an earlier one of the same
+    name.
 
-    The number of a later generation would be higher than the lease's fencing token.
+    A generation that began after the lease has a number that is higher than the lease's fencing token.
     """
     return lease.resource == resource.name and resource.generation <= lease.fencing_token
 
 
-def allowed_generation(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> int:
+def generation_allowed_by_ticket(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> int:
     """Return the generation that an acquire may lease by presenting its ticket. Refuse the call if there is none.
 
     A holder that is regaining an expired lease is allowed even if its ticket is no longer valid.
     """
     machine = call.node.machine
     namespace = call.namespace
-    lease = lease_of(call, request.ticket)
+    lease = find_ticket_lease(call, request.ticket)
     resource = machine.resource(namespace, request.resource)
     if lease is not None and isinstance(resource, Resource) and is_lease_of_generation(lease, resource):
         return request.generation or resource.generation

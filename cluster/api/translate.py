@@ -177,42 +177,45 @@ def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.Cl
         return OUTCOMES[resource.outcome]
     if machine.batch_progress(resource) and resource.state is not ResourceState.DEAD_LETTER:
         return event_pb2.CLEANUP_OUTCOME_GOES_ON
-    return _latest_outcome_of(resource, machine)
+    return _latest_cleanup_outcome(resource, machine)
 
 
 def outcomes_of(resource: Resource | Tombstone, machine: Queries) -> set[event_pb2.CleanupOutcome.ValueType]:
-    """Return all outcomes by which a search finds the resource. A partly deleted one may also be waiting or failed."""
+    """Return every value of the `outcome` search filter that this resource matches.
+
+    There can be several. For example, a cleanup that has deleted part of its target may also have failed.
+    """
     if isinstance(resource, Resource) and machine.batch_progress(resource):
-        return {event_pb2.CLEANUP_OUTCOME_GOES_ON, _latest_outcome_of(resource, machine)}
+        return {event_pb2.CLEANUP_OUTCOME_GOES_ON, _latest_cleanup_outcome(resource, machine)}
     return {outcome_of(resource, machine)}
 
 
-def _latest_outcome_of(resource: Resource, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
+def _latest_cleanup_outcome(resource: Resource, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
     answer = machine.handler_answer(resource)
     if answer is not None:
         return ANSWERS[answer.kind][0]
     return event_pb2.CLEANUP_OUTCOME_FAILED if resource.last_error else event_pb2.CLEANUP_OUTCOME_UNSPECIFIED
 
 
-def describe_ending(cleaned: Tombstone) -> str:
+def describe_cleanup_outcome(cleaned: Tombstone) -> str:
     """Describe how a cleanup ended, in a phrase that names its target."""
     outcome = cleaned.outcome if cleaned.claim_token else CleanupOutcome.SETTLED
     trash_until_ms = cleaned.trash[-1] if cleaned.trash else 0
-    text = _format_ending(outcome, cleaned.cleanup.target, trash_until_ms)
+    text = _format_outcome_with_target(outcome, cleaned.cleanup.target, trash_until_ms)
     if outcome is CleanupOutcome.ALREADY_GONE and cleaned.attempts > 1:
         return f"{text} (an earlier attempt may have deleted it)"
     return text
 
 
-def _describe_all_endings(cleaned: Tombstone) -> str:
+def _describe_all_cleanup_outcomes(cleaned: Tombstone) -> str:
     """Describe how each of a resource's cleanups ended, in one string."""
     cleanups = cleaned.steps.cleanups if cleaned.steps else ()
-    earlier = zip(cleanups, cleaned.outcomes[:-1], _trash_times(cleaned), strict=False)
-    texts = (_format_ending(outcome, each.target, until_ms) for each, outcome, until_ms in earlier)
-    return "; ".join((*texts, describe_ending(cleaned)))
+    earlier = zip(cleanups, cleaned.outcomes[:-1], _iter_trash_expiry_times(cleaned), strict=False)
+    texts = (_format_outcome_with_target(outcome, each.target, until_ms) for each, outcome, until_ms in earlier)
+    return "; ".join((*texts, describe_cleanup_outcome(cleaned)))
 
 
-def _format_ending(outcome: CleanupOutcome, target: str, trash_until_ms: int) -> str:
+def _format_outcome_with_target(outcome: CleanupOutcome, target: str, trash_until_ms: int) -> str:
     return f"{_format_trash_period(trash_until_ms)}: {target}" if trash_until_ms else f"{ENDINGS[outcome]} {target}"
 
 
@@ -220,8 +223,11 @@ def _format_trash_period(until_ms: int) -> str:
     return f"in the trash until {format_moment(until_ms)}"
 
 
-def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
-    """Yield, for each cleanup, until when its target stays in the trash, or 0. Then yield 0 forever."""
+def _iter_trash_expiry_times(record: Resource | Tombstone) -> Iterator[int]:
+    """Yield, for each of the record's cleanups, the time until which its deleted target stays in the trash, or 0.
+
+    The iterator then yields 0 forever, so that it can be zipped with a list of any length.
+    """
     return chain(record.trash, repeat(0))
 
 
@@ -232,7 +238,7 @@ def describe_progress(resource: Resource, machine: Queries, clock_ms: int | None
     """
     parts = (
         _describe_partial_deletion(resource, machine),
-        _describe_last_answer(resource, machine.handler_answer(resource), clock_ms),
+        _describe_last_handler_result(resource, machine.handler_answer(resource), clock_ms),
     )
     return "; ".join(filter(None, parts))
 
@@ -249,7 +255,7 @@ def _describe_partial_deletion(resource: Resource, machine: Queries) -> str:
     return f"partly deleted: {sentences.describe_deleted_rows(progress)} so far"
 
 
-def _describe_last_answer(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None) -> str:
+def _describe_last_handler_result(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None) -> str:
     """Describe the handler's last answer or error, or return "" if there is neither.
 
     If `clock_ms` is given, also say when the next attempt is due.
@@ -289,7 +295,7 @@ def resource_message(
             attempts=resource.attempts,
             cleaned_wall_ms=machine.time_of_day(resource.cleaned_ms),
             cleanup_outcome=OUTCOMES[overall_outcome(resource.outcomes or (resource.outcome,))],
-            outcome_detail=_describe_all_endings(resource),
+            outcome_detail=_describe_all_cleanup_outcomes(resource),
             steps=step_messages(resource),
             step_outcomes=[OUTCOMES[each] for each in resource.outcomes],
             trash_until_wall_ms=max(resource.trash, default=0),
@@ -404,7 +410,7 @@ def finished_cleanup_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb
     message.target = cleaned.cleanup.target
     message.attempts = cleaned.attempts
     message.outcome = OUTCOMES[cleaned.outcome]
-    message.outcome_detail = describe_ending(cleaned)
+    message.outcome_detail = describe_cleanup_outcome(cleaned)
     message.last_holder = cleaned.last_holder
     if cleaned.labels:
         message.labels.update(dict(cleaned.labels))
@@ -432,13 +438,14 @@ def step_messages(record: Resource | Tombstone) -> list[cleanup_spec_pb2.Cleanup
     steps = record.steps
     if steps is None:
         return None
-    # A kept step is not marked as done, because an older client without `step_outcomes` would think it was deleted.
+    # A step that was skipped because its target is permanent is not marked as done. An older client, which does not
+    # read `step_outcomes`, would otherwise think that the target was deleted.
     done = set(range(steps.done)) - {position for position, each in enumerate(record.outcomes) if each is KEPT}
     return [
         cleanup_spec_pb2.CleanupStep(
             spec=cleanup_spec_message(each), target=each.target, done=position in done, trash_until_wall_ms=until_ms
         )
-        for position, (each, until_ms) in enumerate(zip(steps.cleanups, _trash_times(record), strict=False))
+        for position, (each, until_ms) in enumerate(zip(steps.cleanups, _iter_trash_expiry_times(record), strict=False))
     ]
 
 
@@ -492,7 +499,9 @@ def summarize_story(story: Story, view: ReadView) -> str:
     record = story.record
     left_ms = story.embargo_until_ms - view.clock_ms
     summary = (
-        _summarize_tracked(record, story, view) if isinstance(record, Resource) else _summarize_untracked(story, view)
+        _summarize_tracked_resource(record, story, view)
+        if isinstance(record, Resource)
+        else _summarize_untracked_resource(story, view)
     )
     was_name_kept = story.kept_ms is not None and not (story.kept_targets or story.kept_by)
     if was_name_kept and record is not None and record.cleanup:
@@ -507,33 +516,33 @@ def summarize_story(story: Story, view: ReadView) -> str:
     return summary
 
 
-def _summarize_untracked(story: Story, view: ReadView) -> str:
+def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     """Summarize what happened to a resource that was cleaned, kept or forgotten."""
     last = story.events[-1] if story.events else None
     if isinstance(story.record, Tombstone):
-        return _summarize_cleaned(story.record, story, view)
+        return _summarize_cleaned_resource(story.record, story, view)
     if story.kept_ms is not None or (last and KEPT in last.outcomes):
-        return _summarize_kept(story, last, view)
+        return _summarize_kept_resource(story, last, view)
     if last is None:
         return "no longer tracked, and nothing more is remembered of it"
     ago = _format_age(last.at_ms, view)
     if last.type is EventType.CLEANUP_DONE:  # The tombstone was evicted, but this event remains.
         outcome = last.outcome.replace("_", " ") or "cleaned"
-        return f"{outcome} {ago} ago{_describe_cause(story, 'because')} ({last.detail})"
+        return f"{outcome} {ago} ago{_describe_why_use_ended(story, 'because')} ({last.detail})"
     return f"no longer tracked for {ago} ({last.detail}), so nobody will clean it"
 
 
-def _summarize_cleaned(cleaned: Tombstone, story: Story, view: ReadView) -> str:
+def _summarize_cleaned_resource(cleaned: Tombstone, story: Story, view: ReadView) -> str:
     """Summarize how, when and why the resource's cleanup ended."""
     ago = _format_age(cleaned.cleaned_ms, view)
     if not cleaned.claim_token:
         details = [each.detail for each in story.events if each.type is EventType.CLEANUP_DONE]
         detail = details[-1] if details else "by an operator"
         return f"settled by hand {ago} ago ({detail}); no handler finished the cleanup"
-    when = f"{ago} ago{_describe_cause(story, 'because')}"
+    when = f"{ago} ago{_describe_why_use_ended(story, 'because')}"
     if cleaned.outcomes:
-        return f"all its cleanups were done {when}: {_describe_all_endings(cleaned)}"
-    ending = describe_ending(cleaned)
+        return f"all its cleanups were done {when}: {_describe_all_cleanup_outcomes(cleaned)}"
+    ending = describe_cleanup_outcome(cleaned)
     if cleaned.steps is not None:
         earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
         return f"all its cleanups were done {when}: first {earlier}; then {ending}"
@@ -546,12 +555,11 @@ def _summarize_cleaned(cleaned: Tombstone, story: Story, view: ReadView) -> str:
     return f"cleaned {when}"
 
 
-def _summarize_kept(story: Story, last: Event | None, view: ReadView) -> str:
-    """Summarize a name that has no resource any more, because it was kept, or its cleanup found the target kept."""
+def _summarize_kept_resource(story: Story, last: Event | None, view: ReadView) -> str:
+    """Summarize what happened to a resource that is no longer tracked because its target was made permanent."""
     ended = ""
-    if last and (
-        KEPT in last.outcomes or last.holder
-    ):  # The end of a use that only read the file is not worth reporting.
+    # If a program only leased the permanent file to read it, the end of that lease is not worth reporting.
+    if last and (KEPT in last.outcomes or last.holder):
         how = last.detail if KEPT in last.outcomes else f"forgotten {last.detail}"
         ended = f"its last use ended {_format_age(last.at_ms, view)} ago: {how}"
         if len(set(last.outcomes)) > 1:
@@ -563,12 +571,16 @@ def _summarize_kept(story: Story, last: Event | None, view: ReadView) -> str:
 
 
 def _keep_time_ms(story: Story, view: ReadView) -> int:
-    """Return the cluster time of the keep. A keep stores only whole seconds, so an event in that second refines it."""
+    """Return the cluster time at which the resource's target was made permanent.
+
+    The state stores this time only in whole seconds. If the resource has an event in that second, the event's time is
+    used.
+    """
     last_ms = min((story.kept_ms or 0) + 999, view.clock_ms)
     return max((each.at_ms for each in story.events if each.at_ms // 1_000 == last_ms // 1_000), default=last_ms)
 
 
-def _describe_cause(story: Story, conjunction: str) -> str:
+def _describe_why_use_ended(story: Story, conjunction: str) -> str:
     """Return a clause, starting with `conjunction`, that says what ended the resource's use, or "" if that is
     unknown.
     """
@@ -621,7 +633,7 @@ def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries)
     return f"; it is cleaned {when}{ordered}"
 
 
-def _summarize_tracked(resource: Resource, story: Story, view: ReadView) -> str:
+def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView) -> str:
     """Summarize the state of a resource that is still tracked, and what its cleanup is waiting for."""
     clock_ms = view.clock_ms
     kept = f"; {story.kept_by} made it permanent, so it is never cleaned" if story.kept_by else ""
@@ -631,7 +643,7 @@ def _summarize_tracked(resource: Resource, story: Story, view: ReadView) -> str:
         holders = ", ".join(names[:HOLDERS_NAMED_MAX]) + more
         after = kept or _describe_future_cleanup(resource, story, view.machine)
         return f"in use: {counted(len(resource.leases), 'lease')} of {holders}{after}"
-    since = f"an orphan for {_format_age(resource.orphaned_ms, view)}{_describe_cause(story, 'since')}"
+    since = f"an orphan for {_format_age(resource.orphaned_ms, view)}{_describe_why_use_ended(story, 'since')}"
     if kept:
         return since + kept
     if resource.moved_away and resource.kept_as:
@@ -641,7 +653,7 @@ def _summarize_tracked(resource: Resource, story: Story, view: ReadView) -> str:
     if resource.interrupted is not None:
         done = counted(resource.interrupted.step, "cleanup")
         since += f", with {done} done before a restore; the first one runs again"
-    progress = _describe_last_answer(resource, story.answer, clock_ms)
+    progress = _describe_last_handler_result(resource, story.answer, clock_ms)
     deleted = _describe_partial_deletion(resource, view.machine)
     partly = f"; {deleted}" if deleted else ""
     if resource.state is ResourceState.CLAIMED and resource.claim is not None:
@@ -656,7 +668,7 @@ def _summarize_tracked(resource: Resource, story: Story, view: ReadView) -> str:
     if first is None:
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"
     if progress:
-        since = f"{since}; {_describe_last_answer(resource, story.answer, None)}"
+        since = f"{since}; {_describe_last_handler_result(resource, story.answer, None)}"
     until = f", for {_format_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
     not_cleaned = "not cleaned" if first.kind is Wait.KEPT else "not cleaned yet"
     return f"{since}; {not_cleaned} because {describe_obstacle(first)}{until}"

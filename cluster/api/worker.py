@@ -45,10 +45,11 @@ async def poll(call: Call, request: worker_pb2.PollRequest) -> worker_pb2.PollRe
 
 
 async def report_refused_worker(call: Call, request: worker_pb2.PollRequest) -> None:
-    """Report to the leader that a refused worker's host still exists, so that `when_absent` does not abandon it (I12).
+    """Tell the leader that a worker's host still exists, although the worker's call was refused (I12).
 
-    The report is a Poll without a worker id, which gets no tasks. An unauthorized caller who knows a host's id can use
-    this only to keep that host's resources tracked.
+    Otherwise the handler's `when_absent` option could abandon the host's resources. The report is a Poll without a
+    worker id, which gets no tasks. An unauthorized caller who knows a host's id can use this only to keep that host's
+    resources tracked.
     """
     if (request.handler, request.host) in call.node.machine.absent_hosts():
         await _forward_to_leader(call, worker_pb2.PollRequest(handler=request.handler, host=request.host))
@@ -56,7 +57,7 @@ async def report_refused_worker(call: Call, request: worker_pb2.PollRequest) -> 
 
 async def begin(call: Call, request: worker_pb2.BeginRequest) -> worker_pb2.BeginResponse:
     """Forward to the leader a worker's request to begin its tasks."""
-    call.check_items("task_ids", len(request.task_ids))
+    call.check_item_count("task_ids", len(request.task_ids))
     _check_ids(request.worker_id, "task_ids[{}]", request.task_ids)
     response: worker_pb2.BeginResponse = await _forward_to_leader(call, request)
     return response
@@ -67,7 +68,7 @@ async def answer(call: Call, request: worker_pb2.AnswerRequest) -> worker_pb2.An
 
     Only the ids are validated, because refusing an answer for its reason text would lose the report of a deletion.
     """
-    call.check_items("answers", len(request.answers))
+    call.check_item_count("answers", len(request.answers))
     _check_ids(request.worker_id, "answers[{}].task_id", (each.task_id for each in request.answers))
     response: worker_pb2.AnswerResponse = await _forward_to_leader(call, request)
     return response
@@ -106,7 +107,7 @@ def _check_ids(worker_id: str, field: str, task_ids: Iterable[str]) -> None:
 def _validate_poll_request(call: Call, request: worker_pb2.PollRequest) -> None:
     """Raise `CallError` if any field of a worker's Poll request is invalid."""
     if request.held:
-        call.check_items("held", len(request.held))
+        call.check_item_count("held", len(request.held))
     _check_ids(request.worker_id, "held[{}]", request.held)
     require("handler", request.handler)
     require("name", request.name)

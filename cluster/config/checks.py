@@ -68,11 +68,11 @@ def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
             "node.id", f"{settings.node.id} is not among cluster.members", f"use one of {', '.join(ids)}, or add it"
         )
         return
-    yield from _check_loopback(settings)
+    yield from _check_insecure_remote_addresses(settings)
     yield from _check_raft_tls(settings)
-    yield from _check_access(settings)
-    yield from _check_raft(settings)
-    yield from _check_clock(settings)
+    yield from _check_access_and_tls_files(settings)
+    yield from _check_raft_settings(settings)
+    yield from _check_clock_settings(settings)
     yield from _check_duplicate_listeners(settings)
     yield from check_storage(settings.storage)
     if settings.node.skip_entries and not features.for_level(settings.node.feature_level).skipped_entries:
@@ -114,7 +114,7 @@ def allows_remote_members(settings: NodeSettings) -> bool:
     return raft.tls_certificate is not None or (raft.insecure_plaintext and settings.access.mode != "enforce")
 
 
-def _check_access(settings: NodeSettings) -> Iterator[Problem]:
+def _check_access_and_tls_files(settings: NodeSettings) -> Iterator[Problem]:
     """Yield a problem for a missing grants file, and for each file in `[api_tls]` that is missing or unused."""
     if settings.access.mode != "off" and settings.access.grants is None:
         problem = f"it is missing, and access.mode is {settings.access.mode}"
@@ -132,7 +132,7 @@ def _check_access(settings: NodeSettings) -> Iterator[Problem]:
             yield Problem(f"api_tls.{key}", "it is set, but nothing uses it", f"set {users}, or remove it")
 
 
-def _check_loopback(settings: NodeSettings) -> Iterator[Problem]:
+def _check_insecure_remote_addresses(settings: NodeSettings) -> Iterator[Problem]:
     """Yield a problem for each Raft or peer address that is not on loopback, unless remote members are allowed."""
     if allows_remote_members(settings):
         return
@@ -185,9 +185,9 @@ def _check_raft_tls(settings: NodeSettings) -> Iterator[Problem]:
         yield Problem("raft.insecure_plaintext", "it conflicts with the TLS files in [raft]", "remove one of them")
 
 
-def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
+def _check_raft_settings(settings: NodeSettings) -> Iterator[Problem]:
     """Yield the conflicts among Raft's timeouts. If there are none, yield any error from `RaftSettings`' own checks."""
-    problems = [problem for rule in TIMING_RULES for problem in _check_timing(rule, settings.raft)]
+    problems = [problem for rule in TIMING_RULES for problem in _check_raft_timing_rule(rule, settings.raft)]
     yield from problems
     if not problems:
         try:
@@ -196,7 +196,7 @@ def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
             yield Problem("raft", str(error), "correct that setting")
 
 
-def _check_timing(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
+def _check_raft_timing_rule(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
     key = setting_key("raft", rule.name)
     value_ms = getattr(raft, rule.name)
     bound = _FACTOR_WORDS.get(rule.factor, f"{rule.factor} times ") + setting_key("raft", rule.other)
@@ -256,7 +256,7 @@ def _build_raft_tls_files(raft: RaftSection) -> TlsFiles | None:
     return TlsFiles(raft.tls_certificate, raft.tls_key, raft.tls_authority, client)
 
 
-def _check_clock(settings: NodeSettings) -> Iterator[Problem]:
+def _check_clock_settings(settings: NodeSettings) -> Iterator[Problem]:
     bound_ms, bound = min(
         (settings.clock.step_ms, "clock.step, so cluster time would fall behind in a healthy cluster"),
         (settings.raft.election_timeout_ms_max, "raft.election_timeout_max, so cleanups would stall between probes"),

@@ -8,8 +8,8 @@ from garbagetruck.cluster.machine.model import LONG_CLAIM_MS_MAX, Bounds
 BATCH_MAX = 256
 """The most cleanups in one proposal. The commit queue would split a larger proposal into several batches."""
 CALLED_WITHIN_MS = 1_000
-"""For this long after an application's call, the cluster counts as busy, and cleanups give priority to further
-calls.
+"""How long the cluster counts as busy after a call from an application. While it is busy, calls take priority over
+cleanups.
 """
 MARGIN_MS = 1_000
 """How much longer a cleanup's claim lasts than the timeout of its attempt."""
@@ -54,7 +54,11 @@ class ExecutorSettings:
     rest_ms: int = 250
     """The delay before a cleanup is tried again after its claim was refused or lost."""
     resting_max: int = 1_000
-    """No cleanup is started while this many are waiting out `rest_ms`, since the cluster evidently grants no claims."""
+    """The number of cleanups waiting to retry a refused or lost claim at which the executor stops starting new
+    cleanups.
+
+    So many failed claims show that the cluster is not granting any at the moment.
+    """
     idle_pause_ms: int = 50
     """How long the executor sleeps before it looks for work again, when none of the due cleanups could be started."""
     report_retry_ms_min: int = 50

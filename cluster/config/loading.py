@@ -28,7 +28,7 @@ from garbagetruck.base.reading import FileError, read_secret, read_toml
 from garbagetruck.cluster.config.checks import Problem, SettingsError, find_conflicts, find_settings_warnings
 from garbagetruck.cluster.config.settings import NodeSettings, setting_key
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
-from garbagetruck.cluster.config.values import NAME_LENGTH_MAX, InvalidValueError, ValueKind, locate_errors_at
+from garbagetruck.cluster.config.values import NAME_LENGTH_MAX, InvalidValueError, ValueKind, prefix_error_location
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.secret import Secret
 
@@ -128,7 +128,7 @@ def load_settings(
     known = {leaf.key: leaf for leaf in list_settings()}
     raw: dict[str, tuple[object, Origin]] = {}
     if file is not None:
-        for key, value in _flatten(_read_file(file) if table is None else table, known):
+        for key, value in _flatten_to_dotted_keys(_read_file(file) if table is None else table, known):
             raw[key] = (value, Origin("file", str(file)))
     for leaf in known.values():
         if leaf.variable in environment:
@@ -146,7 +146,7 @@ def load_settings(
         elif leaf.kind is not HANDLERS:
             section, name = leaf.path
             value, origin = raw[key]
-            with _collect_problem(problems, key, origin):
+            with _catch_invalid_value_as_problem(problems, key, origin):
                 sections[section][name] = _make_path_absolute(leaf.kind.parse(value), origin)
     handler_problems: list[Problem] = []
     further = sections["cleanup"].get("handlers_file")
@@ -217,12 +217,14 @@ def _read_file(file: Path) -> dict[str, object]:
         raise SettingsError((Problem(str(file), error.problem, remedy),)) from error
 
 
-def _flatten(table: Mapping[str, object], known: Mapping[str, Leaf], prefix: str = "") -> Iterator[tuple[str, object]]:
+def _flatten_to_dotted_keys(
+    table: Mapping[str, object], known: Mapping[str, Leaf], prefix: str = ""
+) -> Iterator[tuple[str, object]]:
     """Yield (dotted key, value) for the entries of a nested TOML table. A known setting's value is not flattened."""
     for name, value in table.items():
         key = f"{prefix}{name}"
         if key not in known and isinstance(value, Mapping) and (value or key in _section_names()):
-            yield from _flatten(value, known, f"{key}.")
+            yield from _flatten_to_dotted_keys(value, known, f"{key}.")
         else:
             yield key, value
 
@@ -256,7 +258,7 @@ def _unknown_key_problem(key: str, origin: Origin, known: Mapping[str, Leaf]) ->
 
 
 @contextmanager
-def _collect_problem(problems: list[Problem], key: str, origin: Origin) -> Iterator[None]:
+def _catch_invalid_value_as_problem(problems: list[Problem], key: str, origin: Origin) -> Iterator[None]:
     """Catch an `InvalidValueError` from the block, and append it to `problems` instead of raising it."""
     try:
         yield
@@ -284,11 +286,11 @@ def _collect_handler_tables(
     """
     tables: Mapping[str, object] = {}
     further: Mapping[str, object] = {}
-    with _collect_problem(problems, "handlers", origin):
+    with _catch_invalid_value_as_problem(problems, "handlers", origin):
         tables = HANDLERS.parse(raw)
     if file is not None:
         try:
-            with _collect_problem(problems, "handlers", Origin("file", str(file))):
+            with _catch_invalid_value_as_problem(problems, "handlers", Origin("file", str(file))):
                 further = HANDLERS.parse(read_handlers_file(file, has_file_handler="file" in tables))
         except SettingsError as error:
             problems += error.problems
@@ -305,7 +307,7 @@ def _parse_handlers(
     """
     handlers = {}
     for name, (table, origin) in tables.items():
-        with _collect_problem(problems, "handlers", origin):
+        with _catch_invalid_value_as_problem(problems, "handlers", origin):
             handlers[name] = _load_handler_secrets(parse_handler(name, table), environment)
     return handlers
 
@@ -325,7 +327,7 @@ def _load_handler_secrets(handler: HandlerSettings, environment: Mapping[str, st
         except InvalidValueError as error:
             raise HandlerSettingsError(handler.name, error.at[1:], error.problem, error.remedy) from error
 
-    with locate_errors_at(f".{handler.name}"):
+    with prefix_error_location(f".{handler.name}"):
         return replace(handler, options=resolve_options(), read_again=reload_secrets)
 
 

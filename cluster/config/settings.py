@@ -82,7 +82,7 @@ class SkippedEntry:
         return f"{self.index}:{self.checksum:08x}"
 
 
-def _parse_skipped(raw: object) -> tuple[SkippedEntry, ...]:
+def _parse_skipped_log_entries(raw: object) -> tuple[SkippedEntry, ...]:
     remedy = 'copy the list from the last log line of the crashed node, as in ["1234:9af3c2d1"]'
     found: dict[int, SkippedEntry] = {}
     for row in parse_list(raw, SKIPPED_MAX, remedy):
@@ -96,7 +96,9 @@ def _parse_skipped(raw: object) -> tuple[SkippedEntry, ...]:
 
 
 SKIPPED_ENTRIES = ValueKind(
-    "list", f'up to {SKIPPED_MAX} of `"INDEX:CRC32"`, the checksum as eight hexadecimal digits', _parse_skipped
+    "list",
+    f'up to {SKIPPED_MAX} of `"INDEX:CRC32"`, the checksum as eight hexadecimal digits',
+    _parse_skipped_log_entries,
 )
 
 

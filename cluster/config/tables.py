@@ -20,8 +20,8 @@ from garbagetruck.cluster.config.values import (
     ValueKind,
     decode_json,
     duration,
-    locate_errors_at,
     parse_list,
+    prefix_error_location,
     whole_number,
 )
 from garbagetruck.cluster.handlers.settings import (
@@ -54,12 +54,12 @@ class MemberSettings:
     peer: Address
 
 
-def _parse_keys(table: Mapping[str, object], kinds: Mapping[str, ValueKind[Any]]) -> dict[str, Any]:
+def _parse_known_table_values(table: Mapping[str, object], kinds: Mapping[str, ValueKind[Any]]) -> dict[str, Any]:
     """Parse the value of each key of `table` that is listed in `kinds`. Other keys are ignored."""
     values = {}
     for key, kind in kinds.items():
         if key in table:
-            with locate_errors_at(f".{key}"):
+            with prefix_error_location(f".{key}"):
                 values[key] = kind.parse(table[key])
     return values
 
@@ -69,7 +69,7 @@ def _parse_members(raw: object) -> tuple[MemberSettings, ...]:
     members: dict[str, MemberSettings] = {}
     owners: dict[str, str] = {}
     for position, row in enumerate(parse_list(raw, MEMBERS_MAX, remedy)):
-        with locate_errors_at(f"[{position}]"):
+        with prefix_error_location(f"[{position}]"):
             member = _parse_member(row)
             if members.setdefault(member.id, member) is not member:
                 raise InvalidValueError(f"{member.id} is named twice", "give each node its own id", at=".id")
@@ -92,7 +92,7 @@ def _parse_member(row: object) -> MemberSettings:
     wrong += [f"{key} is not known" for key in row if key not in _MEMBER]
     if wrong:
         raise InvalidValueError(" and ".join(wrong), remedy)
-    return MemberSettings(**_parse_keys(row, _MEMBER))
+    return MemberSettings(**_parse_known_table_values(row, _MEMBER))
 
 
 MEMBERS = ValueKind(
@@ -142,11 +142,11 @@ LIMITS: Mapping[str, ValueKind[Any]] = {
 
 def parse_handler(name: str, table: object) -> HandlerSettings:
     """Parse one handler's table from the configuration. Raise `InvalidValueError` if it is invalid."""
-    with locate_errors_at(f".{name}"):
+    with prefix_error_location(f".{name}"):
         if not isinstance(table, Mapping):
             raise InvalidValueError(f"{table!r} is not a table", _HANDLER_REMEDY)
         NAME.parse(name)
-        given = _parse_keys(table, {"kind": NAME, **LIMITS})
+        given = _parse_known_table_values(table, {"kind": NAME, **LIMITS})
         if "burst" in given:
             if "rate" not in given:
                 raise InvalidValueError("a burst needs a rate", "give `rate`, too, or leave it out", at=".burst")

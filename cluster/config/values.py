@@ -53,7 +53,7 @@ class InvalidValueError(ProblemError, ValueError):
 
 
 @contextmanager
-def locate_errors_at(part: str) -> Iterator[None]:
+def prefix_error_location(part: str) -> Iterator[None]:
     """Prefix `part`, such as `[1]` or `.api`, to the location of any `InvalidValueError` that the block raises."""
     try:
         yield

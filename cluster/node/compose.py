@@ -224,7 +224,7 @@ class NodeParts:
         )
         self.storage = _build_storage_service(settings, core, world, tuning)
         self._build_cleanup_components(settings, identity, core, world, tuning)
-        self._build_peers(settings, identity, core, world)
+        self._build_peer_components(settings, identity, core, world)
         self._build_gateway(identity, core)
         self.memory = MemoryAlarm(
             world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory_alarm
@@ -358,7 +358,7 @@ class NodeParts:
             wall_ms=world.clocks.wall_ms,
         )
 
-    def _build_peers(self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World) -> None:
+    def _build_peer_components(self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World) -> None:
         own = RaftMember(identity.node_id, str(settings.peer_listen))
 
         def to_peer_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
@@ -369,7 +369,8 @@ class NodeParts:
             members=to_peer_members(core.directory.places),
             disks=MemberDisks(core.machine.members),
             settings=raft_settings(settings),
-            outstanding_max=FORWARDS_OUTSTANDING_MAX + 2 * RELAYED_MAX,  # a worker may have a Poll and a hang-up
+            # Each relayed worker may have two requests in flight: its Poll, and the notice that it has disconnected.
+            outstanding_max=FORWARDS_OUTSTANDING_MAX + 2 * RELAYED_MAX,
             monotonic_ns=world.clocks.monotonic_ns,
             random=world.random,
             on_fatal=world.on_fatal,

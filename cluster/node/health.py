@@ -103,9 +103,9 @@ class Health:
 
 @dataclass
 class NodeStatusBoard(PeerStatus):
-    """Fetches the status of any member, including its state digest, and runs this node's health checks.
+    """Fetches the status of any member, including the hash of its state, and runs this node's health checks.
 
-    Neither needs a leader or a log entry.
+    Both work without a leader, and write nothing to the Raft log.
     """
 
     node_id: str
@@ -165,7 +165,8 @@ class NodeStatusBoard(PeerStatus):
         now_s = asyncio.get_running_loop().time
         peers = sorted({*nodes} - {self.node_id})
         number = int(now_s() / CHECK_STEP_S) + 1
-        # Wait until the step is over, so that the check starts after all requests that share its number.
+        # All requests within one `CHECK_STEP_S` get the same `number`, and share one check. Wait until that interval
+        # is over, so that the check starts after the last of them has arrived.
         await asyncio.sleep(CHECK_STEP_S)
         check_s = min(check_s, CHECK_S_MAX)
         until_s = now_s() + check_s

@@ -36,8 +36,8 @@ from garbagetruck.cluster.members.identity import DataFolder, IdentityError, Nod
 from garbagetruck.cluster.node.compose import build_handler_reloader
 from garbagetruck.cluster.node.founding_check import warn_of_reused_roots
 from garbagetruck.cluster.node.logs import configure_logs
-from garbagetruck.cluster.node.memory import limit_log_to_memory
-from garbagetruck.cluster.node.preflight import check_authorities
+from garbagetruck.cluster.node.memory import cap_raft_log_size_settings
+from garbagetruck.cluster.node.preflight import check_authorities_are_separate
 from garbagetruck.cluster.node.real_world import real_world
 from garbagetruck.cluster.node.restart_check import RestartCheck
 from garbagetruck.cluster.node.running import ServerNode
@@ -53,7 +53,7 @@ _log = structlog.get_logger(__name__)
 EXIT_DONE = 0
 EXIT_REFUSED = 1
 EXIT_DAMAGED = 65
-"""The exit code for a data folder that is damaged or otherwise unusable. This and the next three follow sysexits.h."""
+"""The exit code for a data folder that is damaged or otherwise unusable. The exit codes here follow sysexits.h."""
 EXIT_REMOVED = 69
 """The exit code for a node that has been removed from its cluster, and so should not be restarted."""
 EXIT_BUG = 70
@@ -79,7 +79,10 @@ STORAGE_THREADS = 2
 EXIT_FLUSH_S_MAX = 2.0
 """How long an exiting process waits to write its log. Writing blocks if the pipe is full and its reader has stopped."""
 GC_THRESHOLDS = (50_000, 20, 50)
-"""The thresholds for Python's garbage collector. With the defaults, it takes a quarter of the time to load a state."""
+"""The thresholds for Python's garbage collector.
+
+With Python's default thresholds, garbage collection takes a quarter of the time that is spent loading the state.
+"""
 
 _EXITS: dict[type[Exception], tuple[str, int]] = {
     DiskFailed: ("disk_failed", EXIT_DISK),
@@ -164,7 +167,7 @@ def _find_reason_not_to_start(settings: NodeSettings, *, join: bool) -> str:
         return WITHOUT_ASSERTIONS
     if join and not settings.peers:
         return NOBODY_TO_JOIN
-    return str(next(check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority), ""))
+    return str(next(check_authorities_are_separate(settings.raft.tls_authority, settings.api_tls.client_authority), ""))
 
 
 async def _run_node(
@@ -183,7 +186,7 @@ async def _run_node(
             real = real_world(settings, identity, threads=threads, on_fatal=die)
             assert real.memory is not None, "a process measures its memory"
             world = replace(real, disk=disk, clocks=clocks)
-            node = ServerNode(limit_log_to_memory(real.memory.limit_bytes(), settings), identity, world)
+            node = ServerNode(cap_raft_log_size_settings(real.memory.limit_bytes(), settings), identity, world)
         for difference in node.core.directory.find_configuration_mismatches():
             _log.warning("settings", warning=difference)
         try:

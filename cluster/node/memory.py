@@ -43,7 +43,8 @@ RESUME_SHARE = 0.9
 RECORD_BYTES_MAX = 16 * 1024
 """An upper bound on the memory that one lease, session or resource uses.
 
-If the records could not fill the state's share even at this size, they are not the cause of the high memory use.
+It gives an upper bound for the size of the whole state. If even that fits within `STATE_SHARE`, the state is not the
+cause of a high memory use.
 """
 LOG_SHARE = 1 / 64
 """The cap on `raft.snapshot_log_bytes`, as a fraction of the memory limit."""
@@ -117,7 +118,7 @@ class ProcessMemory(Memory):
                     yield mount / "memory" / group / "memory.limit_in_bytes"
 
 
-def limit_log_to_memory(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
+def cap_raft_log_size_settings(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
     """Return `settings` with the size limits of the Raft log lowered to fit `limit_bytes`, since the log is kept in
     memory.
     """
@@ -194,7 +195,10 @@ class MemoryAlarm(ApplyListener):
         self._announce(self.is_on)
 
     def _is_memory_low(self) -> bool:
-        """Return True if the alarm should be on, by the rules in the module's docstring."""
+        """Return True if the alarm should be on, because the node has no memory for new leases and sessions.
+
+        The module's docstring explains the rules.
+        """
         margin = RESUME_SHARE if self.is_on else 1
         share_bytes = (self.limit_bytes - PROGRAM_BYTES) * STATE_SHARE
         if self.resident_bytes < PROGRAM_BYTES + share_bytes * margin:

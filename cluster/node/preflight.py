@@ -92,7 +92,7 @@ def _check_files(settings: NodeSettings) -> Iterator[Problem]:
     """Yield the problems with the certificate, grant and password files that the settings name. This call blocks."""
     yield from check_peer_certificate(settings)
     yield from check_api_certificate(settings)
-    yield from check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority)
+    yield from check_authorities_are_separate(settings.raft.tls_authority, settings.api_tls.client_authority)
     yield from check_grants(settings.access.grants)
     if settings.storage.kind == "postgres":
         try:
@@ -101,7 +101,7 @@ def _check_files(settings: NodeSettings) -> Iterator[Problem]:
             yield Problem("storage.password_file", error.what, error.remedy)
 
 
-def check_authorities(of_nodes: Path | None, of_clients: Path | None) -> Iterator[Problem]:
+def check_authorities_are_separate(of_nodes: Path | None, of_clients: Path | None) -> Iterator[Problem]:
     """Yield a problem if the nodes' CA also accepts client certificates, which would let a client pose as a node.
 
     A node also runs this check when it starts.
@@ -141,7 +141,7 @@ def check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
     try:
         now_ms = SYSTEM_CLOCKS.wall_ns() // NS_PER_MS
         tls = api_tls_settings(settings)
-        if tls and (why := load_certificates(tls).why_invalid(tls, now_ms)):
+        if tls and (why := load_certificates(tls).explain_invalid_dates(tls, now_ms)):
             key, _, problem = why.partition(": ")
             yield Problem(key, problem, "check the clock, or run `garbagetruck tls renew`")
     except OSError as error:

@@ -21,7 +21,11 @@ import structlog
 
 from garbagetruck.base.following import fingerprint_files
 from garbagetruck.base.reading import read_pem
-from garbagetruck.cluster.access.certificates import check_keeps_an_authority, load_certificates, strip_private_keys
+from garbagetruck.cluster.access.certificates import (
+    load_certificates,
+    require_overlap_with_saved_authorities,
+    strip_private_keys,
+)
 from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls_settings, raft_settings
@@ -31,7 +35,7 @@ from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.compose import LAST_AUTHORITY, NodeParts
 from garbagetruck.cluster.node.preflight import (
     check_api_certificate,
-    check_authorities,
+    check_authorities_are_separate,
     check_grants,
     check_peer_certificate,
 )
@@ -105,16 +109,16 @@ class RestartCheck:
     def _find_problems(self) -> Iterator[Problem | str]:
         fingerprint = self._fingerprint_configuration()
         if fingerprint != self._last_valid_fingerprint:
-            if problem := next(self._configuration_problems(), None):
+            if problem := next(self._find_configuration_problems(), None):
                 yield problem
                 return
             self._last_valid_fingerprint = fingerprint
         settings = self._latest.settings
-        yield from self._peer_tls_problems(settings)
-        yield from _api_tls_problems(settings)
+        yield from self._find_peer_tls_problems(settings)
+        yield from _find_api_tls_problems(settings)
         # If node.data_dir has changed, the folder will be moved while the node is down, so it cannot be checked yet.
         if settings.node.data_dir == self._at_start.settings.node.data_dir:
-            yield from self._folder_problems(settings)
+            yield from self._find_data_folder_problems(settings)
         level_used = self._node.core.machine.level_used
         if settings.node.feature_level < level_used:
             yield Problem("node.feature_level", f"the cluster uses level {level_used} already", "remove the setting")
@@ -130,7 +134,7 @@ class RestartCheck:
         files += (Path(file) for each in registry.handlers for file in each.files)
         return fingerprint_files([*self._latest.files, *files]), registry.problem
 
-    def _configuration_problems(self) -> Iterator[Problem]:
+    def _find_configuration_problems(self) -> Iterator[Problem]:
         try:
             if self._at_start.files:
                 self._latest = self._at_start.read_again()
@@ -142,11 +146,11 @@ class RestartCheck:
         running_handlers = [] if registry.problem else [each.settings for each in registry.handlers]
         changed_handlers = {name: each for name, each in settings.handlers.items() if each not in running_handlers}
         yield from check_handlers(changed_handlers, look=False)
-        yield from check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority)
+        yield from check_authorities_are_separate(settings.raft.tls_authority, settings.api_tls.client_authority)
         if Mode(settings.access.mode) is Mode.ENFORCE:  # with bad grants, the node would refuse every call
             yield from check_grants(settings.access.grants)
 
-    def _peer_tls_problems(self, settings: NodeSettings) -> Iterator[Problem]:
+    def _find_peer_tls_problems(self, settings: NodeSettings) -> Iterator[Problem]:
         files = raft_settings(settings).tls
         is_alone = len(self._node.core.directory.places) == 1
         if files is not None and is_alone:
@@ -155,7 +159,7 @@ class RestartCheck:
                 return  # a single node has no peer that would verify its certificate
         yield from check_peer_certificate(settings)
 
-    def _folder_problems(self, settings: NodeSettings) -> Iterator[str]:
+    def _find_data_folder_problems(self, settings: NodeSettings) -> Iterator[str]:
         folder = DataFolder(settings.node.data_dir)
         try:
             folder.read_and_check_identity(settings.cluster.id, settings.node.id, settings.cluster.incarnation)
@@ -167,13 +171,13 @@ class RestartCheck:
             yield str(error)
 
 
-def _api_tls_problems(settings: NodeSettings) -> Iterator[Problem | str]:
+def _find_api_tls_problems(settings: NodeSettings) -> Iterator[Problem | str]:
     tls = api_tls_settings(settings)
     if tls is None:
         return
     try:
         if authorities := load_certificates(tls).client_authority:
-            check_keeps_an_authority(authorities, settings.node.data_dir / LAST_AUTHORITY)
+            require_overlap_with_saved_authorities(authorities, settings.node.data_dir / LAST_AUTHORITY)
     except OSError as error:
         yield str(error)
     if tls.serves_api:  # with an expired certificate the node would start, but no client could connect

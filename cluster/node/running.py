@@ -142,7 +142,7 @@ class Node(NodeParts):
             await stop.wait()
 
         serving = asyncio.create_task(serve_until_stopped())
-        await _wait_for_first(serving, stop.wait(), removed.wait())
+        await _wait_for_first_completed(serving, stop.wait(), removed.wait())
         if not (serving.cancelled() or removed.is_set()):
             serving.result()
         return removed.is_set()
@@ -177,7 +177,8 @@ class Node(NodeParts):
         if self.core.leadership.leading and len(self.core.log.status.voters) > 1:
             handed_over = await self.core.leadership.hand_over()
             _log.info("leadership_handed_over" if handed_over else "leadership_not_handed_over")
-        if self.storage is not None:  # this follows the handover, so that writes do not wait for the copy
+        # Leadership is handed over first, so that clients' writes need not wait for the last copy to the storage.
+        if self.storage is not None:
             await self.storage.drain(min(timeout_s, STORAGE_DRAIN_S))
         self.forward_handler.drain()
         with contextlib.suppress(TimeoutError):  # if the address book is outdated, peers supply the addresses
@@ -277,10 +278,10 @@ async def wait_until_vote_unneeded(stop: asyncio.Event, gone: asyncio.Event) -> 
     member record only after that.
     """
     _log.info("taking_leave", at_most_s=REMOVAL_WAIT_S_MAX)
-    await _wait_for_first(stop.wait(), gone.wait(), asyncio.sleep(REMOVAL_WAIT_S_MAX))
+    await _wait_for_first_completed(stop.wait(), gone.wait(), asyncio.sleep(REMOVAL_WAIT_S_MAX))
 
 
-async def _wait_for_first(*waits: Awaitable[object]) -> None:
+async def _wait_for_first_completed(*waits: Awaitable[object]) -> None:
     """Wait until one of the awaitables finishes, and then cancel the others."""
     tasks = [asyncio.ensure_future(each) for each in waits]
     try:

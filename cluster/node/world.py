@@ -121,9 +121,10 @@ class World:
     on_fatal: Callable[[BaseException], None]
     """The callback for fatal errors. It must end the node promptly, with a failure status."""
     has_lasting_roots: bool
-    """True if the `file` handlers' roots can outlive the cluster's state.
+    """True if the folders that the `file` handlers clean can outlive the cluster's state.
 
-    The leader then keeps a progress file in each root, by which it detects lost writes (`cleanup/root_watch.py`).
+    The leader then keeps a progress file in each of these roots. If the file is ahead of the cluster's state, the
+    cluster has lost writes (`cleanup/root_watch.py`).
     """
 
 

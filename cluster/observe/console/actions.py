@@ -199,7 +199,7 @@ async def plan_close_breaker(visit: Visit) -> Plan:
     return Plan("Close the breaker", effects, run, "/cleanups", f"open ({breaker.reason})")
 
 
-async def plan_settle_cleanups(verdict: int, detail: str, visit: Visit) -> Plan:
+async def plan_decision_on_cleanups(verdict: int, detail: str, visit: Visit) -> Plan:
     """Build the plan for applying an operator's decision (`verdict`), such as a retry, to the selected cleanups.
 
     Cleanups that have changed since the operator selected them are skipped. `detail` is added to the plan's
@@ -419,16 +419,16 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
     "release-brake": partial(plan_resume, release_brake=True),
     "close-breaker": plan_close_breaker,
     "retry": partial(
-        plan_settle_cleanups, cleanup_pb2.VERDICT_RETRY, "Fix the cause of the error first, or it will fail again."
+        plan_decision_on_cleanups, cleanup_pb2.VERDICT_RETRY, "Fix the cause of the error first, or it will fail again."
     ),
     "finish": partial(
-        plan_settle_cleanups, cleanup_pb2.VERDICT_DONE, "Where there are further steps, the next one runs."
+        plan_decision_on_cleanups, cleanup_pb2.VERDICT_DONE, "Where there are further steps, the next one runs."
     ),
     "give-up": partial(
-        plan_settle_cleanups, cleanup_pb2.VERDICT_ABANDONED, "Earlier attempts may have deleted a part."
+        plan_decision_on_cleanups, cleanup_pb2.VERDICT_ABANDONED, "Earlier attempts may have deleted a part."
     ),
     "now": partial(
-        plan_settle_cleanups,
+        plan_decision_on_cleanups,
         cleanup_pb2.VERDICT_NOW,
         "Keeps, holds, pauses, brakes and breakers still apply, and a dead letter still needs a retry.",
     ),

@@ -219,8 +219,8 @@ async def _fetch_recent_deletions(
 async def _fetch_newest_deletions(visit: Visit, namespace: str, limit: int) -> FinishedCleanups | None:
     """Fetch the cluster's most recent deletions, the newest first. Return None if no recent event reports a deletion.
 
-    The API lists deletions oldest first. But each deletion has the same index as its event, so a page token that is
-    built from the latest events skips to the end of the list.
+    The API lists deletions oldest first. To skip to the end of that list, this function builds a page token from the
+    index of a recent event. That works because each deletion has the same index as its event.
     """
     types = [event_pb2.EVENT_TYPE_CLEANUP_DONE, event_pb2.EVENT_TYPE_CLEANUP_STEP_DONE]
     events = await visit.fetch_rows_across_namespaces("EventService.ListEvents", namespace, limit, types=types)

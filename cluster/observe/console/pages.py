@@ -95,7 +95,6 @@ VIEWS: dict[str, str] = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed",
 Holds map to "", the overview tab, because a held resource can be in any state.
 """
 VIEWS |= {Wait.CONTAINS_KEPT: "orphaned", Wait.SWEEP: "orphaned", Wait.HOLD: "", Wait.HOLDER_REFUSED: ""}
-"""Which list has the cleanups that wait for a reason, if they are not simply due. What is held may be in any state."""
 EVENT_TYPES = {format_enum_constant(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 STATES = {
     "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),
@@ -333,7 +332,7 @@ async def cleanups(visit: Visit) -> Context:
         section = SECTIONS[key]
         counts = sum_usage_by_namespace(namespaces, *section.counts)
         found = await visit.fetch_rows(section.method, counts, limit, after, **section.filters, **period)
-        rows = [row for _, row in found.rows if not period or _ends_within(row, period["within_ms"])]
+        rows = [row for _, row in found.rows if not period or _is_cleanup_expected_within(row, period["within_ms"])]
         # Sort by the expected end, and put the cleanups without one last.
         rows.sort(key=lambda row: (not row.expected_end.at_ms, row.expected_end.at_ms))
         has_failed = any(row.last_error for row in rows)
@@ -352,7 +351,7 @@ async def cleanups(visit: Visit) -> Context:
     }
 
 
-def _ends_within(cleanup: Any, within_ms: int) -> bool:
+def _is_cleanup_expected_within(cleanup: Any, within_ms: int) -> bool:
     """Return True if the cleanup is expected to happen within `within_ms`.
 
     This filter is needed because the API's preview also lists cleanups that are held back for longer.
@@ -369,7 +368,7 @@ async def handlers(visit: Visit) -> Context:
     listed = None
     why_not = "the cluster has no leader right now"
     if status.leader_id:
-        listed, why_not = await _try_call(visit, "CleanupService.ListHandlers")
+        listed, why_not = await _call_with_short_timeout(visit, "CleanupService.ListHandlers")
     all_handlers = listed.handlers if listed else ()
     return {
         "rows": [(each, *_describe_handler_status(each)) for each in all_handlers if name in ("", each.name)],
@@ -445,7 +444,7 @@ async def _fetch_history_rows(visit: Visit, story: Any) -> list[Any]:
     leased_ms = [each.created_wall_ms for each in story.ended_leases]
     since_ms = max(leased_ms, default=0) or min((each.at_wall_ms for each in story.history), default=0)
     fields = {"namespace": visit.get("ns"), "resource": visit.get("name"), "page_size": GLANCE_ROWS_MAX}
-    found, _ = await _try_call(visit, "CleanupService.ListHistory", since_wall_ms=since_ms, **fields)
+    found, _ = await _call_with_short_timeout(visit, "CleanupService.ListHistory", since_wall_ms=since_ms, **fields)
     rows = found.rows if found else ()
     latest = story.resource.generation or max((each.generation for each in rows), default=0)
     return sorted((each for each in rows if each.generation == latest), key=lambda each: each.step)
@@ -508,7 +507,9 @@ async def cluster(visit: Visit) -> Context:
     copies = None
     why_not = "only operators of the whole cluster may list snapshots"
     if visit.is_allowed("operate"):
-        copies, why_not = await _try_call(visit, "ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX)
+        copies, why_not = await _call_with_short_timeout(
+            visit, "ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX
+        )
     expiries = sorted(
         (each.expires_wall_ms, node.id, each.name, _expiry_css_class(each))
         for node in status.nodes
@@ -540,7 +541,7 @@ async def events(visit: Visit) -> Context:
     return {"found": found, "types": EVENT_TYPES}
 
 
-async def _try_call(visit: Visit, method: str, **fields: Any) -> tuple[Any, str]:
+async def _call_with_short_timeout(visit: Visit, method: str, **fields: Any) -> tuple[Any, str]:
     """Make an API call with a short timeout.
 
     Return (response, ""), or (None, reason) if the call fails or times out.

@@ -161,8 +161,8 @@ def _format_cleanup_outcome(number: event_pb2.CleanupOutcome.ValueType) -> str:
 def _shorten_target(target: str, name: str) -> str:
     """Shorten a cleanup's target for display next to the resource's name, so that the name is not repeated.
 
-    A temporary file's resource is named after the file's path, or after its random last component. Return "" in the
-    first case, and only the folder in the second. Otherwise return the whole target.
+    Return "" if the resource is named after the file's whole path. Return only the folder if the resource is named
+    after the file's random name. Otherwise return the whole target.
     """
     plain = normalize_for_search(target).removesuffix("/")
     name = name.removesuffix("/")
