@@ -70,9 +70,9 @@ PLAIN_TEXT_OPTIONS: dict[str, Any] = {
     "rich_markup_mode": None,
 }
 SHARED_FLAGS = {"-n", "-o", *(f"--{each}".replace("_", "-") for each in COMMON)}
-"""The shared flags that take a value. Users may also write these flags before the command's name."""
+"""The flags that all commands share and that take a value. Users may also write them before the command's name."""
 SHARED_SWITCHES = {"-A", "--all-namespaces", "-y", "--yes"}
-"""The shared flags that take no value."""
+"""The flags that several commands share and that take no value, such as `--yes`."""
 YOUNG_OBJECTS_MAX = 50_000
 """The garbage collector's threshold: the number of new objects that triggers a collection.
 
@@ -233,7 +233,10 @@ class Root(TyperGroup):
 
     @override
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the arguments, after moving any shared flags behind the name of the subcommand that declares them."""
+        """Parse the arguments, after moving shared flags such as `-n` behind the subcommand's name.
+
+        Users may write these flags first, but only the subcommand declares them.
+        """
         if args[:1] == ["help"]:
             args = [*args[1:], "--help"]
         path, flags, rest = self._split_arguments(args)
@@ -271,7 +274,10 @@ class Root(TyperGroup):
         return found
 
     def _split_arguments(self, args: list[str]) -> tuple[list[str], list[str], list[str]]:
-        """Split the arguments into the subcommand's name, the shared flags before or within that name, and the rest."""
+        """Split the arguments into three lists: the words of the subcommand's name, shared flags, and the rest.
+
+        Only the shared flags (such as `-n`) that come before or between the words of the name go into the second list.
+        """
         path: list[str] = []
         flags: list[str] = []
         rest = list(args)

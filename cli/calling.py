@@ -191,8 +191,8 @@ def build_client(invocation: Invocation, world: World | None = None) -> Truck:
 def allow_unusable_token(invocation: Invocation) -> Invocation:
     """Return a copy of the invocation that calls the cluster even if the token is unusable, such as an empty file.
 
-    Commands that keep leases alive use this. The cluster denies such a call, but records that the holder is still
-    running, and puts a hold on its resources instead of deleting them (I12).
+    Commands that keep leases alive use this. The cluster denies such a call, but learns from it that the holder is
+    still running. It then puts a hold on the holder's resources instead of deleting them (I12).
     """
     return dataclasses.replace(invocation, allows_unusable_token=True)
 

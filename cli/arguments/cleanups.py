@@ -98,7 +98,10 @@ def format_cleanup_flag(cleanup: Cleanup) -> str:
 
 
 def with_resource_context(invocation: Invocation, resource: str, cleanups: Iterable[Cleanup]) -> Invocation:
-    """Return a copy of the invocation whose suggested commands will name this resource and these cleanups."""
+    """Return a copy of the invocation that remembers this resource and its cleanups.
+
+    Error messages insert the resource and the cleanups into the commands that they suggest.
+    """
     return dataclasses.replace(invocation, resource=resource, cleanups=tuple(map(format_cleanup_flag, cleanups)))
 
 
@@ -110,9 +113,10 @@ def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:
 
 
 def cleanups_blocked_by_keep(story: Story) -> list[Cleanup]:
-    """Return the resource's cleanups if a keep is blocking them, and otherwise an empty list.
+    """Return the resource's cleanups if they are blocked because their target was kept. Otherwise return [].
 
-    If the cleanups are not blocked, the name may have been reused for another target than the one that was kept.
+    Cleanups that are not blocked are left out, because the resource's name may have been reused. They could then name a
+    different file than the one that was kept.
     """
     is_blocked_by_keep = any(each.kind in (Wait.KEPT, Wait.CONTAINS_KEPT) for each in story.obstacles)
     return cleanups_in(story.resource) if is_blocked_by_keep else []

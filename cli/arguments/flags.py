@@ -157,7 +157,7 @@ def _credential_option(name: str, text: str) -> Any:
 CREDENTIALS = ("token_file", "tls_authority", "tls_certificate", "tls_key")
 COMMON = ("endpoints", "namespace", "output", "timeout", *CREDENTIALS)
 LOCAL = ("output",)
-"""The shared flags of commands that do not call a cluster. These commands use it instead of `COMMON`."""
+"""The shared flags of commands that do not call a cluster. Such commands declare these instead of `COMMON`."""
 MUTATION = ("request_id",)
 CONFIRMATION = ("yes",)
 PAGING = ("limit", "all", "page_token")
@@ -230,7 +230,10 @@ class Invocation:
         str, filter_option("--selector", "-l", metavar="KEY=VALUE,...", help="Only with all these labels.")
     ] = ""
     allows_unusable_token: bool = False
-    """True if calls are sent even with an unusable token. It is not a flag: `calling.allow_unusable_token` sets it."""
+    """True if the command calls the cluster even when its access token is unusable, such as an empty token file.
+
+    This field is not a flag. `calling.allow_unusable_token` sets it.
+    """
     resource: str = ""
     """The resource that the command acts on, which error messages insert into suggested commands. It is not a flag."""
     cleanups: tuple[str, ...] = ()
@@ -312,10 +315,10 @@ def command(
     common: Sequence[str] = COMMON,
     **settings: Any,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator that registers a command, and passes it the shared flags as its first parameter.
+    """Return a decorator that registers a function as a command, and adds shared flags to that command.
 
-    That parameter's type must be `Invocation` or a subclass. `flags` and `common` list the fields of that type which
-    the command accepts as flags.
+    The function receives the values of the shared flags in its first parameter, whose type must be `Invocation` or a
+    subclass. `flags` and `common` name the fields of that type which become flags.
     """
     shared = [flag for group in (*flags, common) for flag in group]
 

@@ -45,7 +45,7 @@ class Hosting:
             return self
 
     def add_host_parameter(self, cleanups: Sequence[Cleanup]) -> list[Cleanup]:
-        """Return the cleanups with the `host` parameter added wherever the handler needs it.
+        """Return the cleanups, with this host's id added as the `host` parameter where the handler is `per_host`.
 
         An existing `host` parameter is left unchanged. Cleanups of unknown handlers get the parameter too, and the
         cluster validates them.

@@ -49,7 +49,7 @@ CLEANED = "bench-cleanup"
 """The namespace of the resources that these scenarios clean."""
 RENEWALS_PER_S = 20
 DELETED_PER_S_MIN = 50
-"""The lowest expected deletion rate. It scales the timeout with the number of things to delete."""
+"""The lowest expected number of deletions per second, from which the benchmark's timeout is computed."""
 WORKER_HANDLER = "idle"
 WORKER_HANDLERS = f'[handlers.{WORKER_HANDLER}]\nkind = "worker"\n'
 WORKERS = {
@@ -81,7 +81,7 @@ They are strings, because they may have to run in the Python of another checkout
 async def measure_file_cleanups(subject: Subject, run: Run) -> list[Row]:
     """Measure the cleanup of many files, once while another client acquires leases, and once undisturbed.
 
-    The row's operations are cleanups, and its percentiles are the latencies of that other client.
+    The result row counts each cleanup as an operation. Its percentiles are the latencies of the other client.
     """
     count = run.operations or CLEANUPS
     async with _create_due_files(subject, run, count):
@@ -129,8 +129,8 @@ async def measure_worker_cleanups(subject: Subject, run: Run) -> list[Row]:
 async def measure_prefix_cleanup(subject: Subject, run: Run) -> list[Row]:
     """Measure one cleanup that deletes all objects under an S3 prefix.
 
-    The operations are objects, and the percentiles are the latencies of concurrent renewals. No probe client runs,
-    because it would take the CPU from MinIO.
+    The result row counts each object as an operation. Its percentiles are the latencies of lease renewals that run
+    meanwhile. No client acquires leases in the background, because that would take CPU time from MinIO.
     """
     return [await _measure_bucket_cleanup(subject, run, run.operations or OBJECTS, [{"prefix": PREFIX}])]
 

@@ -66,9 +66,10 @@ OPTIONS = (
 )
 FILL_IN_FLIGHT = 256
 FILLED_PER_S_MIN = 1_000
-"""The lowest expected rate of creating leases.
+"""The lowest expected number of etcd leases that can be created per second.
 
-An etcd lease cannot be shortened, so the common deadline of a mass expiry is estimated from this beforehand.
+The mass-expiry scenario needs all leases to expire together. An etcd lease cannot be shortened later, so the scenario
+uses this rate to choose their deadline in advance.
 """
 COUNT_INTERVAL_S = 0.5
 

@@ -38,9 +38,9 @@ KEEPS = 1_000_000
 PAIRS = 60
 WARM_UP_PAIRS = 3
 TURN_S = 0.3
-"""The length of one cluster's turn under load.
+"""How long one of the two compared clusters is under load before the benchmark switches to the other.
 
-It is short, so that a load spike on the machine affects both clusters.
+The time is short, so that a load spike on the machine affects both clusters.
 """
 IN_FLIGHT = 64
 BATCH = 100
@@ -50,9 +50,9 @@ POLL_S = 0.2
 
 
 async def measure_keeps(baseline: Subject, run: Run) -> list[Row]:
-    """Measure single and batched acquires on a cluster with many keeps, relative to a cluster with none.
+    """Compare the speed of acquires on two clusters: one that remembers many kept resources, and one with none.
 
-    --operations sets the number of keeps.
+    Both single and batched acquires are measured. --operations sets the number of kept resources.
     """
     count = run.operations or KEEPS
     async with second_cluster(baseline) as with_keeps:
@@ -118,9 +118,9 @@ async def _measure_during_snapshots(subject: Subject, run: Run) -> Row:
 
 
 async def _restore_with_keeps(subject: Subject, count: int) -> float:
-    """Restore the cluster with `count` keeps, and rejoin all its nodes.
+    """Restore the cluster from a snapshot to which `count` kept resources were added, and rejoin all its nodes.
 
-    Return the memory that the keeps took, in MiB.
+    Return the memory that the records of the kept resources took, in MiB.
     """
     processes = subject.processes
     founder, *others = sorted(subject.nodes)

@@ -95,7 +95,7 @@ async def measure_lifecycle(subject: Subject, run: Run) -> list[Row]:
 
 
 def plan_loads(run: Run) -> list[tuple[int, float]]:
-    """Return the number of files and their rate for each of the two loads: a steady one, and then an unlimited one."""
+    """Return (number of files, files per second) for each of two runs: one at a steady rate, and one at full speed."""
     count = run.operations or LIVES
     return [(math.ceil(count * STEADY_SHARE), STEADY_PER_S), (count, math.inf)]
 

@@ -165,7 +165,10 @@ class Probe:
                 self.failures.append((sent_ns, failure.code().name))
 
     def samples(self, spans: Sequence[Span], *, within: bool = True) -> Samples:
-        """Return the samples of the calls that overlap any of the spans or, if `within` is False, that overlap none."""
+        """Return the latencies and errors of the calls that overlap any of these time spans.
+
+        If `within` is False, return those of all other calls instead.
+        """
 
         def is_selected(sent_ns: int, answered_ns: int) -> bool:
             return any(answered_ns >= begin and sent_ns <= end for begin, end in spans) is within
@@ -233,9 +236,10 @@ async def fail_after(timeout_s: float, what: Callable[[], str]) -> AsyncIterator
 
 
 def median_row(rounds: Sequence[Row]) -> Row:
-    """Merge one row's results from several rounds.
+    """Merge the result rows that several rounds of the same measurement produced into one row.
 
-    Each number becomes its median, and `errors` becomes the sum. The rate and the percentiles also get their range.
+    Each number becomes its median, and `errors` becomes the sum. For the rate and the percentiles, the range over the
+    rounds is reported too.
     """
     row = dict(rounds[0])
     if len(rounds) == 1:

@@ -41,9 +41,9 @@ CONFIRMING = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quoru
 CONNECTIONS = 32
 """The size of the clients' connection pool. Both 10 and 64 connections were slower."""
 REAPED_MAX = 1_000
-"""The most expired rows that the reaper deletes in one transaction."""
+"""The most expired rows that the reaper (the process that deletes expired files) handles in one transaction."""
 IDLE_S = 0.05
-"""How long the reaper sleeps when it has caught up."""
+"""How long the process that deletes expired files sleeps when it has caught up with the expired rows."""
 SCHEMA = """
 CREATE TABLE leases (path text PRIMARY KEY, holder text NOT NULL, expires_at timestamptz NOT NULL);
 CREATE INDEX ON leases (expires_at);
@@ -57,9 +57,9 @@ REAPER = "import sys; from garbagetruck.cli.bench.postgres import serve; serve(s
 
 
 async def measure(run: Run) -> list[Row]:
-    """Run the lifecycle scenario against PostgreSQL alone, and then with standbys.
+    """Run the lifecycle scenario against a single PostgreSQL server, and then against one with standbys.
 
-    Server CPU time includes the reaper.
+    The reported server CPU time includes the process that deletes the expired files.
     """
     return await _measure_with_standbys(run, 0) + await _measure_with_standbys(
         replace(run, target="postgres-standbys"), STANDBYS

@@ -83,7 +83,7 @@ RELEASES_MAX = 15_000
 """The number of leases that the scenario `release` prepares for each row, unless --operations is given."""
 STREAMS = 10
 WINDOWS = (1, 32)
-"""The numbers of outstanding messages on each stream. One measures latency, and more measures throughput."""
+"""The numbers of unanswered messages to allow on each stream. 1 measures latency, and 32 measures throughput."""
 SESSIONS = 100
 LEASES_PER_SESSION = 100
 
@@ -191,16 +191,16 @@ ENDING_LEASES = 10_000
 EXPIRY_TTL_MS = 4_000
 POLL_BEFORE_S = 0.2
 PROBED_NS = 2 * NS_PER_S
-"""The minimum time after the leases' deadline during which the probe's latency is sampled."""
+"""The minimum time after a mass expiry's deadline during which a background client's latency is still sampled."""
 BYSTANDER = "bench-bystander"
 
 
 async def measure_mass_expiry(subject: Subject, run: Run) -> list[Row]:
-    """Measure how fast many leases expire together, and the latency of a probe client that acquires meanwhile.
+    """Measure how fast many leases expire together, and the latency of a client that acquires leases meanwhile.
 
-    In the first row each lease has its own holder, as after a network outage, so the brake engages. In the second row
-    all have one holder, as after a crash, so everything is cleaned. The leases count as ended when no node's local
-    state has them.
+    There are two cases, with one result row each. In the first, each lease has its own holder, as after a network
+    outage, so the brake pauses the cleanups. In the second, all leases have one holder, as after a crash, so everything
+    is cleaned. The leases count as ended when no node's local state has them.
     """
     count = run.operations or ENDING_LEASES
     cases = (("bench-many-holders", count), ("bench-one-holder", 1))
@@ -250,9 +250,10 @@ async def _measure_expiry_case(subject: Subject, run: Run, namespace: str, count
 
 
 async def _measure_bystander_delays(subject: Subject, expiring: str, deadline_ns: int) -> list[int]:
-    """During a mass expiry, release resources of another namespace one by one, to see if their cleanups are delayed.
+    """Measure whether a mass expiry delays the cleanups of another namespace.
 
-    Return how long after the end of its grace each was cleaned, in nanoseconds.
+    Resources of that namespace are released one by one. Return, for each resource, the nanoseconds from the end of its
+    grace until it was cleaned.
     """
     await subject.make_namespace(BYSTANDER)
     grace_ns = (await read_namespace_stale(subject.leader, BYSTANDER)).cleanup.grace_ms_min * NS_PER_MS
@@ -378,7 +379,7 @@ async def _fetch_status(subject: Subject) -> cluster_pb2.ClusterStatus:
 BULK_LEASES = 1_000_000
 BULK_NAMESPACE = "bench-bulk"
 CALM_NS = 10 * NS_PER_S
-"""How long the probe's baseline latency is measured, while no node is writing a snapshot."""
+"""How long a background client's normal latency is measured, while no node is writing a snapshot."""
 GROWTH = (1_000, 100_000, 250_000, 500_000)
 """The numbers of existing leases at which the scenario `growth` measures acquires."""
 GROWTH_IN_FLIGHT = 64
@@ -537,9 +538,10 @@ async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
 
 
 async def _watch_snapshots(processes: Throwaway) -> list[Span]:
-    """Wait until every node has written a snapshot, and none was writing for a total of `CALM_NS`.
+    """Watch the nodes write snapshots, and return the start and end time of each snapshot.
 
-    Return the start and end time of each snapshot.
+    The function returns when every node has written a snapshot, and the periods in which no node was writing add up to
+    `CALM_NS`.
     """
     spans: list[Span] = []
     began_ns: dict[str, int] = {}
@@ -573,7 +575,10 @@ async def _wait_for_no_snapshots(processes: Throwaway, calm_ns: int = CALM_NS) -
 
 
 async def _restart_and_time(subject: Subject, node_ids: list[str], leases: int) -> int:
-    """Start killed nodes. Return the nanoseconds until each gives a linearizable answer that counts all leases."""
+    """Restart killed nodes, and return the nanoseconds until they are all serving again.
+
+    A node counts as serving when a linearizable read from it reports the full number of leases.
+    """
     for node_id in node_ids:
         subject.processes.restart_node(node_id)
     request = namespace_pb2.NamespaceServiceGetRequest(namespace=BULK_NAMESPACE)

@@ -206,7 +206,7 @@ class Throwaway:
         peak_mib = 0.0
         process = _spawn(self.python, MAIN, ["snapshot", "restore", *flags, "--yes"], log)
         while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 also returns the child's CPU time
-            # The last reading is used, because the first readings may still show the parent's memory.
+            # Keep the latest memory reading: just after the fork, /proc may still show the parent's memory.
             peak_mib = resident_mib(process.pid, peak=True) or peak_mib
             time.sleep(POLL_S)
         _, status, used = ended

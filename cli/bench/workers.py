@@ -1,8 +1,9 @@
-"""The benchmark scenario `workers`: measures the leader's overhead from idle workers and from offline hosts' orphans.
+"""The benchmark scenario `workers`: measures what idle workers and offline hosts cost the leader.
 
-It also measures whether they delay other cleanups. Each worker uses the Python client, with its own host id and
-connection. All run in this process, so that one clock can time both a release and the start of its cleanup. A second
-cluster, without workers or orphans, is the baseline.
+An offline host has no running worker, so its orphans wait indefinitely. The scenario also measures whether idle workers
+and these orphans delay other cleanups. Each worker uses the Python client, with its own host id and connection. All
+workers run in this process, so that one clock can time both a release and the start of its cleanup. A second cluster,
+without workers or orphans, is the baseline.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ HANDLER = "scratch"
 HANDLERS = f'[handlers.{HANDLER}]\nkind = "worker"\nper_host = true\n'
 ORPHANS = 100_000
 ORPHANS_PER_HOST = 100
-# These four values are for a run with `ORPHANS` orphans. A run with fewer orphans scales them down in proportion.
+# The next four constants apply to a run with `ORPHANS` orphans. A smaller run scales them down in proportion.
 WORKERS = 200
 RELEASING_S = 20.0
 REST_S = 60.0
@@ -124,9 +125,10 @@ async def measure_workers(subject: Subject, run: Run) -> list[Row]:
 
 
 async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], shortening_s: float) -> Row:
-    """Let the absent hosts' leases expire together, and measure other cleanups' delays until all those orphans are due.
+    """Let the leases of all offline hosts expire together, and measure how much that delays other cleanups.
 
-    No cleanup of any handler is claimed while the expiries are being processed, so the other cleanups have to wait.
+    The measurement lasts until all the resulting orphans are due. The other cleanups have to wait, because the leader
+    starts no cleanup while it is processing the expiries.
     """
     run.print_progress(
         "letting the absent hosts' leases expire together, while leases of the present hosts are released"
@@ -146,7 +148,10 @@ async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], 
 
 
 async def _measure_idle_leaders(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
-    """Compare the two leaders' CPU use and log growth during a period in which only the idle workers call them."""
+    """Compare the leaders of the two clusters, one with idle workers and one without, while no other client calls.
+
+    The comparison covers their CPU use and the growth of their logs.
+    """
     run.print_progress(f"waiting for snapshots, and then measuring both idle clusters for {rest_s:g} s")
     await asyncio.sleep(rest_s / 4)  # this lets the snapshots that the orphans triggered finish
     pair = [replace(each, leader_id=await each.fetch_leader_id()) for each in pair]

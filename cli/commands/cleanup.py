@@ -75,9 +75,10 @@ from garbagetruck.client.world import user_at_host
 
 NAMES_SHOWN_MAX = 20
 WAITS_OF_RESTORE = (Wait.RESTORED, Wait.PAUSED)
-"""The obstacles that show that a restore is holding a cleanup back.
+"""The wait reasons that a cleanup can have when a restore from backup is delaying it.
 
-A restore also pauses cleanups, and until that pause ends, the cluster reports the pause as the obstacle.
+`PAUSED` is included because a restore also pauses cleanups. Until that pause ends, the cluster reports the pause as the
+reason.
 """
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
 
@@ -227,7 +228,10 @@ def list_(
 
 
 def _columns_with_full_commands(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
-    """Return the columns, with the commands in errors and obstacles expanded for each row's resource."""
+    """Return the table's columns, changed so that the commands which a cell suggests can be copied and run.
+
+    In the cells with errors and wait reasons, each short command becomes a full command line for the row's resource.
+    """
 
     def format_cell_with_commands(column: Column, row: Fields) -> str:
         shows_obstacle = column is BECAUSE and column.value(row) is not None
@@ -554,7 +558,7 @@ MOVES = (Column("RESOURCE"), Column("OLD TARGET", "target"), Column("NEW TARGET"
 
 @dataclass
 class SettleReport:
-    """The result of a bulk command: how many of the selected cleanups were settled, skipped or refused."""
+    """The result of a command that acts on many cleanups: how many were processed, skipped or refused."""
 
     verdict: str
     chosen: int
@@ -566,7 +570,7 @@ class SettleReport:
     refused: int = 0
     refusals: list[Fields] = field(default_factory=list)
     retargeted: list[Fields] | None = None
-    """The old and new target of each retargeted cleanup, or None without `--retarget`.
+    """The old and new target of each cleanup that `--retarget` moved to a new location, or None without that flag.
 
     The list is never truncated, because the operator has to clean up the old targets by hand.
     """
@@ -648,9 +652,10 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
 
 
 async def _fetch_resource_with_warnings(truck: Truck, invocation: Invocation) -> Resource:
-    """Fetch the resource for `cleanup now`, after warning if it is in a trash, kept, in doubt or locked.
+    """Print warnings about the resource that `cleanup now` was given, and then fetch the resource.
 
-    The warnings come first, because the fetch fails for a kept resource that the cluster has stopped tracking.
+    There is a warning if its target is in a trash, was kept, may have been kept before a restore, or is locked. The
+    warnings come first, because the fetch fails for a kept resource that the cluster has stopped tracking.
     """
     resource = invocation.resource
     with suppress(Refused):  # the `get` call below reports a missing resource or permission
@@ -886,9 +891,9 @@ def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool
 def _settle_matching_cleanups(
     invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, retarget: bool = False
 ) -> None:
-    """Apply a verdict to all cleanups that match the filter flags, and print a report.
+    """Apply the operator's decision (`verdict`), such as retry or discard, to all cleanups that match the flags.
 
-    With --dry-run, only list the matching cleanups.
+    Then print a report. With --dry-run, only list the matching cleanups.
     """
     limit = invocation.limit or (CHOSEN_MAX if invocation.all else CHOSEN_DEFAULT)
     is_now = verdict is Verdict.NOW
@@ -975,8 +980,9 @@ async def _find_matching_cleanups(
 ) -> tuple[list[PendingCleanup], bool]:
     """Return up to `limit` cleanups that match the filters, and whether more of them match.
 
-    Cleanups in `states[0]` are listed first. A repeated `cleanup now` therefore reaches the remaining orphans before
-    those that it has already made due. If `moved` is true, only cleanups with a new target are returned.
+    Cleanups in `states[0]` are listed first. So when `cleanup now` is repeated, it finds the orphans that it has not
+    handled yet before the ones that it has already made due. If `moved` is true, only cleanups whose target has moved
+    are returned.
     """
     found: dict[str, PendingCleanup] = {}
     in_doubt = 0
@@ -1102,7 +1108,7 @@ def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str
             "CLEANUP_CONFLICT",
             f"it stays, because it has a cleanup elsewhere, too; {forget} discards all its cleanups",
         )
-    # On an older node, only the expected end reveals a heartbeat lease that has not been renewed yet.
+    # An older node does not report a lease as a heartbeat until its first renewal, so check `expected_end` too.
     end = resource.expected_end
     is_renewed = (end and end.kind == Wait.LEASE) or any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)
     remedy = f"repeat the command when that lease has ended, or run {forget}"

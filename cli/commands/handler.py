@@ -114,9 +114,10 @@ async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
 def _print_detail_table(
     output: Output, handlers: Sequence[Fields], key: str, count: str, columns: Sequence[Column]
 ) -> None:
-    """Print one table of the lists that the handlers have under `key`, such as their workers.
+    """Print one table with details of all handlers, such as their workers.
 
-    `count` is the key of each list's full length, which is used to report how many entries the cluster left out.
+    In each handler's JSON, `key` names the list to print, and `count` names that list's full length. The length is used
+    to report how many entries the cluster left out.
     """
     if rows := [{"handler": handler["name"], **each} for handler in handlers for each in handler[key]]:
         print_data("")

@@ -314,7 +314,8 @@ def release(
         else:
             on_behalf_ids = set(ids) if on_behalf else set()
         if on_behalf_ids and invocation.request_id:
-            on_behalf_ids = set(ids)  # a request id covers only one request, so use the safer mode for all leases
+            # --request-id allows only one request, so release every lease on its holder's behalf, which is safer.
+            on_behalf_ids = set(ids)
         is_delayed = not keep_resource and await _includes_non_ticket_lease(truck, [*on_behalf_ids])
         errors: dict[str, GarbageTruckError | None] = {}
         for is_on_behalf in (True, False):
@@ -343,7 +344,7 @@ def _warn_about_release_on_behalf(invocation: Invocation) -> None:
 async def _includes_non_ticket_lease(truck: Truck, ids: Sequence[str]) -> bool:
     """Return True if any of these leases is not a ticket, or cannot be read.
 
-    A running holder may rely on such a lease.
+    A program that is still running may rely on such a lease.
     """
     with suppress(Refused):
         for each in ids:

@@ -72,9 +72,10 @@ NAMES_SHOWN_MAX = 20
 STATES = [state.value for state in ResourceState if state not in (ResourceState.UNKNOWN, ResourceState.CLEANED)]
 """The states that `resource list --state` accepts. A cleaned resource cannot be listed, but only read by its name."""
 IN_DOUBT = "in_doubt"
-"""A pseudo-state for --state, which selects the resources whose keep may have been lost in a restore.
+"""An extra value of --state, which selects the resources that may have been kept just before a restore.
 
-Such a resource can be in any real state.
+The restored backup may lack the record of that keep. "In doubt" is not a real state: such a resource also has one of
+the ordinary states.
 """
 
 COLUMNS = (

@@ -119,7 +119,10 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 
 
 def _describe_line_error(invocation: Invocation, error: GarbageTruckError) -> str:
-    """Describe why the cluster rejected an input line. Fields are named like the line's keys: as flags without `--`."""
+    """Return a message that explains why the cluster rejected an input line.
+
+    The message names an invalid field as the line's JSON does, which is like the flag but without `--`.
+    """
     problems = [describe_invalid_field(each, error.metadata).removeprefix("--") for each in error.violations] or [
         error.message
     ]

@@ -290,8 +290,10 @@ def _notes_on_result(comparison: Comparison, used: list[References]) -> Iterator
 
 
 def _in_doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
-    """Yield a warning about referenced resources whose keeps a restore may have lost, and the commands that keep
-    them.
+    """Yield a warning about resources that the application still uses, but that a restore has put at risk.
+
+    These resources may have been kept after the backup was taken, so the cluster may have lost that record. The
+    commands that keep them again are yielded too.
     """
     if number := sum(each.in_doubt for each in trials):
         yield f"Warning: the references name {counted(number, 'thing')} in doubt after a restore, which --end-wait would delete"
@@ -300,7 +302,10 @@ def _in_doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[
 
 
 def _trial_lease_warnings(trials: list[Trial]) -> Iterator[str]:
-    """Yield warnings about referenced resources that will be deleted when their trial lease from an import expires."""
+    """Yield warnings about imported resources that the application still uses, but that are going to be deleted.
+
+    They will be deleted when the lease that `resource import` took on them expires.
+    """
     trials = [each for each in trials if not each.in_doubt]
     for each in trials[:SAMPLES_MAX]:
         yield (

@@ -33,7 +33,7 @@ from garbagetruck.cli.output.render import (
 from garbagetruck.client import ClusterStatus, Event, Truck
 
 NOTICES_SHOWN_MAX = 20
-"""The maximum number of notices of one kind in the text output. The JSON output includes all of them."""
+"""The most warnings or other notices of one kind that `status` prints as text. The JSON output includes all."""
 CRITICAL = "[critical] "
 UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "postponed"))
 REMOVED = ("deleted_bytes", "trashed_bytes", "unknown_sizes")
@@ -130,9 +130,10 @@ def _expand_notice_commands(notice: shapes.Fields, invocation: Invocation) -> No
 
 
 def _held_back_reasons(cleanup: shapes.Fields) -> list[str]:
-    """Return the distinct reasons why cleanups are held back until an operator acts.
+    """Return the distinct reasons, such as a pause or a brake, why cleanups are blocked until an operator acts.
 
-    The reasons come from the status's notices. Older nodes send no notices, so other fields are used as a fallback.
+    The reasons come from the `notices` list in the status. Older nodes do not send that list, so other fields are used
+    as a fallback.
     """
     without_notices = {
         Wait.PAUSED: cleanup["paused"] or cleanup["paused_namespaces"],
@@ -166,7 +167,7 @@ def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
 
 
 def _summary_lines(shown: shapes.Fields) -> Iterator[str]:
-    """Yield the lines of `status` about held-back cleanups, totals and keeps."""
+    """Yield the lines of `status` that show why cleanups are blocked, the totals, and statistics on kept resources."""
     cleanup = shown["cleanup"]
     if cleanup["held_back"]:
         yield from _notice_lines("held back", cleanup["held_back"])
@@ -220,7 +221,7 @@ def _describe_early_purges(space: Space) -> str:
 
 
 def _describe_keeps(keeps: shapes.Fields) -> str:
-    """Describe how many keeps the cluster remembers, how much memory they use, and how far back they reach."""
+    """Describe the cluster's records of kept resources: their number, their memory use, and how far back they go."""
     if not keeps["remembered"]:
         return "not remembered, so a later lease with the same cleanup makes a kept thing temporary again"
     used = (
@@ -257,9 +258,9 @@ def _overdue_cleanup_lines(rows: list[shapes.Fields]) -> Iterator[str]:
 
 
 def _held_back_lines_without_notices(cleanup: shapes.Fields) -> Iterator[str]:
-    """Yield a line for each pause, brake and open breaker.
+    """Yield a line for each pause, brake and open circuit breaker.
 
-    This is the fallback for older nodes, which send no notices.
+    This is the fallback for older nodes, whose status has no `notices` list that describes them.
     """
     if cleanup["paused"]:
         yield f"cleanups are paused in the whole cluster: {cleanup['pause_reason'] or 'no reason given'}"

@@ -175,7 +175,7 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     selection = invocation.build_selection(paths)
     dry_run = invocation.dry_run
     until = invocation.until
-    # If --until is a whole day or week, stop at its beginning, which is the reading that deletes less.
+    # If --until names a whole day or week, use the start of that period, so that fewer entries are deleted.
     if until and until.last_ms > until.first_ms + 999:
         selection = replace(selection, until_ms=until.first_ms)
         print_note(

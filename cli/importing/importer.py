@@ -45,7 +45,10 @@ from garbagetruck.client.errors import (
 DOT_FOLDER = re.compile(r"(^|/)(\./)+")
 T = TypeVar("T")
 Trials = dict[int, int]
-"""Maps the hash of a resource's name and cleanups to the longest TTL, in milliseconds, among its trial leases."""
+"""The leases that earlier imports took, so that their lines can be skipped.
+
+The key is the hash of a resource's name and cleanups. The value is the longest TTL of its leases, in milliseconds.
+"""
 
 DENIED = (PermissionDenied, Unauthenticated)
 BATCH_LINES_MAX = 1_000
@@ -82,7 +85,7 @@ class ImportReport:
     remarks: dict[str, str] = field(default_factory=dict)
     """One example message each for `kept`, `contains_kept` and `similar`. It is not part of the JSON output."""
     causes: dict[str, int] = field(default_factory=dict)
-    """How many lines were refused with each message in `refusals`. It is not part of the JSON output."""
+    """The number of refused lines for each error message in `refusals`. It is not part of the JSON output."""
     describe: Callable[[GarbageTruckError], str] = str
 
     def count_outcome(self, line: ImportLine, outcome: Lease | GarbageTruckError | None) -> None:
@@ -243,9 +246,10 @@ class Importer:
 
 
 async def _list_trial_leases(truck: Truck, holder: str, prefix: str, lines: int) -> Trials | None:
-    """List the holder's trial leases on the resources whose names begin with `prefix`.
+    """List the leases that earlier imports by `holder` took on the resources whose names begin with `prefix`.
 
-    Return None if looking up each of the `lines` resources is cheaper than listing, or if listing is refused.
+    Return None if the listing is refused, or if it is cheaper to look up each resource separately. `lines` is the
+    number of resources to import.
     """
     ttls_ms: dict[int, int] = {}
     trials: Trials = {}
@@ -281,7 +285,7 @@ async def _process_pages(listing: Listing[T], process: Callable[[T], None], page
 
 
 async def _look_up_trial_leases(truck: Truck, holder: str, batch: list[ImportLine]) -> Trials:
-    """Find the holder's trial leases on the resources of a batch, with one request for each resource."""
+    """Find the leases that earlier imports by `holder` took on a batch's resources, with one request per resource."""
     semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
     trials: Trials = {}
 
@@ -338,10 +342,11 @@ def _build_lease_request(line: ImportLine, holder: str) -> LeaseRequest:
 async def import_batch(
     truck: Truck, batch: list[ImportLine], holder: str, report: ImportReport, leased: Trials | None = None
 ) -> None:
-    """Acquire the trial leases and holds of a batch, and count each line as imported, already there or refused.
+    """Import a batch of lines: acquire their leases, place their holds, and count the outcomes in `report`.
 
-    A line is already there if its resource has the same cleanups, and a lease of `holder` with at least the line's TTL.
-    All other lines are sent to the cluster. If a call fails, no line of the batch is counted.
+    Each line counts as imported, already there or refused. A line is already there if its resource has the same
+    cleanups, and a lease of `holder` with at least the line's TTL. All other lines are sent to the cluster. If a call
+    fails, no line of the batch is counted.
     """
     if leased is None:
         leased = await _look_up_trial_leases(truck, holder, batch)

@@ -2,7 +2,7 @@
 
 Only a hash and a line number for each name stay in memory, to detect duplicates.
 
-Must not know: the input's format and encoding (`listings`), or the cluster.
+This module does not deal with the input's format and encoding (see `listings`), and does not call the cluster.
 """
 
 import codecs
@@ -29,7 +29,10 @@ RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "i
 DOUBT_HOLD = {"id": "imported-in-doubt", "reason": "a restore may have lost its keep"}
 FIELDS = ("resource", "cleanup", "ttl", "grace", "labels")
 FORBIDDEN_COLUMNS = ("cleanup", "ttl", "grace", "holds")
-"""Columns that a listing must not have. --cleanup would ignore them, so a file could be deleted too early."""
+"""Columns that a listing must not have when it is imported with --cleanup.
+
+The import would ignore these columns, so a file could be deleted earlier than its row specifies.
+"""
 
 
 class ImportLine(NamedTuple):

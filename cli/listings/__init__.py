@@ -5,7 +5,7 @@ See docs/reference/listings.md.
 A misread name can make a file that is in use look like garbage. An ambiguous listing is therefore rejected, and the
 error names the flag that resolves the ambiguity.
 
-Must not know: the cluster, or what a listing is used for.
+This package only parses listings. It does not call the cluster, and does not deal with how the names are used.
 """
 
 from garbagetruck.cli.listings.formats import Format, read_rows

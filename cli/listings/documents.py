@@ -26,7 +26,7 @@ _PARTIAL = {
     "IsTruncated": "list the bucket without --no-paginate and --max-keys",
     "CommonPrefixes": "list the bucket without --delimiter",
 }
-"""The keys which show that a list is incomplete, each with advice on how to get the whole list."""
+"""The JSON keys which show that a listing is incomplete, each mapped to advice on how to get the whole listing."""
 _NOT_BLANK = re.compile(r"\S")
 
 

@@ -3,7 +3,7 @@
 Time and memory are bounded, because the input is read in chunks and its size is limited. Each entry of a JSON array or
 list becomes one line. An input in the wrong format is rejected with one error, and not with an error for each line.
 
-Must not know: what a line means (`importing`), or the cluster.
+This module does not interpret the fields of a line (see `importing`), and does not call the cluster.
 """
 
 import io
@@ -26,13 +26,19 @@ from garbagetruck.cli.output.render import print_note
 LINES_MAX = 1_000_000
 """The most lines in one import. A larger import has to be split."""
 ENDLESS_LINE_BYTES = 64 << 20
-"""The line length beyond which the whole input is rejected. A shorter overlong line can be skipped with --skip-bad."""
+"""The line length beyond which the whole input is rejected.
+
+A line that is too long to import, but shorter than this, can be skipped with --skip-bad.
+"""
 INPUT_BYTES_MAX = 2 << 30
 MEMORY_BYTES_MAX = 256 << 20
 """The largest input that is buffered in memory when no temporary folder is writable."""
 FOREIGN_LINES_MAX = 10_000
 FOREIGN_BYTES_MAX = 8 << 20
-"""An input with no "resource" key in this many bytes, or in `FOREIGN_LINES_MAX` lines, is not in the import format."""
+"""How many bytes to search for a "resource" key before rejecting the input as not being in the import format.
+
+The search also ends after `FOREIGN_LINES_MAX` lines.
+"""
 
 EXAMPLE = '{"resource": "uploads/42", "cleanup": "file:path=uploads/42"}'
 WRITE_LINES = f"write one JSON object a line, as in {EXAMPLE}"
@@ -40,7 +46,7 @@ ADD_CLEANUP = f"add a template, as in --cleanup 'file:path={{path}}', or {WRITE_
 SPLIT = f"split the import into parts of at most {LINES_MAX:,} lines"
 
 _DOCUMENT = re.compile(r'\s*(\[|\{\s*"(resources|next_page_token)"|\{[^}\n]*\n\s*"|\{.*\r\{)')
-"""Matches the start of JSON that is not one object a line."""
+"""Matches the start of a JSON document, such as an array, as opposed to JSON lines with one object on each line."""
 _NAMES_RESOURCE = re.compile(rb'"resource"\s*:')
 _FORMATS = (
     (rb"PK\x03\x04|\xd0\xcf\x11\xe0", "is a spreadsheet or an archive", f"save it as CSV, and {ADD_CLEANUP}"),

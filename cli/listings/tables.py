@@ -118,10 +118,10 @@ def _looks_like_separate_rows(cells: Sequence[str], delimiter: str) -> bool:
 
 
 def _csv_lines(lines: Iterator[str], delimiter: str) -> Iterator[str]:
-    """Yield the lines for the CSV parser. Raise `TextError` for output of `psql -A` that contains quotes.
+    """Yield the lines for the CSV parser. Raise `TextError` if they are output of `psql -A` that contains quotes.
 
-    `psql -A` does not quote values, so its quotes belong to the names, and the parser would drop them. Only the row
-    count in its last line distinguishes that output from CSV.
+    `psql -A` does not quote values. Any quote in its output is therefore part of a name, and the CSV parser would
+    wrongly drop it. Such output is recognized by the row count in its last line.
     """
     has_quotes = False
     opening = f'{delimiter}"'

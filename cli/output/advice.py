@@ -13,9 +13,12 @@ from garbagetruck.base import wording
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_prompt
 
 TO_ERASE = "`garbagetruck docs erasing` shows how to erase what was kept."
-"""The advice on erasing kept resources, for messages about many resources."""
+"""The advice on how to delete files that were made permanent (kept), for messages about many resources."""
 ERASING = "To erase what was kept, delete it yourself, or run `lease acquire --unkeep`."
-"""The advice on erasing a single kept resource. `expand_commands` adds the arguments to its command."""
+"""The advice on how to delete one resource that was made permanent (kept).
+
+`expand_commands` adds the arguments to the command that this text suggests.
+"""
 UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
 """The placeholder for an unknown value of --cleanup. The cluster does not remember a kept resource's cleanup."""
 NEEDS_CONFIRMATION = (
@@ -40,7 +43,10 @@ NEEDS_RESOURCE = (
     "cleanup history",
     "cleanup now",
 )
-"""The suggested commands that take a resource name. They are expanded only if the invocation has a resource."""
+"""The commands that messages may suggest and that take a resource name.
+
+They are expanded into full command lines only if the current command names a resource.
+"""
 
 
 def format_command(invocation: Invocation, words: str, *arguments: str) -> str:

@@ -233,10 +233,7 @@ def describe_trash_status(row: Mapping[str, Any]) -> str:
 
 
 def describe_expected_end(row: Mapping[str, Any]) -> str:
-    """Describe when and why the row's resource is expected to be deleted, as in `in 3d (timer)`.
-
-    Return "" if unknown.
-    """
+    """Describe when and why the row's resource is expected to be deleted, as in `in 3d (timer)`, or return ""."""
     if (end := row["expected_end"]) is None:
         return ""
     if end["kind"] == Wait.LEASE:

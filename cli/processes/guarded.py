@@ -1,4 +1,7 @@
-"""Starts a command under a guardian process (see `guardian.py`), and exchanges messages with the guardian."""
+"""Starts a user's command under a guardian, and exchanges messages with the guardian.
+
+The guardian is a helper process that supervises the command, and kills it at its deadline (see `guardian.py`).
+"""
 
 import asyncio
 import os
@@ -14,7 +17,7 @@ from garbagetruck.cli.processes.guardian import PASSED_ON, GuardianReport, Order
 
 
 class Command:
-    """A running command, represented by its guardian process and the socket to the guardian."""
+    """A running user command, controlled through a socket to the helper process (guardian) that supervises it."""
 
     def __init__(self, process: asyncio.subprocess.Process, control_socket: socket.socket) -> None:
         self.guardian = process
@@ -45,10 +48,11 @@ async def start_guardian(
     pass_fds: Sequence[int] = (),
     **options: Any,
 ) -> AsyncIterator[Command]:
-    """Start a guardian process, which runs the command. When the block ends, kill all that it still supervises.
+    """Start a guardian, the helper process that runs and supervises a user's command.
 
-    `command_line` receives the descriptor of the guardian's socket, and returns the guardian's command line. `options`
-    sets the command's streams and working directory, as for `subprocess.Popen`.
+    When the `with` block ends, all processes that the guardian still supervises are killed. `command_line` receives the
+    descriptor of the guardian's socket, and returns the guardian's command line. `options` sets the command's streams
+    and working directory, as for `subprocess.Popen`.
     """
     ours, theirs = socket.socketpair()
     with ours, theirs:

@@ -79,12 +79,16 @@ class Order(IntEnum):
     ABORT = auto()
     """Kill all of the command's processes, and exit. Closing the socket has the same effect."""
     SIGNAL_OTHERS = auto()
-    """Send the given signal to the remaining processes that `SIGNAL` does not reach. Used after the command exits."""
-    LINGER = auto()
-    """If the socket closes, stop the command gracefully, as for `END`, instead of killing it immediately.
+    """Send the given signal to the processes that the command left behind, except those that `SIGNAL` reaches.
 
-    SIGKILL is still sent no later than the initial deadline plus the kill delay. The argument is the descriptor of a
-    pipe that the command writes to, which the guardian drains once the parent is gone.
+    The parent sends this message after the command has exited.
+    """
+    LINGER = auto()
+    """Tells the guardian to stop the command gracefully, as for `END`, if the socket to the parent closes.
+
+    Without this message, the command would be killed immediately. SIGKILL is still sent no later than the initial
+    deadline plus the kill delay. The argument is the descriptor of a pipe that the command writes to. The guardian
+    drains that pipe once the parent is gone.
     """
 
 
@@ -102,7 +106,10 @@ class GuardianReport(IntEnum):
     KILLED = auto()
     """The command did not exit after SIGTERM, so the guardian is sending SIGKILL."""
     SENT_TO_ALL = auto()
-    """The guardian itself received this signal, so it was sent to every process, as Slurm and systemd do."""
+    """The guardian itself received the given signal.
+
+    This shows that the signal was sent to every process, including the command, as Slurm and systemd do.
+    """
     SENT_TO_JOB = auto()
     """This signal was sent to the shell job's process group, which the command belongs to."""
     LAST_USER = auto()
@@ -180,7 +187,10 @@ class Guardian:
         self._ending = False
         self._input = line
         self._pipe: int | None = None
-        """The command's output pipe, given with `LINGER`. It is read instead of the socket once the parent is gone."""
+        """The command's output pipe, if the parent has passed it in a `LINGER` message.
+
+        Once the parent process is gone, the guardian reads this pipe instead of the socket.
+        """
         self._kill_by_ms = deadline_ms + kill_after_ms
         self._alarm_ms = deadline_ms
         self._on_alarm = self._wait_for_new_deadline
@@ -229,7 +239,10 @@ class Guardian:
                 self._on_alarm()
 
     def _next_order(self) -> tuple[Order, int]:
-        """Read the parent's next order. A closed socket counts as `ABORT`, or as `END` after `LINGER`."""
+        """Read the next message from the parent process.
+
+        A closed socket is returned as `ABORT`, or as `END` if the parent has asked for a graceful stop with `LINGER`.
+        """
         with suppress(ConnectionError):
             if message := os.read(self._socket_fd, MESSAGE.size):
                 order, number = MESSAGE.unpack(message)

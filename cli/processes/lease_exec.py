@@ -23,9 +23,12 @@ from garbagetruck.cli.processes.wrapped_command import LeaseT, WrappedCommand
 from garbagetruck.client import Lease, LeaseRequest
 
 PATIENCE_MS = 1_000
-"""With --resume, how long the guardian waits for a new deadline after the old one has passed."""
+"""With --resume, how long the supervising process (guardian) waits for a new deadline before it stops the command.
+
+The wait begins when the old deadline has passed.
+"""
 SIGN_OF_LIFE_S = 0.5
-"""With --resume, the interval at which a new deadline is sent to the guardian."""
+"""With --resume, how often a new deadline is sent to the process (guardian) that supervises the command."""
 
 
 @dataclass
@@ -88,7 +91,10 @@ class LeasedCommand(ExecCommand[Lease]):
         return code if failed is None else failed
 
     async def _run_with_resume(self) -> int:
-        """Acquire the second lease, and then run the command unless a signal came or the first lease was lost."""
+        """Acquire the extra lease that protects the resource during an outage, and then run the command.
+
+        The command is not started if a signal has arrived, or if the main lease has been lost.
+        """
         starting = asyncio.create_task(self._second.start())
         either: set[asyncio.Future[Any]] = {starting, self._first_signal}
         try:
@@ -106,9 +112,9 @@ class LeasedCommand(ExecCommand[Lease]):
         return await self._run_command(lease, self._deadline_ms(), PATIENCE_MS)
 
     async def _release(self, *, keep: bool) -> int | None:
-        """Release both leases, and return an exit code if that fails.
+        """Release the command's main lease, and then the extra lease of --resume. Return an exit code if that fails.
 
-        The second lease is released last. After a network outage, it is the resource's only protection until the first
+        The order matters. After a network outage, the extra lease is the resource's only protection until the main
         lease has been acquired again.
         """
         before = self._stop_requests
@@ -152,10 +158,10 @@ class LeasedCommand(ExecCommand[Lease]):
             self._command.send_order(Order.DEADLINE, self._deadline_ms())
 
     def _deadline_ms(self) -> int:
-        """Return the time at which the guardian terminates the command, which is normally when the lease expires.
+        """Return the time at which the command must be terminated, which is normally when the lease expires.
 
-        With --resume, the command must survive an outage. So the deadline is always at least two thirds of the TTL
-        away, which is as long as this process may stall when there is no outage.
+        With --resume, the command must survive an outage, so the deadline is always at least two thirds of the TTL
+        away. This process may be suspended for the same time without losing the lease when there is no outage.
         """
         now_ms = guardian.now_ms()  # the clock is read first, so that a pause here only makes the deadline earlier
         lease = self._holding.lease

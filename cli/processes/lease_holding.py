@@ -5,7 +5,8 @@
   the resource's generation is gone, or that somebody ended the lease. Every other refusal is retried (I12).
 - A lost lease is released without keeping the resource, because its command may have been stopped half-way.
 
-It must not know about processes. The client's `recovery` module decides whether and how a lease is replaced.
+This module does not deal with child processes. The client's `recovery` module decides whether and how a lease is
+replaced.
 """
 
 import asyncio
@@ -90,9 +91,9 @@ class Holding:
             await self._reacquire(error)
 
     async def _reacquire(self, end: LeaseEnded | LeaseNotFound) -> None:
-        """Acquire a new lease in place of one that has ended, or raise.
+        """Acquire a new lease in place of one that has ended, or raise an error.
 
-        If `_ended` is true after an exception, the loss is final. Otherwise the caller may retry.
+        If `_ended` is true after the error, the lease is lost for good. Otherwise the caller may retry.
         """
         old = self.lease
         request = recovery.build_replacement_request(old, self.asked, end, recovery.is_after_restore(end, old))

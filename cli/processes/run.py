@@ -136,7 +136,8 @@ class FolderCommand(WrappedCommand[Lease | None]):
         if 0 < code < guardian.NOT_EXECUTABLE and not self._loss:
             self._warnings.check_after_failure(self._exit_uid)
         if code > guardian.SIGNAL_BASE and not self._loss:
-            # A signal killed the command. A folder that has had a second lease gets the long grace.
+            # A signal killed the command. Briefly take a second lease on its folder: a folder that has had
+            # two leases gets the normal grace, instead of the shorter grace for scratch data.
             with suppress(GarbageTruckError, OSError):
                 async with self.truck.use(self._block):
                     pass

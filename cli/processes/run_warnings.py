@@ -32,7 +32,10 @@ TAKE_A_USER = frozenset({"su", "runuser", "gosu", "su-exec"})
 TAKE_A_USER_FLAG = frozenset({"setpriv", "gunicorn", "uwsgi", "celery"})
 USER_FLAGS = frozenset({"-u", "--user", "--uid", "--reuid"})
 NEED_NO_WARNING = frozenset({"chown", "chmod", "setfacl", "-", "-l", "--login", "--reset-env"})
-"""Words which show that a command changes the folder's permissions, or that the other user does not inherit TMPDIR."""
+"""Words in a command line that suppress the warning that another user cannot write to TMPDIR.
+
+They show that the command changes the folder's permissions, or that the other user does not inherit TMPDIR.
+"""
 JAVA_OPTION = "-Djava.io.tmpdir"
 JAVA_VARIABLES = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
 JAVA_REMEDY = (

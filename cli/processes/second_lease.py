@@ -51,7 +51,7 @@ class SecondLease:
     _session: Session | None = None
     _lease_id: str = ""
     _first_lease_id: str = ""
-    """The id that the first lease had when the cluster last granted or refused a second lease."""
+    """The id of the command's main lease at the time when the cluster last granted or refused this extra lease."""
     _has_warned: bool = False
     _is_replaced: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -85,7 +85,8 @@ class SecondLease:
     async def close(self) -> None:
         """Release the second lease, and close its session.
 
-        Failures are ignored. The cluster then ends the lease when it sees the stream close, or after the silence wait.
+        Failures are ignored. The cluster then ends the lease by itself, either when the session's stream closes, or
+        when it stops waiting for the silent holder.
         """
         has_answered = self.first.lease.lost.is_given_back or bool(self.first.loss)
         timeout_s = self.first.timeout_s if has_answered else CLOSE_IN_OUTAGE_S
@@ -95,7 +96,7 @@ class SecondLease:
 
     async def _sync_with_first_lease(self) -> None:
         was_refused = self._session is None and self._first_lease_id == self.first.lease.id
-        if was_refused:  # a retry would take the quota's next free place from another command
+        if was_refused:  # do not retry, because that could use up quota that another command needs
             return
         has_second = await self._fetch_lease_state(self._lease_id) is LeaseState.ACTIVE
         first_id = self.first.lease.id
@@ -143,7 +144,8 @@ class SecondLease:
     async def _acquire(self) -> str:
         """Acquire the second lease, retrying once in a new session if the old session has ended.
 
-        Return the reason why the lease will not get the silence wait, or "" if it will.
+        Return "" if the cluster will delay the lease's expiry during a network outage (the silence wait). Otherwise
+        return the reason why it will not.
         """
         try:
             return await self._acquire_in_session()
@@ -171,7 +173,7 @@ class SecondLease:
         return problem
 
     async def _close_session(self) -> None:
-        if self._lease_id:  # closing the session alone would leave the resource live until the next sweep
+        if self._lease_id:  # closing only the session would leave the resource live until the next expiry check
             with suppress(GarbageTruckError):
                 await self.first.truck.release(self._lease_id)
             self._lease_id = ""

@@ -63,7 +63,7 @@ class TicketCommand(ExecCommand[Lease | None]):
         return code
 
     def _check_can_keep(self) -> None:
-        """Reject --keep-resource before the command runs, if the keep would be sure to fail afterwards."""
+        """Reject --keep-resource before the command runs, if it is already clear that the file cannot be kept."""
         held = blocks.protected_location(self._block)
         if self.keep_resource and held.is_part and not held.is_kept_part:
             problem = f"{self._block} is a part of a temporary folder, and cannot be kept alone"

@@ -27,15 +27,18 @@ from garbagetruck.client import Task
 
 STDERR = 2
 TAIL_BYTES_MAX = 360
-"""How much of the end of the command's stderr is reported. With its prefix, it fits a reason's 512 characters."""
+"""How many bytes from the end of the command's stderr are reported to the cluster.
+
+Together with the text before them, they fit the limit of 512 characters for a task's reason.
+"""
 REMOVED = re.compile(rb"^CLEANUP_REMOVED_BYTES= *(\d+)$", re.MULTILINE)
 """Matches the line on stderr with which a command reports how many bytes it deleted. The last such line is used."""
 MARGIN_MS_MAX = 1_000
 MARGIN_SHARE = 0.05
-"""The safety margin, as a fraction of the task's remaining time, up to `MARGIN_MS_MAX`.
+"""The safety margin before a task's deadline, as a fraction of the remaining time, up to `MARGIN_MS_MAX`.
 
-SIGKILL is sent one margin before the deadline, which leaves time to respond. By default, SIGTERM is sent one margin
-before SIGKILL.
+SIGKILL is sent one margin before the deadline, which leaves time to respond to the cluster. By default, SIGTERM is sent
+one margin before SIGKILL.
 """
 
 
@@ -87,9 +90,10 @@ class CommandCleaner:
     argv: Sequence[str]
     root: str | None
     kill_after_ms: int | None = None
-    """The delay between SIGTERM and SIGKILL.
+    """The delay between SIGTERM and SIGKILL, or None for the default.
 
-    If None, the delay is the safety margin at a deadline, and there is no delay when the worker is stopped or dies.
+    By default, there is a short delay at a task's deadline (see `MARGIN_SHARE`), and no delay when the worker is
+    stopped or dies.
     """
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     """An event that terminates the running commands when it is set. Their tasks then fail before their deadlines."""

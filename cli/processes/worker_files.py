@@ -90,9 +90,10 @@ class FileCleaner:
 
 
 def postpone_if_in_use(root: HostRoot, task: Task) -> str:
-    """Postpone the task if its path seems to be in use. This is the observe step of a worker that runs a command.
+    """Postpone the cleanup task if its path seems to be in use.
 
-    Other errors are ignored, because the command may be able to delete what the `file` handler would refuse.
+    A worker that deletes by running a command calls this to inspect the path first. Other errors are ignored, because
+    the command may be able to delete what the `file` handler would refuse.
     """
     try:
         if task.quiet_ms is not None:

@@ -38,7 +38,10 @@ LeaseT = TypeVar("LeaseT", bound=Lease | None)
 """The type of the command's lease. It includes None where there may be no lease, as with `run --fallback`."""
 
 SAME_SIGNAL_S = 0.2
-"""Copies of a signal that reach different processes within this time count as one. Forwarding waits this long."""
+"""The time within which the same signal, received by several of our processes, counts as sent only once.
+
+A signal is forwarded to the command only after this time.
+"""
 IGNORED_BY_PYTHON = frozenset({signal.SIGPIPE, signal.SIGXFSZ})
 """The signals that Python ignores at startup, which hides whether our caller had ignored them."""
 HARMLESS = frozenset({signal.SIGWINCH, signal.SIGURG})
@@ -244,7 +247,11 @@ class WrappedCommand(ABC, Generic[LeaseT]):
         self._count_signal_copy(number, receiver)
 
     def _count_signal_copy(self, number: int, receiver: Receiver) -> None:
-        """Count one copy of a signal. The first copy starts a timer, after which the signal is forwarded if needed."""
+        """Record that one of our processes (`receiver`) has received a signal.
+
+        The first receipt starts a timer. When it fires, the signal is forwarded, unless the command has received it
+        too.
+        """
         if self._command is not None:
             if number not in self._copies:
                 asyncio.get_running_loop().call_later(
@@ -259,7 +266,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
             self._forward_signal(command, number, sent - arrived, to_all=copies[Receiver.ALL] >= sent)
 
     def _forward_signal(self, command: Command, number: int, times: int, *, to_all: bool) -> None:  # noqa: ARG002  # for `run`
-        """Send a signal to the command `times` times, once for each copy that it did not receive directly.
+        """Send a signal to the command `times` times, to make up for the signals that it did not receive directly.
 
         `to_all` is True if the signal was sent to every process, so that the command's other processes also received
         it.

@@ -70,7 +70,7 @@ class Bucket:
     def is_target_of(self, key: str, target: str) -> bool:
         """Return True if a cleanup's canonical target names the object with this key.
 
-        The store is not compared, so buckets with the same name in two stores are not distinguished.
+        The S3 server is not compared, so buckets with the same name on two servers are treated as the same bucket.
         """
         scheme, _store, *segments = [*map(unquote, target.split("/")), ""]
         return scheme == "s3:" and segments == [self.name, *key.split("/"), ""]

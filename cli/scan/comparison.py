@@ -60,15 +60,19 @@ class Comparison:
         self.example: tuple[str, str] | None = None
         """The name and target of the first scanned thing, shown to the user as an example."""
         self.keeps = Inspection()
-        """The latest response from the cluster, which tells how far back the cluster remembers what was kept."""
+        """The cluster's latest response about the targets. It tells how far back the records of kept files reach."""
         self._refusal = ""
         self._links: list[str] = []
         self._known_links: list[str] = []
-        """The symbolic links that the cluster tracks or has kept. Each counts as a reference to its destination."""
-        self._unlisted: list[str] = []
-        """The references that match no listed thing.
+        """The symbolic links that the cluster tracks or has kept.
 
-        They may name a link or an empty folder, which can still be a resource that is in doubt after a restore.
+        The file to which each link points counts as in use.
+        """
+        self._unlisted: list[str] = []
+        """The application's references that match no listed file or object.
+
+        Such a reference may name a link or an empty folder. That can still be a resource, and a restore from backup may
+        have lost the record that it was kept.
         """
 
     async def read_store(self, truck: Truck, advance: Advance) -> None:
@@ -138,7 +142,10 @@ class Comparison:
             raise ScanError(f"the handler refuses --cleanup for every thing, such as {self._refusal}")
 
     def _find_target_prefix(self, row: Row, target: str) -> None:
-        """Derive `base` from one thing's target. Raise `ScanError` if the target points outside the scanned store."""
+        """Set `base`, the common prefix of all targets, from the target of one scanned file.
+
+        Raise `ScanError` if the target points outside the scanned store.
+        """
         if self.store.can_verify_target(target):
             self.base = target.removesuffix(self.store.name_to_key(row.name))
             if remedy := self.store.describe_mismatch(self.base):
@@ -146,9 +153,9 @@ class Comparison:
             self._key_of_thing(row, target)
 
     def _key_of_thing(self, row: Row, target: str) -> str:
-        """Return a thing's inventory key: its target without `base`.
+        """Return the key under which the inventory stores a scanned file: its target, without the common prefix `base`.
 
-        Raise `ScanError` if the target names another thing.
+        Raise `ScanError` if the target names a different file than the row does.
         """
         if self.base:
             key = self.store.name_to_key(row.name)
@@ -160,7 +167,10 @@ class Comparison:
         return target
 
     async def read_references(self, rows: Iterator[Row], truck: Truck, advance: Advance) -> None:
-        """Match one list of references to the scanned things, by the target that --cleanup gives each reference."""
+        """Match one list of the application's references (names in use) to the scanned files or objects.
+
+        Each reference is converted to a target with the --cleanup template, and the targets are compared.
+        """
         takes_folders = "prefix" in self._template.parameters
 
         async def resolve_targets(page: list[Row]) -> Iterable[tuple[Row, TargetStanding]]:
@@ -184,9 +194,9 @@ class Comparison:
             self.inventory.add_reference(f"{OUTSIDE}{row.name}", row.name)
 
     def _match_by_exact_name(self, row: Row) -> bool:
-        """Record a reference that is spelled exactly like a scanned thing's name, and return True if it was.
+        """If a reference is spelled exactly like the name of a scanned file, record the match and return True.
 
-        This is the common case. Both have the same target, so no request to the cluster is needed.
+        This is the common case. Equal names have the same target, so no request to the cluster is needed.
         """
         is_plain = row.name.isprintable() and not row.name.endswith("/") and "bucket" not in row.fields
         if not (is_plain and self.base) or self._needs_fields:
@@ -225,7 +235,7 @@ class Comparison:
         inventory.count_unmatched(lambda key, written: self._name_if_within_scan(key, written) is not None)
 
     def search_for_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
-        """Search the raw text of the reference lists for the names of unused things, and mark those that are found.
+        """Search the raw text of the reference lists for the names of files that seem unused, and mark those found.
 
         `texts` has the title and the text of each list.
         """
@@ -252,7 +262,7 @@ class Comparison:
                     inventory.mark_mentioned(thing, "a list, through a symbolic link")
 
     async def find_referenced_trials(self, truck: Truck, invocation: Invocation) -> list[Trial]:
-        """Return the resources that the cluster is going to delete, although the references name them."""
+        """Return the resources that the cluster is going to delete, although the application still refers to them."""
         things = self.inventory.things.items()
         keys = (key for key, thing in things if thing.kind is ThingClass.TRACKED and thing.is_used)
         used = {each for key in keys for each in (key, *parent_folders(key))}
@@ -276,9 +286,9 @@ class Comparison:
         return name if is_inside and name.startswith(self.store.prefix) else None
 
     def _recheck_store(self) -> None:
-        """Check the unexplained things and unmatched references in the store again.
+        """Look up the files that seem unused, and the references that match no file, in the store again.
 
-        Things may have been uploaded, rewritten or deleted since the store was listed.
+        Files may have been uploaded, rewritten or deleted since the store was listed.
         """
         inventory = self.inventory
         suspects = iter([*(key for key, _ in inventory.unexplained_things()), *inventory.unmatched])

@@ -30,7 +30,7 @@ from garbagetruck.cluster.handlers.file.markers import (
 FOLDERS_CACHED_MAX = 10_000
 _LEADS_NOWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 STAMPS_APART_S_MAX = 0.5
-"""The largest gap between a folder's mtime and ctime that a single change of its content can cause."""
+"""The largest gap between a folder's mtime and ctime that still counts as one change of the folder's content."""
 
 
 class Folder(Store):
@@ -52,7 +52,7 @@ class Folder(Store):
         self._outer_links: list[str] = []
         """The symbolic links outside the scanned prefix.
 
-        The cluster is not asked about them, so all count as in use.
+        The scan does not ask the cluster about these links, so it assumes that all of them are in use.
         """
         self._unreadable = ""
         """Describes the first path that could not be read. It may hide a symbolic link to one of the scanned files."""
@@ -180,10 +180,11 @@ class Folder(Store):
         return base.split("/")[2:] == [self.host, *Path(self.real).relative_to(root).parts, ""]
 
     def _matches_node_marker(self, base: str) -> bool:
-        """Return True if a node's marker file shows that the target prefix `base` names this folder.
+        """Return True if a marker file that a node wrote into its root shows that the target prefix `base` is this
+        folder.
 
-        A marker's name has a hash of the root's path on the node. The root may be mounted at another path on this
-        machine.
+        The paths cannot be compared directly, because this machine may mount the root at another path. The marker's
+        name contains a hash of the root's path on the node.
         """
         here = Path(self.real)
         there = Path(base.removeprefix("file:"))
@@ -207,7 +208,10 @@ class Folder(Store):
         return found
 
     def _trace_links(self, name: str) -> Iterator[str]:
-        """Yield the path to which symbolic links resolve a name, and each link on the way, which is needed as well."""
+        """Yield the path to which symbolic links resolve a name, and also each link that is followed on the way.
+
+        The name would break if any of these were deleted.
+        """
         real = self._resolve_links(name)
         if real == name:
             return

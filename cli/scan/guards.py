@@ -24,7 +24,7 @@ class Doubt(StrEnum):
 
 
 def find_doubts(inventory: Inventory) -> dict[Doubt, str]:
-    """Return each reason to distrust the references, with the warning to print for it."""
+    """Return each sign that the application's list of references is incomplete or misread, with a warning to print."""
     found = {}
     unexplained = sum(1 for _ in inventory.unexplained_things())
     things = len(inventory.things)

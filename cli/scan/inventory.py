@@ -44,7 +44,7 @@ class Thing(msgspec.Struct, gc=False):
     is_used: bool = False
     """True if the references name or mention this thing, or a folder that contains it."""
     named_by: int = 0
-    """The number (from 1) of the last reference list that named exactly this thing, or 0 if none did."""
+    """The number (from 1) of the last list of references that named exactly this file, or 0 if no list did."""
     import_line: bytes = b""
     """The thing's line for the import file. It is stored only if it cannot be rebuilt from the name alone."""
 
@@ -70,7 +70,10 @@ class Tally:
 
 @dataclass(slots=True)
 class ReferenceList:
-    """The statistics for one list of references. `count` includes duplicates, and the other counts do not."""
+    """The statistics for one list of references, which are the names that the application still uses.
+
+    `count` includes duplicates, and the other counts do not.
+    """
 
     title: str
     format: str
@@ -97,10 +100,10 @@ def is_internal_file(name: str) -> bool:
 
 
 class Inventory:
-    """All things and references of a scan, with the class of each thing.
+    """All files and references that a scan has found, with the category (`ThingClass`) of each file.
 
-    Add all things first, and then the references of each list. Then call `mark_folder_contents_used`, and finally
-    record what the second check of the store found.
+    Add all files first, and then the references of each list. Then call `mark_folder_contents_used`. Finally, record
+    the results of looking up the files in the store a second time.
     """
 
     def __init__(self, young_after_s: float) -> None:
@@ -110,9 +113,9 @@ class Inventory:
         """The entries that were skipped because no cleanup can delete them, such as symbolic links."""
         self.lists: list[ReferenceList] = []
         self.unmatched: dict[str, str] = {}
-        """The original spelling of each reference that matches no thing, by key.
+        """The references that match no scanned file, as a map from the normalized key to the original spelling.
 
-        Some are outside the scanned prefix.
+        Some of these references are outside the scanned prefix.
         """
         self.refused: dict[str, None] = {}
         """The references that the handler rejected as invalid, as an ordered set."""
@@ -121,7 +124,10 @@ class Inventory:
         self.missing = Tally()
         self.outside = 0
         self.mentions: list[dict[str, str]] = []
-        """The first things whose names were found in a list's raw text, each with its `name` and its `place` there."""
+        """The first few files whose names the text search found in a list of references.
+
+        Each entry has the file's `name`, and the `place` in the list where it was found.
+        """
         self._covering: set[str] = set()
         self._unmatched_by_list: list[set[str]] = []
         """For each reference list, the keys that it added to `unmatched` and `refused`."""
@@ -130,7 +136,10 @@ class Inventory:
         return ThingClass.YOUNG if modified_s is None or modified_s > self.young_after_s else ThingClass.UNEXPLAINED
 
     def add(self, key: str, thing: Thing) -> None:
-        """Add a scanned thing. If its key was already added, the entry gets the more protective of the two classes."""
+        """Add a scanned file or object.
+
+        If the key was already added, the entry gets whichever of the two categories better protects it from deletion.
+        """
         known = self.things.setdefault(key, thing)
         known.kind = min(known.kind, thing.kind)
 
@@ -203,7 +212,9 @@ class Inventory:
             self._mark_matched(key)
 
     def mark_parent_folders_used(self) -> None:
-        """Mark a listed thing as used if a reference points inside it, because the thing may be a folder."""
+        """Mark a listed entry such as `a/b` as used if a reference such as `a/b/c` shows that it may be a used
+        folder.
+        """
         for key in list(self.unmatched):
             for thing in filter(None, map(self.things.get, parent_folders(key))):
                 thing.mark_used()
@@ -214,7 +225,7 @@ class Inventory:
         self.unmatched.pop(key, None)
 
     def record_recheck(self, key: str, modified_s: float | None) -> None:
-        """Record that the second check of the store found this key, with the given modification time."""
+        """Record that a second lookup in the store found the file with this key, with the given modification time."""
         if thing := self.things.get(key):
             thing.kind = min(thing.kind, self.classify_by_age(modified_s))
         self._mark_matched(key)
@@ -225,9 +236,10 @@ class Inventory:
         thing.mark_used(ThingClass.MENTIONED)
 
     def unused_things(self) -> Iterator[Thing]:
-        """Yield the unexplained and tracked things that no reference names.
+        """Yield the files that the application does not refer to, and that could be deleted as a result of an import.
 
-        An import or a trial lease would delete them.
+        These are the unexplained files, which an import would add, and the tracked files, whose import lease may
+        expire.
         """
         kinds = (ThingClass.UNEXPLAINED, ThingClass.TRACKED)
         return (each for each in self.things.values() if each.kind in kinds and not each.is_used)

@@ -71,9 +71,14 @@ class Mentions:
         This is a fast filter, which rules out most words of the text with one lookup.
         """
         self._cell_tails: set[str] = set()
-        """The last three characters of each path ending and folder that is searched for in cells, as a fast filter."""
+        """The last three characters of each path suffix and folder name that is searched for as a table cell.
+
+        This is a fast filter, which rules out most cells with one lookup.
+        """
         self._used: set[int] = set()
-        """For each referenced thing, the hash of the words in its name."""
+        """The hashes of the names that are already known to be referenced. Each name is split into words before
+        hashing.
+        """
         self._used_lengths: set[int] = set()
         self._with_delimiters: set[int] = set()
         """The hashes of the referenced names that contain a delimiter, and so would be split into several cells."""
@@ -86,7 +91,7 @@ class Mentions:
 
         `used` has the names of the things that are already known to be referenced.
         """
-        # Each round extends the endings that are too common by one more folder.
+        # Each round adds one more parent folder to the path suffixes that too many names share.
         while common := self._new_common_endings(chain(names, used)):
             self._common |= common
         self._with_delimiters = {
@@ -131,9 +136,9 @@ class Mentions:
                         self._record_match(key, place)
 
     def search_references(self, title: str, references: Iterable[str]) -> None:
-        """Search parsed references, treating each as a single cell.
+        """Search already parsed references for the indexed names, without splitting any reference at delimiters.
 
-        See `needs_separate_search` for the references that need this.
+        `needs_separate_search` tells which references need this.
         """
         for reference in references:
             if "?" in reference or "\ufffd" in reference:
@@ -160,7 +165,10 @@ class Mentions:
         return {each for each, sharing in counts.items() if sharing > NAMESAKES_MAX} - self._common
 
     def _short_endings(self, path: str) -> list[str]:
-        """Return the path's endings, from the base name up to the first distinctive one or the whole path."""
+        """Return ever longer suffixes of the path, such as `index.html` and `7/index.html`.
+
+        The list ends with the first suffix that is distinctive enough to identify the file, or with the whole path.
+        """
         base = path.rpartition("/")[2]
         if self._is_distinctive(base):
             return [base]
@@ -175,9 +183,11 @@ class Mentions:
         return hash(ending) not in self._common and not _SHORT.fullmatch(ending)
 
     def _search_terms(self, path: str) -> tuple[list[Words], list[str]]:
-        """Return the search terms for a path: the word sequences, and the shorter endings that must fill a whole cell.
+        """Return two lists of search terms for a path.
 
-        A path that ends with a referenced name gets a second word sequence, which is one word longer than that name.
+        The first has word sequences, which may match anywhere in a line. The second has shorter suffixes of the path,
+        which match only as a whole table cell. If the path ends with the name of another file that is referenced, a
+        word sequence that is one word longer than that name is added.
         """
         *shorter, ending = self._short_endings(path)
         marks = [split_words(ending)[-MARK_WORDS_MAX:]]
@@ -195,9 +205,10 @@ class Mentions:
         return max(lengths, default=0)
 
     def _search_words(self, text: str, place: str) -> set[int]:
-        """Record the search terms that occur in the text as words.
+        """Record the search terms that occur in the text as whole words.
 
-        A term that occurs inside a referenced name is not recorded. Return the hashes of those terms.
+        A term is not recorded if it is only part of the name of a file that is already known to be referenced. Return
+        the hashes of the terms that were skipped for that reason.
         """
         text_words = split_words(text)
         explained = set()
@@ -219,11 +230,11 @@ class Mentions:
                     yield key, range(end - length, end)
 
     def _locate_referenced_names(self, text: str, text_words: Words) -> dict[int, int]:
-        """Find the referenced names in the text.
+        """Find where the text contains the names of files that are already known to be referenced.
 
-        Map each word position within such a name to the name's first position.
+        Return a map from the position of each word in such a name to the position of the name's first word.
         """
-        is_one_name = ", " in text and hash(text_words) in self._used  # a comma before a space is not a delimiter
+        is_one_name = ", " in text and hash(text_words) in self._used  # here ", " is part of a name
         begins: dict[int, int] = {}
         end = 0
         is_one_name |= hash(text) in self._with_delimiters

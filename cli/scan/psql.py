@@ -84,11 +84,12 @@ def _flags_to_arguments(flags: _Flags) -> list[str]:
 def _in_one_transaction(flags: _Flags) -> _Flags:
     """Return psql flags that run the user's queries in one transaction, with row security turned off.
 
-    A statement is appended that fails if an ignored error has aborted the transaction, and so skipped later queries.
+    If an ignored error aborts the transaction, the later queries are skipped. A final statement is appended that fails
+    in that case, so that the incomplete output is noticed.
     """
     before = [("-1", ""), _QUIET, ("-c", _SET_LOCAL)]
     if any(value in {"ON_ERROR_STOP=0", "ON_ERROR_STOP=off"} for _, value in flags):
-        # This is not always set, because its savepoints prevent the user from setting an isolation level.
+        # Set ON_ERROR_ROLLBACK only here, because its savepoints prevent the user from setting an isolation level.
         before.append(("-v", "ON_ERROR_ROLLBACK=on"))
     return [*before, *flags, _QUIET, ("-c", _SET_LOCAL)]
 

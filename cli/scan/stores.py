@@ -33,9 +33,9 @@ class Store:
     prefix = ""
     """The prefix to scan. Names that do not begin with it are ignored."""
     origin = ""
-    """Describes where the names come from, for the note that asks the user to check an example target.
+    """A phrase that describes where the scanned names come from, or "" if the scan can verify the targets itself.
 
-    It is empty if the scan can verify the targets itself.
+    The phrase is used in a note that asks the user to check an example target.
     """
     recheck_batch_max = 10_000
     """The most names to pass to one call of `fetch_change_times`."""
@@ -58,18 +58,24 @@ class Store:
         return key
 
     def describe_mismatch(self, base: str) -> str:
-        """Return advice if the targets with the prefix `base` do not point into this store, and otherwise ""."""
+        """Return advice for the user if cleanup targets that begin with `base` lie outside this store, and otherwise
+        "".
+        """
         return ""
 
     def describe_uncertainty(self, base: str) -> str:
-        """Return why the targets might not be the scanned things, or "" if there is no doubt.
+        """Return why the cleanups might delete other files than the scanned ones, or "" if they certainly match.
 
-        `base` is the targets' common prefix. It is empty if the store cannot verify this kind of target.
+        `base` is the common prefix of the cleanups' targets. It is empty if the store cannot verify this kind of
+        target.
         """
         return ""
 
     def follow_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
-        """Return the names that are reached through symbolic links from the references `names` or the used `links`."""
+        """Return the names of the files that are in use because a symbolic link leads to them.
+
+        The links are followed from the referenced `names`, and from the `links` that are known to be in use.
+        """
         return set()
 
     def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:

@@ -1,8 +1,11 @@
-"""Finds the resources that the cluster is going to delete, although the application's references still name them.
+"""Finds the resources that the cluster is going to delete, although the application still refers to them.
 
-A *trial* is the timer lease that an import takes. A resource counts as on trial unless heartbeat leases are its only
-leases, because a reader's lease does not end the trial. A resource that is in doubt after a restore is reported
-whatever its leases are, because its holders may believe that it was kept.
+There are two cases:
+
+- The resource is on *trial*: `resource import` took a timer lease on it, and it is deleted when that lease expires.
+  A reader's lease does not prevent that. So a resource is left out only if all its leases are heartbeat leases.
+- The resource is *in doubt*: a restore from backup may have lost the record that it was kept. It is reported whatever
+  its leases are, because its holders may believe that it is permanent.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -21,7 +24,10 @@ from garbagetruck.client.errors import NamespaceNotFound, PermissionDenied
 
 NAMES_PER_COMMAND_MAX = 200
 IsUsed = Callable[[str, bool], bool]
-"""A predicate for whether the references name a target. Its second argument is the resource's `in_doubt` flag."""
+"""A predicate that returns True if the application refers to a cleanup's target.
+
+Its arguments are the target and the resource's `in_doubt` flag.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +40,7 @@ class Trial:
     """A shell command that cancels the planned deletion."""
     in_doubt: bool = False
     attempted: bool = False
-    """True if the resource is in doubt after a restore and its cleanup had already started.
+    """True if the resource may have been kept before a restore, but its cleanup had already started.
 
     Such a resource may refuse new leases, so `command` falls back to forgetting it.
     """
@@ -62,9 +68,10 @@ async def find_trials(truck: Truck, invocation: Invocation, handler: str, is_use
 
 
 async def _find_trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
-    """Map each of these resources to the id of its trial lease. Those with only heartbeat leases are left out.
+    """Map each of these resources to the id of the lease that an import took on it.
 
-    The id is empty if the trial lease has ended, and the resource is waiting for its cleanup.
+    The id is empty if that lease has ended, and the resource is waiting for its cleanup. Resources that have only
+    heartbeat leases are left out.
     """
     found = dict.fromkeys(names, "")
     with_heartbeat: set[str] = set()
@@ -102,7 +109,10 @@ async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed
 
 
 def _cancel_deletion_command(invocation: Invocation, resource: str, lease_id: str) -> str:
-    """Return the command that cancels a deletion: release the lease with a keep, or forget a resource that has none."""
+    """Return the command line that cancels a resource's planned deletion.
+
+    It releases the lease and keeps the resource. If the resource has no lease, it forgets the resource instead.
+    """
     if lease_id:
         return format_command(invocation, "lease release --keep-resource", lease_id)
     # The command needs --yes, because it may be run in a pipe. Without a terminal, `format_command` adds the flag.
@@ -119,7 +129,10 @@ def _describe_resource_in_doubt(invocation: Invocation, resource: Resource) -> T
 
 
 def keep_commands(invocation: Invocation, trials: Sequence[Trial]) -> Iterator[str]:
-    """Yield shell commands that keep all resources that are in doubt after a restore, many in each command."""
+    """Yield shell commands that keep the resources whose earlier keep may have been lost in a restore.
+
+    Each command covers many resources.
+    """
     names: dict[str, list[str]] = {}
     for each in trials:
         if each.in_doubt and not each.attempted:

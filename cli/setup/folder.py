@@ -148,7 +148,7 @@ class Folder(OperatorFolder):
     def _build_node_settings(self, host: str) -> dict[str, Any]:
         """Build and validate the node.toml settings for a machine.
 
-        The founder's member list has only the founder itself, so that it bootstraps the cluster alone.
+        The machine that bootstraps the cluster (the founder) lists only itself as a member, so that it can start alone.
         """
         shared = self._read_toml(CLUSTER)
         members = [host] if host == self.founder else self.hosts

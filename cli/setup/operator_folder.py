@@ -84,12 +84,13 @@ class OperatorFolder(ABC):
         self._templates = templates
         self._digests: dict[str, list[str]] = {}
         self._sources: dict[str, bytes] = {}
-        """The new content of each source file that this run creates or changes, by name."""
+        """The new content of each operator-editable (source) file that this run creates or changes, by name."""
         self._changed: set[str] = set()
         """The names in `_sources` whose files already exist on disk."""
         self._signed: dict[str, issuing.Signed] = {}
 
     def open(self) -> None:
+        """Load the state that an earlier run of `init` saved in the folder, or set `is_new` if there is none."""
         record = read_record(self.path)
         self.is_new = record is None
         if record is None:
@@ -110,7 +111,9 @@ class OperatorFolder(ABC):
 
     @abstractmethod
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
-        """Check the sources, and yield the name and content of each derived file."""
+        """Validate the files that the operator may edit, and yield the name and content of each file derived from
+        them.
+        """
 
     # -- Sources -------------------------------------------------------------------------------------------------------
 
@@ -196,7 +199,7 @@ class OperatorFolder(ABC):
         self._stage_source(name, (before + text).encode())
 
     def _stage_source(self, name: str, content: bytes) -> None:
-        """Set the new content of a source file in memory. `write` saves it."""
+        """Set the new content of an operator-editable (source) file in memory. `write` saves it."""
         if not self.is_new and path_exists(self.path / name):
             self._changed.add(name)
         self._sources[name] = content

@@ -17,7 +17,7 @@ def next_commands(folder: KubernetesFolder) -> Iterator[str]:
     file = partial(shell_path, folder.path)
     release = folder.release
     values = folder.values
-    # With a field manager of its own, one folder cannot overwrite the Secrets of another.
+    # The cluster id is kubectl's field manager, so that applying this folder cannot overwrite another's Secrets.
     manager = shlex.quote(folder.cluster_id)
     apply_secrets = f"kubectl apply --server-side --field-manager {manager} --filename {file(SECRETS)}"
     chart = f"{release.name} {file(CHART)} --namespace {release.namespace} --values {file(VALUES)}"
