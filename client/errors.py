@@ -178,9 +178,9 @@ class CleanupConflict(PreconditionFailed):
 
 
 class KeptByOthers(CleanupConflict):
-    """`unkeep=True` was refused, because the target is also kept under another resource name.
+    """`unkeep=True` was refused, because the target was also made permanent under another resource name.
 
-    Pass `unkeep="all"` to end the keeps under all names.
+    Pass `unkeep="all"` to make the target temporary again under all its names.
     """
 
 
@@ -205,7 +205,7 @@ class RequestTooOld(PreconditionFailed):
 
 
 class ResourceHasOtherHolders(PreconditionFailed):
-    """The resource cannot be kept while it has other holders, because a node is too old to support that."""
+    """The resource cannot be made permanent, because others also hold it and a node is too old to support that case."""
 
 
 class HoldConflict(PreconditionFailed):
@@ -281,7 +281,9 @@ class HostInUse(PreconditionFailed):
 
 
 class NotInGrace(PreconditionFailed):
-    """`cleanups.now` found no grace to end, for example because the resource has no cleanup or is kept."""
+    """`cleanups.now` cannot end the resource's grace, for example because the resource has no cleanup or is
+    permanent.
+    """
 
 
 class StorageAbsent(PreconditionFailed):

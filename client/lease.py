@@ -37,10 +37,13 @@ class Deadline:
     def __init__(self, boottime_ns: Callable[[], int], until_ns: int, *, is_final: bool = True) -> None:
         self._boottime_ns = boottime_ns
         self.is_final = is_final
-        """True if the lease is lost once the deadline passes. If False, it is only in doubt until the next renewal."""
+        """True if the lease is lost once the deadline passes. If False, a later renewal can still confirm the lease."""
         self.is_frozen = False
         self._ttl_changed_ns = 0
-        """When the TTL last changed. A renewal sent earlier may have been applied before or after that change."""
+        """The time of the latest change of the TTL.
+
+        The cluster may have applied a renewal that was sent before this time either before or after the change.
+        """
         self.until_ns = until_ns
         """The expiry time, on the clock `boottime_ns`."""
 
@@ -185,7 +188,7 @@ class Described:
         self.cleanup: CleanupArgument = None
         """The cleanup that was passed to `acquire`, for a lease without a session.
 
-        The client needs it to repeat the lease's keep after a restore.
+        If the resource is made permanent and a restore loses that, the client needs the cleanup to send the keep again.
         """
         self._decoded: LeaseSummary | None
         if isinstance(record, LeaseSummary):
@@ -196,7 +199,8 @@ class Described:
             self.is_active = record.state == lease_pb2.LEASE_STATE_ACTIVE
             self._decoded = None
             self._encoded = record.SerializeToString()
-        # This is separate from `_decoded`, so that a thread that is still decoding cannot overwrite a newer record.
+        # The raw message is stored apart from `_decoded`, so that a thread that is still decoding an old message cannot
+        # overwrite a newer record.
         self._replaced: LeaseSummary | None = None
 
     @property
@@ -318,10 +322,10 @@ class HeldLease:
 
     @property
     def generation(self) -> int:
-        """The resource's generation when the lease was acquired. A name that is cleaned and leased again gets a new
-        one.
+        """The number that distinguishes this resource from earlier and later resources with the same name.
 
-        It is 0 if the lease was only read, or if the cluster does not report it.
+        A name that is cleaned and then leased again gets a new generation. The value is 0 if the lease was only read,
+        or if the cluster does not report it.
         """
         return self.record.generation
 

@@ -50,12 +50,14 @@ REOPEN_AFTER_S = 2.0
 REOPEN_AFTER_S_MIN = 0.3
 """The shortest delay between any fork and the reopening of the shared client.
 
-Forks come in bursts, so only the first fork starts the full delay. Each later fork ensures only this minimum.
+Forks come in bursts. The first fork schedules the reopening after `REOPEN_AFTER_S`. A later fork postpones the
+reopening only as far as this minimum requires.
 """
 JOIN_S_MAX = 0.1
-"""How long to wait for the thread of a cancelled reopening timer to exit.
+"""How long to wait for the timer thread to exit after the reopening of the shared client was cancelled.
 
-The wait is limited, because a timer that has just fired is blocked on the lock. That timer later does nothing.
+The wait is limited, because a timer that has just fired is blocked on the client's lock. Once that timer gets the lock,
+it does nothing.
 """
 
 
@@ -67,7 +69,10 @@ class SharedClient(TemporaryCalls):
         self._trucks: dict[tuple[object, ...], SyncTruck] = {}
         """The open clients, by their settings. A client with outdated settings stays open while it has open blocks."""
         self._keeps: tuple[object, OrderedDict[Key, Kept]] | None = None
-        """The latest client's settings and recent keeps. A new client with the same settings inherits the keeps."""
+        """The latest client's settings, and its record of what it has recently made permanent.
+
+        A new client with the same settings inherits that record, so that it can send those keeps again after a restore.
+        """
         self._members: tuple[object, Known] | None = None
         """The settings of the client that closed last, and the cluster members that it had discovered."""
         self._has_hooks = False
@@ -153,7 +158,10 @@ class SharedClient(TemporaryCalls):
             wait_for_grpc_threads(CONNECT_S_MAX)
 
     def _after_fork(self) -> None:
-        """In the parent, release the lock, and schedule the client's reopening if it has keeps to protect."""
+        """In the parent process, release the lock, and schedule the client's reopening if it has recently kept a file.
+
+        The client must be connected to send that keep again, in case the cluster is restored from an older backup.
+        """
         if self._keeps and self._keeps[1] and not self._trucks:
             self._reopen_at_s = min(self._reopen_at_s, time.monotonic() + REOPEN_AFTER_S)
             delay_s = max(self._reopen_at_s - time.monotonic(), REOPEN_AFTER_S_MIN)

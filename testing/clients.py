@@ -56,9 +56,10 @@ class Clients(Observer):
             self.workers.remove(worker)
 
     def skip(self, duration_ms: int) -> None:
-        """Let `duration_ms` pass for the clients, by moving the deadlines of the leases that have no session.
+        """Simulate that `duration_ms` has passed for the clients in this process.
 
-        Each session sends a heartbeat instead. During a simulated outage, its deadline moves, too.
+        The deadline of each lease without a session moves earlier by that time. Each session sends a heartbeat instead,
+        except that its deadline also moves earlier during a simulated outage.
         """
         PROCESS.wait_for_exits()
         for held in self.leases.copy():

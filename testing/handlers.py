@@ -134,7 +134,10 @@ class AnyHandlers(HandlerRegistry):
     @property
     @override
     def handlers(self) -> tuple[Registered, ...]:
-        """The handlers that the API searches for roots. A real handler hides the stub that has its name or its kind."""
+        """The handlers among whose root folders the API looks up a path.
+
+        A stub handler is omitted if the test has set up a real handler with the stub's name or kind.
+        """
         real = [each for each in super().handlers if not isinstance(each.handler, Recorder)]
         taken = {each.settings.name for each in real} | {each.settings.kind for each in real}
         return (*real, *(_stub_registration(each) for name, each in self._stand_ins.items() if name not in taken))
@@ -167,7 +170,8 @@ class AnyHandlers(HandlerRegistry):
 
         new_kinds = {each.settings.kind for each in given} - {each.settings.kind for each in self.handlers}
         if "file" in new_kinds:
-            # The stub's roots lose their id files, or clients would mistake them for the roots of another cluster.
+            # Remove the id files from the stub handler's root folders. Otherwise clients would mistake those folders
+            # for the roots of another cluster.
             for root in self._stand_ins["file"].roots:
                 Path(root.location, ID_FILE).unlink(missing_ok=True)  # noqa: ASYNC240 - the test waits anyway
         before = self._handlers.copy()

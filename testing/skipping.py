@@ -20,15 +20,15 @@ from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.testing.messages import Attempt, ClusterError
 
 ROUNDING_MS = 10
-"""How far past the end of an `advance` a deadline may lie, and still be processed.
+"""A deadline up to this many milliseconds after the end of an `advance` is still processed by that `advance`.
 
-The state machine ends each TTL and grace a millisecond late. With this margin, advancing by their sum cleans a
-resource.
+The state machine ends each TTL and each grace a millisecond late. Without this margin, advancing by exactly the TTL
+plus the grace would not clean a resource.
 """
 WAIT_MS_MIN = 1_000
-"""The first step size while a brake, a circuit breaker or a rate limit delays a due cleanup.
+"""The first jump of the simulated clock while a brake, a circuit breaker or a rate limit delays a due cleanup.
 
-Such a delay has no deadline to jump to, so the step size doubles until something happens.
+Such a delay has no deadline to jump to, so each further jump is twice as long, until something happens.
 """
 LAST_CHECK_MS = 60_000
 """How long before the end of an `advance` the clock makes an extra stop, while due cleanups are waiting.
@@ -87,7 +87,8 @@ class SkippingMachine(Machine):
 
     @override
     def apply(self, payload: bytes) -> Applied:
-        self.renew_sessions()  # this is repeated for each entry, because a real heartbeat resets a deadline
+        # The sessions are extended again for each log entry, because a real heartbeat resets a session's deadline.
+        self.renew_sessions()
         seen = self.event_index
         applied = super().apply(payload)
         if self.until_ms is None and self.event_index > seen:
@@ -124,7 +125,7 @@ class SkippingMachine(Machine):
         until_ms = self.until_ms
         if until_ms is None:
             return
-        for each in self.silent:  # a crashed program's stream is closed, so it gets no extra wait
+        for each in self.silent:  # a crashed program has no open stream, so its session expires on time
             self._state.streams.discard(each)
         sessions = self._state.sessions
         short = [each for each in sessions.values() if each.deadline_ms < until_ms + each.ttl_ms]
@@ -132,8 +133,10 @@ class SkippingMachine(Machine):
         sessions.prolong({each.id: replace(each, deadline_ms=until_ms + each.ttl_ms) for each in living})
 
     def first_deadline_ms(self, until_ms: int) -> int | None:
-        """Return the next deadline, after discarding the obsolete timers up to `until_ms`, which would each cost a
-        step.
+        """Return the state machine's next deadline, or None.
+
+        Obsolete timers up to `until_ms` are discarded first, because the simulated clock would otherwise stop at each
+        of them.
         """
         for lane in self._state.timers.due_lanes(until_ms):
             self._state.timers.next_due(lane, until_ms)

@@ -19,7 +19,7 @@ from garbagetruck.testing.handlers import Recorder
 
 
 class Folders(Recorder):
-    """A `Recorder` that really deletes the files and folders that lie in its roots."""
+    """A stub handler that records cleanups like `Recorder`, but really deletes the files and folders in its roots."""
 
     def __init__(self, default: Path) -> None:
         super().__init__("file")

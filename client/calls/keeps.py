@@ -1,10 +1,11 @@
-"""Remembers a client's recent keeps, and sends them again after the cluster was restored from a backup.
+"""Remembers which resources a client has recently kept (made permanent), and keeps them again after a restore.
 
-A backup may contain the acquire that made a file temporary, but not the keep that made it permanent. The lease may be
-lost too, so a keep is repeated by its target. The node knows which keeps its backup lacked, and ignores the others.
+A backup may contain the acquire that made a file temporary, but not the later keep request. A cluster that is restored
+from that backup would delete the file. The restore may have lost the lease too, so the repeated request names the file
+or object, and not the lease. The node knows which keeps its backup lacked, and ignores the others.
 
-A restore shows as a higher *incarnation* number, which every response includes. So the client polls for it only while
-the client is idle.
+Every response includes the cluster's *incarnation* number, which increases with each restore. A busy client therefore
+notices a restore anyway, and only an idle client has to poll the cluster.
 """
 
 import asyncio
@@ -31,47 +32,53 @@ from garbagetruck.v1.lease_pb2 import GetLeaseRequest
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse, Place
 
 Key = tuple[str, str]
-"""The key of a keep: the namespace and the resource's name.
+"""The dictionary key under which a keep is remembered: (namespace, resource name).
 
-A keep without a lease is named after its path or URL.
+If a file or object was kept without a lease, its path or URL serves as the resource name.
 """
 
 TOKEN_COUNTER_BITS = 40
-"""The number of low bits in a fencing token that form its counter. The higher bits are the incarnation."""
+"""The number of low bits in a fencing token that form its counter.
+
+The higher bits hold the cluster's incarnation number, which increases with each restore from a backup.
+"""
 RESOURCE_BYTES_MAX = 1_024
 KEEPS_REMEMBERED_MAX = 4_096
 CONCURRENT_REPEATS_MAX = 16
 POLL_INTERVAL_S = 5.0
 """The interval at which an idle client polls the cluster to detect a restore."""
 POLLS_MAX = 720
-"""The number of answered polls after which an idle client stops polling.
+"""The number of successful polls after which an idle client stops checking for a restore.
 
-These polls take an hour, and by then a backup contains the client's keeps.
+These polls take an hour. By then a backup contains the client's keeps, so a restore can no longer lose them.
 """
 CLOSE_S_MAX = 2.0
-"""How long a closing client waits for its repeated keeps to be sent."""
+"""How long a closing client waits for the keep requests that it is sending again after a restore."""
 TEMPORARY_REFUSALS = (StorageLow, MemoryLow, Unauthenticated)
-"""The refusals that may be temporary, so that a repeated keep or another owed call is retried after them."""
+"""The errors that may go away by themselves. A background call, such as a repeated keep, is retried after them."""
 
 logger = get_client_logger("keeps")
 
 
 @dataclass(slots=True, eq=False)
 class Kept:
-    """The information that a client needs to repeat one keep."""
+    """The information that a client needs to send one keep request again, in case a restore from a backup loses it."""
 
     holder: str
     token: int
-    """The fencing token of the keep, or of the lease whose release was the keep.
+    """The fencing token of the keep, or of the lease that was released with `keep_resource`.
 
-    It is 0 if the client knows only the lease's id. The lease is then looked up immediately.
+    It is 0 if the client knows only the lease's id. The client then fetches the lease immediately to get the token.
     """
     lease_id: str = ""
     cleanup: CleanupArgument = None
     ticket: str = ""
     place: Place | None = None
     incarnation: int = 0
-    """The latest incarnation of the cluster that is known to have this keep."""
+    """The highest incarnation number at which the cluster is known to have this keep.
+
+    Each restore raises that number.
+    """
 
 
 class Keeps:
@@ -92,9 +99,9 @@ class Keeps:
         """True if the last poll got no answer, so gRPC may still be connecting."""
 
     def remember(self, key: Key, kept: Kept, incarnation: int = 0) -> None:
-        """Remember a keep that has just succeeded.
+        """Remember a keep that has just succeeded, so that it can be sent again after a restore.
 
-        `incarnation` is the latest incarnation that had answered before the keep was sent.
+        `incarnation` is the cluster's incarnation number (which each restore raises) as known before the keep was sent.
         """
         kept.incarnation = max(incarnation, kept.token >> TOKEN_COUNTER_BITS)
         self.latest.pop(key, None)
@@ -114,7 +121,8 @@ class Keeps:
         """Start the background task that watches for restores, if there are keeps and the task is not running."""
         connection = self._caller.connection
         if self.latest and self._watching is None and not connection.is_closing:
-            # The events are created anew, because the loop of the earlier ones may have ended before a fork.
+            # New `asyncio.Event` objects are needed, because the old ones may belong to an event loop that ended before
+            # a fork.
             self._is_due = asyncio.Event()
             self._is_done = asyncio.Event()
             self._watching = asyncio.create_task(self._watch_for_restores(), name="keeps")
@@ -132,7 +140,7 @@ class Keeps:
         self._is_due.set()
 
     async def _close(self) -> None:
-        """Wait up to `CLOSE_S_MAX` for the pending repetitions, and stop the background task."""
+        """Wait up to `CLOSE_S_MAX` for the keeps that are being sent again, and then stop the background task."""
         assert self._watching is not None, "the background task must have been started"
         self._caller.connection.closers.discard(self._close)
         with suppress(TimeoutError):
@@ -161,7 +169,9 @@ class Keeps:
                 await self._poll_incarnation()
 
     async def _poll_incarnation(self) -> None:
-        """Send a cheap request, so that the connection learns the cluster's current incarnation."""
+        """Send a cheap request, whose response shows the connection whether the cluster has been restored from a
+        backup.
+        """
         self.may_be_connecting = True
         with suppress(GarbageTruckError):
             with suppress(Refused):
@@ -170,7 +180,7 @@ class Keeps:
             self.may_be_connecting = False
 
     async def _repeat_lost_keeps(self) -> None:
-        """Repeat every keep that the current incarnation may lack, the newest first.
+        """Send every keep again that a restore from a backup may have lost, the newest first.
 
         A keep that fails is retried in the next round, so that it does not block the others.
         """
@@ -185,7 +195,9 @@ class Keeps:
         self._is_done.set()
 
     def _find_unchecked_keeps(self) -> list[tuple[Key, Kept]]:
-        """Return the keeps that are from an earlier incarnation or have no token yet, the newest first."""
+        """Return the keeps that predate the latest restore or whose fencing token is still unknown, the newest
+        first.
+        """
         incarnation = self._caller.connection.incarnation.number
         return [
             (key, kept)

@@ -200,7 +200,11 @@ class Leases(ShortTracebacks):
         return lease
 
     def _note_acquire(self, lease: Lease, resource: str, cleanup: CleanupArgument, *, unkeep: bool) -> None:
-        """Store the lease's cleanup, which repeating a keep needs, and forget a keep that `unkeep` has undone."""
+        """Update the client's records of keeps after an acquire.
+
+        The lease's cleanup is stored, in case the resource is kept later and that keep must be sent again after a
+        restore. If `unkeep` has made the resource temporary again, its earlier keep is forgotten.
+        """
         lease.described.cleanup = cleanup
         if unkeep:
             self.keeps.forget((self._caller.namespace, resource))
@@ -543,11 +547,11 @@ class Leases(ShortTracebacks):
     # Only sessions call `attach`, `register_anew` and `note_release`.
 
     def attach(self, acquired: Reply[Acquired], deadline: Deadline, *, renewed: bool) -> Lease:
-        """Build and track the `Lease` of a session's acquire. For internal use: see `HeldLeases.attach`."""
+        """Build and track the `Lease` object for a lease that a session has acquired. For internal use."""
         return self._held.attach(acquired.message.lease, acquired.first_sent_ns, deadline, renewed=renewed)
 
     def register_anew(self, lease: Lease, message: lease_pb2.Lease) -> None:
-        """Update `lease` with the record of the lease that replaces it. For internal use."""
+        """Update `lease` with the cluster's record of the new lease that replaces it. For internal use."""
         self._held.register_anew(lease, message)
 
     def note_release(self, lease_id: str) -> None:
@@ -562,9 +566,10 @@ class Leases(ShortTracebacks):
         return [each if each.holder or each.session_id else replace(each, holder=holder) for each in requests]
 
     async def _holder_for_acquire(self, timeout: float | None) -> str:
-        """Return the default holder, or `user@host` if the client is not authenticated.
+        """Return the default holder name, or `user@host` if the client is not authenticated.
 
-        Such a client still sends its acquire, because the cluster treats the refused call as a sign of life (I12).
+        An unauthenticated client still sends its acquire. The cluster refuses the call, but learns from it that the
+        holder is still running (I12).
         """
         try:
             return await self.default_holder(timeout=timeout)
@@ -661,7 +666,7 @@ class HeldLeases:
         return self._track(attached, message)
 
     def _track(self, lease: Lease, message: lease_pb2.Lease) -> Lease:
-        """Log the warnings that the acquire's response calls for, and start tracking the lease."""
+        """Start tracking a newly acquired lease, and log any warnings that the cluster's response calls for."""
         if TICKET_PREFIX in message.resource and resembles_ticket(message.resource):
             logger.warning("%s", ticket_as_name_warning("write `with garbagetruck.use(ticket)`"))
         if message.similar_resource:
@@ -699,7 +704,10 @@ class HeldLeases:
 
     @contextmanager
     def tracking_renewal(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
-        """Wrap a renewal. If its outcome is unknown, assume that a shorter `ttl` was applied to these leases."""
+        """Return a context manager for a renewal call that handles an unknown outcome of that call.
+
+        The renewal may then have set a shorter `ttl`, so the local deadlines of these leases are shortened to be safe.
+        """
         sent_ns = self._boottime_ns()
         ttl_ms = to_milliseconds(ttl, "ttl_ms")
         try:
@@ -740,9 +748,9 @@ class HeldLeases:
             lease.lost.set(error.message)
 
     def note_release(self, lease_id: str, error: GarbageTruckError | None, *, on_behalf: bool = False) -> None:
-        """Record the result of a release.
+        """Update the tracked `Lease` with the result of its release.
 
-        After a release `on_behalf`, the code that holds the lease sees it as lost.
+        With `on_behalf`, somebody other than the holder ended the lease, so the lease is marked as lost.
         """
         lease = self._leases.get(lease_id)
         if lease is None:
@@ -932,14 +940,17 @@ def _build_item(
 
 
 def _find_newer_field(item: lease_pb2.AcquireItem) -> str:
-    """Return the name of a field of the item that needs `ITEM_FIELDS_LEVEL`, or "" if there is none."""
+    """Return the name of a field that is set in the item and that older nodes would ignore, or "" if there is none.
+
+    Such fields need the feature level `ITEM_FIELDS_LEVEL`.
+    """
     if item.cleanups:
         return "a list of cleanups"
     return "existing" if item.existing else ""
 
 
 def _find_newer_field_in_batch(items: Sequence[lease_pb2.AcquireItem]) -> str:
-    """Return the name of a field in the batch that needs `ITEM_FIELDS_LEVEL`, or "" if there is none."""
+    """Return the name of a field that is set in any item and that older nodes would ignore, or "" if there is none."""
     names = set()
     for item in items:
         if name := _find_newer_field(item):

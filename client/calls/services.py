@@ -46,11 +46,11 @@ from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
 END_WAIT_LEVEL = 10
-"""The feature level that `Cleanups.resume(end_wait=True)` needs."""
+"""The lowest feature level (version of the cluster's features) that supports `Cleanups.resume(end_wait=True)`."""
 IF_SILENT_LEVEL = 12
-"""The feature level that `Sessions.close(if_silent=True)` needs."""
+"""The lowest feature level (version of the cluster's features) that supports `Sessions.close(if_silent=True)`."""
 SETTING_LEVELS = {"silence_wait_ms": 11, "scratch_grace_ms": 11}
-"""The feature level that each of the newer `CleanupSettings` needs."""
+"""For each of the newer `CleanupSettings`, the lowest feature level (version of the cluster) that supports it."""
 PAGE_ROWS_MAX = 1_000
 
 logger = get_client_logger("cleanups")
@@ -143,8 +143,8 @@ class Sessions(Service):
     async def call_close(self, session_id: str, timeout: float | None, *, on_behalf: bool, actor: str = "") -> int:
         """Send the close request, and return the number of leases that the session had. For internal use.
 
-        A holder must not pass `actor`. The close would then count as an operator's, which overrides the file locks of
-        open blocks.
+        A holder that closes its own session must not pass `actor`. The cluster would treat the close as an operator's
+        action, and would then delete even files that open `with` blocks have locked.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.session.CloseSession,
@@ -200,10 +200,10 @@ class Sessions(Service):
     async def call_open(
         self, holder: str, ttl: Duration, timeout: float | None, *, replaces: str = "", ticket: str = ""
     ) -> Reply[session_pb2.OpenSessionResponse]:
-        """Open a session, and return the raw response with its send times. For internal use.
+        """Open a session, and return the raw response with the times at which the request was sent. For internal use.
 
-        `replaces` is the id of an ended session. It determines the request id, so that repeated calls open only one
-        replacement.
+        `replaces` is the id of an ended session that the new one replaces. The request id is derived from `replaces`,
+        so that repeating this call does not open a second replacement.
         """
         request_id = f"after-{replaces}" if replaces else ""
         return await self._caller.mutate(
@@ -949,9 +949,9 @@ class Cleanups(Service):
 
 
 def _to_wall_ms(moment: dt.datetime | None) -> int:
-    """Convert a time filter to milliseconds since 1970.
+    """Convert the time of a filter to milliseconds since 1970.
 
-    None becomes 0, which means no limit, so any time is at least 1.
+    None becomes 0, which the API reads as "no limit". The result for an actual time is therefore at least 1.
     """
     if moment is None:
         return 0

@@ -19,7 +19,10 @@ REQUEST_BYTES_MAX = 1 << 20
 
 
 class Standing(StrEnum):
-    """Whether the cluster tracks or keeps a target. If both apply, the standing is `TRACKED`."""
+    """Whether the cluster tracks a target as temporary, or has recorded it as kept.
+
+    If both apply, `TRACKED` is used.
+    """
 
     UNSPECIFIED = "unspecified"
     """The target was not looked up, because the call had `names_only`."""
@@ -46,7 +49,7 @@ class TargetStanding(NamedTuple):
 class Inspection(list[TargetStanding]):
     """The result of `Truck.inspect_targets`: a list with one `TargetStanding` for each cleanup, in the same order.
 
-    Its attributes show how complete the cluster's record of keeps was.
+    The list's attributes show whether the cluster may have forgotten that some targets were kept (made permanent).
     """
 
     keeps_remembered: bool = True
@@ -114,7 +117,10 @@ def _build_request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource
 
 
 def _append_standings(inspection: Inspection, response: resource_pb2.InspectTargetsResponse) -> None:
-    """Append a response's standings to `inspection`, and update its information about remembered keeps."""
+    """Append the response's result for each target to `inspection`.
+
+    This also updates the attributes of `inspection` that show how far back the cluster remembers kept targets.
+    """
     if not response.standings or not _STANDINGS.keys() >= set(response.standings):
         raise ServerFault(
             f"node {response.header.node_id} sent a result that this client cannot read; upgrade the client"

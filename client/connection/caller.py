@@ -259,9 +259,10 @@ class Caller:
         return self.timeout_s if timeout is None else to_seconds(timeout, "timeout")
 
     async def require_level(self, level: int, feature: str, timeout: float | None) -> float:
-        """Check that the cluster has reached feature level `level`, and return the seconds left of `timeout`.
+        """Raise `FeatureNotEnabled` unless all nodes are new enough to support feature level `level`.
 
-        Raises `FeatureNotEnabled` otherwise, because an older node would silently ignore the field named by `feature`.
+        Without this check, an older node would silently ignore the request field that `feature` names. Return the
+        seconds that are left of `timeout`.
         """
         refuse_if_forked()
         within_s = self.resolve_timeout_s(timeout)
@@ -274,7 +275,8 @@ class Caller:
                 lambda stubs: stubs.cluster.ListMembers, within_s, cluster_pb2.ListMembersRequest
             )
         except Unauthenticated:
-            # A node that enforces access supports the field. It must receive the call, as a sign of life (I12).
+            # Only a node that is new enough to support the field enforces access control. The refused call must still
+            # be sent, because it shows the cluster that the holder is running (I12).
             return deadline - loop.time()
         if response.header.feature_level < level:
             voters = [each for each in response.members if each.role != cluster_pb2.MEMBER_ROLE_LEARNER]

@@ -38,9 +38,9 @@ WAIT_S_MAX = 0.02
 WAIT_SHARE_MAX = 0.1
 """The largest fraction of its timeout that a call spends waiting for an earlier batch."""
 ITEM_FIELDS_LEVEL = 7
-"""The feature level that the fields `existing`, `cleanups` and an item's `request_id` need.
+"""The lowest feature level (version of the cluster) that supports `existing`, `cleanups` and per-item request ids.
 
-Older nodes silently ignore these fields.
+Older nodes silently ignore these fields of an acquire.
 """
 
 ResponseT = TypeVar("ResponseT")
@@ -175,7 +175,7 @@ async def _send_unary(
 
 @dataclass(slots=True)
 class _Call:
-    """One caller's item, and the future on which the caller waits."""
+    """One queued acquire, renewal or release, with the future on which its caller waits for the result."""
 
     item: Any
     result: asyncio.Future[Reply[Any]]
@@ -216,7 +216,7 @@ class _Lane:
         return call
 
     def _flush(self) -> None:
-        """Start sending the queued calls. If the lane has nothing left to do, remove the lane."""
+        """Start sending the queued calls. If no call is queued or in flight, remove this queue from its `Caller`."""
         if self._timer is not None:
             self._timer.cancel()
         calls = [each for each in self._waiting if not each.result.done()]
@@ -312,7 +312,7 @@ class _Lane:
             self._start_sending([call], remaining_s)
             return
         if isinstance(error, errors.LeaseNotFound | errors.SessionNotFound | errors.LeaseEnded | errors.SessionEnded):
-            # A session needs the cluster id and the incarnation to detect a restore.
+            # A session reads the cluster's id and incarnation number from the error, to detect a restore from a backup.
             header: header_pb2.ResponseHeader = reply.message.header
             error.metadata = {"cluster_id": header.cluster_id, "incarnation": str(header.incarnation), **error.metadata}
         call.result.set_exception(final_error(error, unknown=reply.uncertain))

@@ -64,11 +64,11 @@ ResponseT = TypeVar("ResponseT")
 
 
 class Attempts(Generic[ResponseT]):
-    """Runs the attempts of one call, and tracks which of them may have been applied.
+    """Runs the attempts (single gRPC requests) of one call, and tracks which of them the cluster may have applied.
 
-    Leaving the `async with` block cancels the attempts that are still in flight. With a single given endpoint, earlier
-    attempts stay in flight when a new one starts, because the node may only be slow. All times come from
-    `World.boottime_ns`.
+    Leaving the `async with` block cancels the attempts that are still in flight. If the client was configured with only
+    one address, earlier attempts stay in flight when a new one starts, because the node may only be slow. All times
+    come from `World.boottime_ns`.
     """
 
     def __init__(self, uncertain_ns: int | None = None) -> None:
@@ -165,9 +165,9 @@ class Attempts(Generic[ResponseT]):
 
 @dataclass(frozen=True, slots=True)
 class Incarnation:
-    """Identifies the life of one cluster from its founding or a restore until the next restore.
+    """Identifies one period in a cluster's life: from its founding or a restore from a backup, until the next restore.
 
-    A restored cluster may lack writes that an earlier incarnation acknowledged.
+    A restored cluster may lack writes that were acknowledged before the restore.
     """
 
     cluster_id: str
@@ -175,7 +175,10 @@ class Incarnation:
     """The incarnation's number, which starts at 1 and increases with each restore. 0 means unknown."""
 
     def follows(self, earlier: "Incarnation") -> bool:
-        """Return True if this is a later incarnation of the same cluster as `earlier`, and both are known."""
+        """Return True if this is the same cluster as `earlier`, but restored since.
+
+        Return False if either is unknown.
+        """
         return bool(self.cluster_id) and self.cluster_id == earlier.cluster_id and 0 < earlier.number < self.number
 
 
@@ -183,7 +186,10 @@ UNKNOWN_INCARNATION = Incarnation("", 0)
 
 
 def incarnation_from_response(message: object) -> Incarnation:
-    """Return the incarnation in a response's header, or `UNKNOWN_INCARNATION` if there is no header."""
+    """Return the cluster id and the incarnation number (which each restore raises) from a response's header.
+
+    Return `UNKNOWN_INCARNATION` if the response has no header.
+    """
     header = getattr(message, "header", None)
     return UNKNOWN_INCARNATION if header is None else Incarnation(header.cluster_id, header.incarnation)
 
@@ -195,9 +201,9 @@ def is_from_empty_node(message: object) -> bool:
 
 
 def incarnation_from_error(error: GarbageTruckError) -> Incarnation:
-    """Return the incarnation in an error's metadata, or `UNKNOWN_INCARNATION` if there is none.
+    """Return the cluster id and the incarnation number (which each restore raises) from an error's metadata.
 
-    Only errors about a missing lease, session or namespace include the incarnation.
+    Only errors about a missing lease, session or namespace have these values. For others, return `UNKNOWN_INCARNATION`.
     """
     incarnation = error.metadata.get("incarnation", "")
     if not (incarnation.isascii() and incarnation.isdigit()):
@@ -206,9 +212,10 @@ def incarnation_from_error(error: GarbageTruckError) -> Incarnation:
 
 
 class LatestIncarnation:
-    """Tracks the latest incarnation of the cluster that has answered a connection.
+    """Tracks the highest incarnation number that a connection has seen. Each restore from a backup raises that number.
 
-    An operator has abandoned all earlier incarnations, so their responses must be ignored.
+    A node that responds with a lower number still has the state from before the restore. An operator has abandoned that
+    state, so the response must be ignored.
     """
 
     def __init__(self) -> None:
@@ -224,11 +231,17 @@ class LatestIncarnation:
         return bool(self._incarnation.cluster_id) and incarnation.cluster_id not in ("", self._incarnation.cluster_id)
 
     def check_response_superseded(self, response: object) -> bool:
-        """Return True if the response comes from a superseded incarnation. Otherwise record its incarnation."""
+        """Return True if the response comes from a node that still has the state from before the latest known restore.
+
+        If the response shows a newer restore, this also records that restore as the latest.
+        """
         return self.check_superseded(incarnation_from_response(response))
 
     def check_superseded(self, incarnation: Incarnation) -> bool:
-        """Return True if a later incarnation has already answered. Otherwise record `incarnation` if it is newer."""
+        """Return True if `incarnation` is from before the latest known restore of the cluster.
+
+        If `incarnation` is newer than all that were seen so far, this also records it as the latest.
+        """
         if self._incarnation.follows(incarnation):
             return True
         if incarnation.number and (self._incarnation is UNKNOWN_INCARNATION or incarnation.follows(self._incarnation)):
@@ -244,9 +257,9 @@ RETRY_DELAY_S_MAX = 1.0
 ATTEMPT_S_MIN = 0.2
 ATTEMPT_S_MAX = 2.0
 RENEWAL_ATTEMPTS = 8
-"""The number of attempts among which a renewal divides its timeout if there is only one address.
+"""The number of attempts that a renewal may make within its timeout if the client has only one address.
 
-Each attempt uses a new connection.
+Each attempt gets an equal share of the timeout, and uses a new connection.
 """
 LAST_ATTEMPT_S_MIN = 0.1
 """The minimum remaining time for which a retry is still started.
@@ -307,9 +320,9 @@ Each node has its own grants file, so another node may accept the next call.
 """
 
 EARLY_REFUSAL_REASONS = ACCESS_REASONS | {"MEMORY_LOW", "STORAGE_LOW", "FEATURE_NOT_ENABLED", "UNKNOWN_HANDLER"}
-"""The reasons for which a node refuses a request before it looks up the request id.
+"""The error reasons with which a node refuses a request before checking whether it is a retry.
 
-Such a refusal does not show whether an earlier attempt was applied.
+Such a refusal does not show whether an earlier attempt with the same request id was applied.
 """
 
 NO_MEMBER = "no longer answers as a member of this cluster"
@@ -334,13 +347,14 @@ class Reply(Generic[ResponseT]):
     first_sent_ns: int
     """The send time of the first attempt that may have been applied."""
     uncertain: bool = False
-    """True if another attempt than the answered one may also have been applied."""
+    """True if the request was sent more than once, and an attempt that got no response may also have been applied."""
 
 
 class Connection:
     """A connection to a cluster, which sends each call to any node that is available.
 
-    The connection's state, and all state that is built on it, must only be changed inside `run`.
+    The connection is not thread-safe. Change its state, and that of the sessions and other objects that use it, only in
+    work that was passed to its method `run`.
     """
 
     def __init__(
@@ -381,9 +395,9 @@ class Connection:
 
     @property
     def access_summary(self) -> tuple[str, bool]:
-        """The given endpoints, joined by commas, and whether a token or TLS was configured.
+        """The configured endpoints, joined by commas, and whether a token or TLS was configured.
 
-        Error messages use both to suggest a command.
+        Error messages use these two values to suggest a command that would reach the same cluster.
         """
         return ",".join(self._addresses), self._credentials.are_given
 
@@ -435,9 +449,9 @@ class Connection:
 
     @contextmanager
     def keep_open(self) -> Iterator[None]:
-        """Keep the connection open until the `with` body has finished.
+        """Delay the closing of the connection until the body of this `with` statement has finished.
 
-        Every call in the body must have a timeout. Use this only inside `run`.
+        Every call in the body must have a timeout. Use this only in work that was passed to `Connection.run`.
         """
         ended = asyncio.Event()
         self.closers.add(ended.wait)
@@ -452,7 +466,9 @@ class Connection:
         return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
 
     def create_brief_wait(self, *, falls_back: bool = False) -> BriefWait:
-        """Create the short time budget within which a block with `fallback` waits for the cluster."""
+        """Create the short time limit for which `temp_file` or `temp_dir` with `fallback=True` waits for the
+        cluster.
+        """
         return BriefWait(self.outage, falls_back=falls_back, is_simulated=bool(self.observer.outage))
 
     def run(self, work: Awaitable[T]) -> Awaitable[T]:
@@ -633,7 +649,7 @@ class Connection:
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
     def _may_have_better_answer(self, response: object) -> bool:
-        """Return True if the response comes from an empty node, and there are other nodes to try."""
+        """Return True if the responding node has no cluster state yet, and there are other nodes to try."""
         return is_from_empty_node(response) and len(self._endpoints) > 1
 
     def _is_waiting_to_join(self, response: Any) -> bool:
@@ -646,9 +662,9 @@ class Connection:
     async def _read_from_other_nodes(
         self, select: Unary[RequestT, ResponseT], request: RequestT, deadline: float
     ) -> Reply[ResponseT] | None:
-        """Send a read to each node once, and return the first reply from a node that is not empty.
+        """Send a read to each node once, and return the first reply from a node that has cluster state.
 
-        Return None if there is no such reply. A refusal is raised immediately.
+        Return None if there is no such reply. If a node refuses the read, its error is raised immediately.
         """
         loop = asyncio.get_running_loop()
         timeout_s = deadline - loop.time()
@@ -673,8 +689,9 @@ class Connection:
         return None
 
     def _may_give_up_on(self, endpoint: Endpoint) -> bool:
-        """Return True if an unanswered attempt may time out, which it may not while the only node is still
-        connecting.
+        """Return True if an attempt that got no response from `endpoint` may time out now.
+
+        Return False while the endpoint is the client's only one and gRPC is still connecting to it.
         """
         return endpoint.is_connected() or len(self._endpoints) > 1
 
@@ -786,10 +803,10 @@ class Connection:
         raise Unavailable(f"{endpoint.address} ended the stream")
 
     def _should_switch_node(self, endpoint: Endpoint, response: Any, *, is_first: bool) -> bool:
-        """Record a stream's response, and return True if the stream should move to another node.
+        """Record a response of a stream, and return True if the stream should be reopened on another node.
 
-        After the first response, a stream moves from the leader to a follower. Later it moves away from a node that has
-        no leader, because that node may be partitioned and receive no events.
+        If the first response comes from the leader, the stream moves to a follower. If a later response shows that the
+        node has no leader, the stream moves too, because that node may be partitioned and receive no events.
         """
         self._record_response(endpoint, response)
         if is_first:
@@ -855,8 +872,8 @@ class Connection:
     def _error_if_superseded(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
         """Return a retryable error if a response must be ignored, and otherwise None.
 
-        A response is ignored if a later incarnation has already answered, or if a learned address now serves another
-        cluster.
+        A response is ignored if its node still has the state from before the latest known restore. It is also ignored
+        if it comes from another cluster, at an address that the client discovered by itself.
         """
         is_learned = endpoint.address in self._endpoints.learned
         if is_learned and incarnation.cluster_id not in ("", self.members.known.cluster_id):
@@ -872,10 +889,10 @@ class Connection:
     def _error_if_other_cluster(
         self, endpoint: Endpoint, incarnation: Incarnation, failures: int
     ) -> Unavailable | None:
-        """Return a retryable error if a refusal comes from another cluster, and otherwise None.
+        """Return a retryable error if the node that refused a call belongs to another cluster, and otherwise None.
 
-        The address of a removed member may have been reused. Once all given addresses answer for another cluster, this
-        returns None, so that the refusal itself is raised.
+        Another cluster may have reused the address of a removed member. Once all configured addresses have responded
+        for another cluster, this returns None, so that the caller raises the refusal itself.
         """
         if not self.incarnation.is_other_cluster(incarnation):
             return None
@@ -905,10 +922,10 @@ class Connection:
 
 @contextmanager
 def _clearing_error_frames() -> Iterator[None]:
-    """Clear the local variables in the traceback of an error that the body raises, and in those of its causes.
+    """If the `with` body raises, clear the local variables in the tracebacks of the error and of its causes.
 
-    The variables refer to channels. gRPC's threads run as long as any channel exists, even a closed one. So if the
-    program kept the error, it would be unsafe to fork even after closing the client.
+    Those variables refer to gRPC channels, and gRPC's threads run as long as any channel exists, even a closed one. So
+    if the program stored the error, it would be unsafe to fork even after closing the client.
     """
     try:
         yield

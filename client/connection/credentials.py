@@ -83,7 +83,8 @@ class Credentials:
         try:
             self._read_token()
         except ValueError as error:
-            # A token file may appear later. A malformed token, or a token that was given as a path, stays wrong.
+            # A missing token file is tolerated, because it may appear later. A malformed token, or a token that was
+            # passed in place of a path, will never become valid.
             if isinstance(self._token, str) or (self._token.name.startswith(TOKEN_PREFIX) and not self._token.exists()):
                 raise
             self.token_problem = str(error)
@@ -91,9 +92,9 @@ class Credentials:
 
     @property
     def sources(self) -> tuple[object, ...]:
-        """A hashable key of the token or its file, and the TLS files.
+        """A hashable key made of the token (or the token file's path) and the TLS files.
 
-        The cluster treats clients with equal keys alike.
+        Two clients with equal keys have the same credentials, and so the same permissions.
         """
         tls_files = self._files or {}
         return self._token, self.uses_tls, *tls_files.values()

@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from grpc.aio import Channel
 
 ENDPOINTS_MAX = 32
-"""The maximum number of endpoints, including learned ones. Further members and leaders are not added."""
+"""The maximum number of node addresses that a client uses, both configured and discovered. Further ones are ignored."""
 
 AVOID_NS = 10 * NS_PER_S
 """How long a failed node is avoided even if it is the leader, because it may be unreachable from this client."""
 
 AVOID_FOLLOWER_NS = 60 * NS_PER_S
-"""How long watches avoid a failed follower.
+"""How long `watch` streams avoid a follower that has failed.
 
-This is longer than it takes to try all followers, so that a watch ends up at the leader if they all fail.
+This is longer than it takes to try all followers, so that a stream ends up at the leader if all followers fail.
 """
 
 RECONNECT_NS = NS_PER_S // 4
@@ -42,16 +42,16 @@ RELOAD_NS = NS_PER_S
 """The minimum interval between two reloads of the token and TLS files. They are reloaded before a call."""
 
 STREAMS_PER_CHANNEL_MAX = 50
-"""The maximum number of session streams on one channel.
+"""The maximum number of long-lived session streams on one gRPC channel.
 
-A proxy allows about 100 concurrent calls on a connection. If streams used them all, heartbeats would be blocked.
+A proxy allows about 100 concurrent calls on a connection. If the streams used up that limit, heartbeats would block.
 """
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """The maximum size of a response. A page of 1,000 leases with all their labels exceeds gRPC's default of 4 MiB."""
 
 CHANNEL_OPTIONS = (
-    # Only `Connection` retries, because it uses request ids.
+    # gRPC's own retries are off. Only `Connection` retries, because its request ids make retries safe.
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
     # A host name may resolve to a sorted list of nodes. Without shuffling, every new channel would try the same one.
@@ -165,9 +165,8 @@ class Endpoints:
         """The time since which each channel has been unavailable, by address."""
         self._current = 0
         self.learned: set[str] = set()
-        """The addresses that member discovery has added.
-
-        Calls and watches use them only after a given address failed.
+        """The node addresses that the client has discovered by itself. They are used only after a configured address
+        fails.
         """
 
     def open(self) -> None:
@@ -208,7 +207,10 @@ class Endpoints:
 
     @property
     def addresses(self) -> list[str]:
-        """The given and the learned addresses. Like every access to an endpoint, this may reload the credentials."""
+        """The configured and the discovered node addresses.
+
+        Reading this property may reload the token and TLS files.
+        """
         known = [self._endpoint_at(position).address for position in range(len(self._endpoints))]
         return known or list(self._addresses)
 
@@ -237,7 +239,10 @@ class Endpoints:
             self.record_response(endpoint, header)
 
     def remove_learned(self, address: str) -> None:
-        """Remove the endpoint of `address` if it was learned. Calls in flight keep its channel until they end."""
+        """Remove the endpoint of `address`, if the client discovered that address rather than being configured with it.
+
+        Calls in flight continue to use the endpoint's channel until they end.
+        """
         if address in self.learned:
             position = [each.address for each in self._endpoints].index(address)
             self.learned.remove(address)
@@ -291,7 +296,7 @@ class Endpoints:
         return self._endpoints[position]
 
     def _switch_to_successor(self, position: int) -> None:
-        """Start connecting the endpoint's replacement channel, if it has one.
+        """If the endpoint at `position` has a replacement channel with newer TLS files, start connecting that channel.
 
         The replacement takes over once it is connected, or immediately if the old channel is not connected either.
         """
@@ -315,7 +320,8 @@ class Endpoints:
         """Record from a response's header which node is behind the endpoint, and which node is the leader."""
         if header.node_id:
             self._node_ids[endpoint.address] = header.node_id
-        if header.leader_id:  # A response alone is not enough: a partitioned node still answers stale reads.
+        # Only a node that has a leader counts as available, because a partitioned node still answers stale reads.
+        if header.leader_id:
             self._unavailable_ns.pop(endpoint.address, None)
         if header.leader_id and (header.incarnation, header.term) >= self._term:
             self._term = (header.incarnation, header.term)

@@ -27,9 +27,9 @@ from garbagetruck.v1.header_pb2 import READ_CONSISTENCY_STALE
 TICK_S = 1.0
 """The interval at which the background task checks whether the list of members must be refreshed."""
 SMALL_CLUSTER_REFRESH_S = 1.5
-"""The refresh interval while the cluster is still small.
+"""How often the list of members is refreshed while the cluster has fewer than `FAULT_TOLERANT_VOTERS_MIN` voters.
 
-It counts from the last response, so in effect the list is refreshed on every second tick.
+The interval starts at the last response and is checked every `TICK_S`, so in effect it lasts two ticks.
 """
 REFRESH_S = 60.0
 """The refresh interval once the cluster has `FAULT_TOLERANT_VOTERS_MIN` voters."""
@@ -40,9 +40,11 @@ The list of members is refreshed more often until the cluster has this many.
 """
 POLL_S_MAX = 30.0
 PAUSE_AFTER_REFUSAL_S = 10.0
-"""The pause before a learned address is probed again after it refused this client or answered for another cluster."""
+"""How long to wait before polling a discovered address again, after it refused this client or served another
+cluster.
+"""
 PAUSE_AFTER_SLOW_FORK_S = 60.0
-"""How long clients avoid optional connection attempts after such an attempt has delayed a fork."""
+"""How long clients make no optional connection attempts, after a fork had to wait for a connection attempt to end."""
 
 
 class Known(NamedTuple):
@@ -50,9 +52,9 @@ class Known(NamedTuple):
 
     cluster_id: str = ""
     position: tuple[int, int] = (0, 0)
-    """The cluster's incarnation and the log index at which the list was read."""
+    """How recent the list of members is: (the number that each restore raises, the log index of the read)."""
     addresses: tuple[str, ...] = ()
-    """The members' API addresses, without the given ones."""
+    """The members' API addresses, except for those that were passed to `connect`."""
 
 
 class Members:
@@ -71,10 +73,10 @@ class Members:
         self._next_refresh_s = 0.0
         self.known = Known()
         self.is_started = False
-        """True while the list is refreshed periodically.
+        """True while the list of members is refreshed periodically.
 
-        A refused request clears the flag. The cluster treats refused calls as signs of life, so an idle client must not
-        keep sending them.
+        The refreshing stops when a node refuses a request. The cluster takes refused calls as evidence that a holder is
+        still running, so an idle client must not keep sending them.
         """
 
     def start(self) -> None:
@@ -125,7 +127,7 @@ class Members:
             await asyncio.sleep(TICK_S)
 
     def _probe_unconnected_members(self) -> None:
-        """Start a probe of each known member that has no endpoint yet, or whose learned endpoint is disconnected."""
+        """Start polling each known member that has no endpoint yet, or whose discovered endpoint is disconnected."""
         if monotonic_s() < PROCESS.fork_waited_s + PAUSE_AFTER_SLOW_FORK_S and self._endpoints.is_current_healthy:
             return
         for address in self.known.addresses:
@@ -179,7 +181,7 @@ class Members:
     def _update_known_members(self, response: ListMembersResponse) -> None:
         """Store the response's list of members unless it is outdated, and schedule the next refresh.
 
-        Learned addresses that are not in the new list are dropped.
+        Addresses that were discovered earlier, and are not in the new list, are dropped.
         """
         header = response.header
         members = response.members

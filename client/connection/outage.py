@@ -31,23 +31,26 @@ T = TypeVar("T")
 FAIL_FAST_VARIABLE = "GARBAGETRUCK_FAIL_FAST"
 PROBE_EVERY_S = 0.5
 PROBE_WITHOUT_CLIENT_S_MAX = 600.0
-"""How long a shared probe keeps polling after the last client has closed."""
+"""How long the process keeps polling for the end of an outage after its last client has closed."""
 BRIEF_WAIT_S = 0.9
-"""How long a block with `fallback` waits for the cluster.
+"""How long `temp_file` or `temp_dir` with `fallback=True` waits for the cluster.
 
-Such a block promises to take at most one second, and needs the rest for its other work.
+These functions promise to take at most one second, and need the rest of that second for their other work.
 """
 REFUSAL_REMEMBERED_S = 2.0
-"""How long a refusal counts as recent. This is longer than the pause between two retries of a refused call."""
-WHOLE_TIMEOUT_SHARE_MIN = 0.85
-"""The fraction of the client's timeout from which a call counts as having had the whole timeout.
+"""How long `Outage.was_refused_recently` stays True after a node has refused a call.
 
-A call that first waited for a batch is sent with a slightly shorter timeout.
+This is longer than the pause between two retries of a refused call.
+"""
+WHOLE_TIMEOUT_SHARE_MIN = 0.85
+"""A call whose timeout is at least this fraction of the client's default counts as having had the full timeout.
+
+The fraction is below 1, because a call that first waited for a batch is sent with a slightly shorter timeout.
 """
 OVERRUN_S_MAX = 0.5
-"""The delay past a call's deadline from which this process is considered to have been stalled.
+"""If a call ends more than this many seconds after its deadline, this process is assumed to have been stalled.
 
-The missing response is then no evidence of an outage.
+The call's timeout then does not count as evidence of an outage.
 """
 TIMEOUTS_BEFORE_HINT = 3
 """The number of timeouts after which the client logs the advice to use `fail_fast`."""
@@ -83,8 +86,9 @@ def read_fail_fast(given: object) -> bool:
 class Outage:
     """Tracks whether one cluster is available.
 
-    `timeout_s` is the default timeout of the cluster's clients. With `is_shared`, the probe keeps running after the
-    last client has closed, because the next client relies on it.
+    During an outage, a background task (the *probe*) polls the cluster until it responds again. With `is_shared`, the
+    probe keeps running after the last client has closed, because the next client relies on its result. `timeout_s` is
+    the default timeout of the cluster's clients.
     """
 
     def __init__(self, timeout_s: float = math.inf, *, fail_fast: bool = False, is_shared: bool = False) -> None:
@@ -134,9 +138,10 @@ class Outage:
             await self._ended.wait()
 
     def warn_of_fallback(self, waited_since_s: float) -> None:
-        """Log a warning that a block falls back to the system's temporary folder, once for each outage.
+        """Log a warning that the system's temporary folder is used because the cluster did not respond.
 
-        An outage is new if the cluster answered between the last warning and `waited_since_s`.
+        The warning is logged once for each outage. It is repeated only if the cluster has responded between the last
+        warning and `waited_since_s`, when the caller began to wait.
         """
         if self._warned_s is None or self._warned_s < self._answered_s < waited_since_s:
             self._warned_s = _now_s()
@@ -149,7 +154,7 @@ class Outage:
     # -- Results of calls ----------------------------------------------------------------------------------------------
 
     def note_answer(self) -> None:
-        """Record a response that only a cluster with a leader can give, and end any outage."""
+        """Mark any outage as over, because the cluster has given a response that needs a working leader."""
         self._answered_s = _now_s()
         self.cause = ""
         if self.is_suspected:
@@ -186,8 +191,9 @@ class Outage:
                 logger.warning("%s", HINT)
 
     def note_brief_wait_timeout(self, waited_since_s: float) -> None:
-        """Suspect an outage because a block with `fallback` got no answer, unless other calls were answered
-        meanwhile.
+        """Assume an outage, because `temp_file` or `temp_dir` with `fallback=True` got no response in time.
+
+        This does nothing if other calls have received responses since `waited_since_s`.
         """
         if self._answered_s < waited_since_s:
             self._begin_outage()
@@ -205,7 +211,10 @@ class Outage:
             await self._stop_if_unused()
 
     def _begin_outage(self) -> None:
-        """Mark the outage as suspected and start the probe, unless that is already done or no client is open."""
+        """Record that the cluster seems to be unavailable, and start polling for its return in the background.
+
+        This does nothing if the polling has already started, or if no client is open.
+        """
         if self.is_suspected or not self._clients:
             return
         self.is_suspected = True
@@ -257,9 +266,10 @@ class Outage:
             self.note_answer()
 
     def _keep_thread_alive_for(self, probing: asyncio.Task[None]) -> None:
-        """Keep the client's thread running until the probe ends.
+        """Keep the client's background thread running until the task `probing`, which polls for the outage's end, is
+        done.
 
-        If no client is open, a fork or the program's exit stops the probe.
+        If no client is open, a fork or the program's exit stops that task.
         """
 
         def stop_probe() -> None:
@@ -336,7 +346,8 @@ class BriefWait:
 
     async def _run_with_timeout(self, work: Coroutine[Any, Any, T]) -> T:
         def give_up() -> None:
-            # A refusal is no outage. A refused call is retried for its whole timeout, and then raises its error.
+            # A node that refuses calls is reachable, so this is not an outage. The refused call is retried for its
+            # whole timeout, and then raises its error.
             if not self._outage.was_refused_recently:
                 scope.reschedule(0)
 

@@ -45,9 +45,9 @@ NOT_CONNECTED = "not connected; use `async with garbagetruck.connect(...)` or `w
 CANNOT_WAIT = "a finalizer that runs on the client's own thread cannot wait for a call"
 
 WAKE_S_MAX = 0.25
-"""The interval at which the program's event loop wakes up while it waits for the client's thread.
+"""The interval at which the program's event loop wakes up while it waits for the client's background thread.
 
-Polling is needed because other threads cannot wake that loop once a forked child has closed its copy of the loop.
+The loop has to poll: once a forked child has closed its copy of the loop, other threads can no longer wake the loop.
 """
 CLOSED_GENERATOR_S_MAX = 0.5
 """How long a generator that is being closed waits for the exit of its `with` block.
@@ -179,10 +179,10 @@ class _Bridge:
 
 
 class Portal:
-    """Submits work to the client's thread.
+    """Submits work to the client's background thread.
 
-    A `with` block opens and closes the portal, and closing cancels the work in flight. An open portal keeps `owner`
-    from being finalized. In a child that is forked while the portal is open, `owner` is never finalized.
+    A `with` block opens and closes the portal, and closing cancels the work in flight. While the portal is open, it
+    keeps the object `owner` from being garbage collected. A child that is forked during that time never frees `owner`.
     """
 
     def __init__(self, owner: object = None) -> None:
@@ -197,7 +197,7 @@ class Portal:
         """
 
     def __enter__(self) -> Self:
-        is_forked()  # In a forked child, this call replaces `PROCESS.lock`.
+        is_forked()  # Only the side effect is needed: a forked child gets a new `PROCESS.lock`.
         with PROCESS.lock:
             assert self._thread is None or is_forked(), "started twice"
             self._thread = PROCESS.add(self)
@@ -219,7 +219,7 @@ class Portal:
 
     @property
     def is_open(self) -> bool:
-        """True if the portal accepts work. It does not in a forked child, or while the interpreter shuts down."""
+        """True if work can be submitted. This is False in a forked child, and while the interpreter shuts down."""
         return self._thread is not None and not sys.is_finalizing() and not is_forked()
 
     def run(self, awaitable: Awaitable[T], undo: Callable[[T], object] | None = None) -> T:
@@ -271,7 +271,8 @@ class Portal:
         ended = threading.Lock()
         ended.acquire()
         if isinstance(error, GeneratorExit):
-            # An exit that received `GeneratorExit` would move itself to the background a second time.
+            # `GeneratorExit` is not passed on, because it would make the exit handler move itself to the background
+            # again.
             error = asyncio.CancelledError()
         job = _Job(leave(error), on_exit_done)
         PROCESS.exits.add(job)
@@ -322,7 +323,7 @@ class Portal:
 
         Raises `RuntimeError` if the portal is closed.
         """
-        is_forked()  # In a forked child, this call replaces `PROCESS.lock`.
+        is_forked()  # Only the side effect is needed: a forked child gets a new `PROCESS.lock`.
         with PROCESS.lock:
             thread = self._thread
             if thread is None or not self.is_open:
@@ -399,7 +400,7 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
                 lambda given: self._context.__aexit__(None if given is None else type(given), given, traceback), error
             )
         leaving = self._context.__aexit__(kind, error, traceback)
-        # The portal is closed, so the exit is run by hand. That succeeds if the exit has nothing to await.
+        # There is no event loop any more, so the exit coroutine is stepped directly. That works if it awaits nothing.
         with closing(leaving), suppress(StopIteration):
             leaving.send(None)
             raise RuntimeError(NOT_CONNECTED)

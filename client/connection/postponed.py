@@ -22,14 +22,15 @@ from garbagetruck.client.errors import GarbageTruckError
 Send = Callable[[], Coroutine[Any, Any, object]]
 
 LAST_TRY_S = 3 * PROBE_EVERY_S
-"""How long a closing client waits for an outage to end. In that time the probe polls three nodes."""
+"""How long a closing client waits for an outage to end. In that time the client polls three nodes."""
 RETRY_S = 0.5
 
 
 class Postponed:
-    """The queue of one connection's postponed calls. Use it only on the client's thread.
+    """The calls, such as releases, that one connection has postponed until an outage is over.
 
-    The queue holds at most a few calls for each block that was open when the outage began.
+    The queue holds at most a few calls for each `with` block that was open when the outage began. Use the queue only on
+    the client's thread.
     """
 
     def __init__(self, outage: Outage, portal: Portal | None) -> None:

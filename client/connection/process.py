@@ -54,9 +54,9 @@ CONNECT_S_MAX = 6.0
 A child that is forked during that time cannot use gRPC.
 """
 SLOW_FORK_S = 0.5
-"""The delay from which a fork counts as slowed down by a connection attempt."""
+"""A fork that waits longer than this for a gRPC connection attempt to end is recorded as slow."""
 EXITS_S_MAX = 6.0
-"""How long a fork or an exit waits for blocks that are ending in the background.
+"""How long a fork or the program's exit waits for `with` blocks whose leases are being released in the background.
 
 This is a little more than a release takes during an outage.
 """
@@ -127,8 +127,8 @@ class ClientThread(threading.Thread):
     def describe_if_stuck(self) -> str:
         """Return an error message if the thread is stuck, or "" if the caller should keep waiting.
 
-        Call this at least every `CHECK_S` while waiting. Only time during which callers were checking counts as stuck,
-        because a native call that holds the GIL stalls the callers as well as this thread.
+        Call this at least every `CHECK_S` while waiting. A long gap between two calls does not count as time spent
+        stuck. Such a gap can mean that native code held the GIL, which stalls the callers as well as this thread.
         """
         now_s = monotonic_s()
         if now_s - self._checked_s >= CHECK_S / 2:
@@ -199,7 +199,10 @@ class _Process:
         self.exits: set[object] = set()
         """The jobs of the `with` blocks that are currently ending in the background."""
         self.probe_stoppers: set[Callable[[], None]] = set()
-        """Callbacks that each stop the probe of one outage, unless an open client still needs that probe."""
+        """One callback for each background task that polls for the end of an outage.
+
+        The callback stops the task, unless an open client still needs it.
+        """
         self.connects_until_s = 0.0
         """The time until which a closed client's connection attempt may still be running."""
         self.fork_waited_s = float("-inf")
@@ -214,10 +217,10 @@ class _Process:
         """The number of forks for which the `before` hook has run, but the `after` hook has not."""
 
     def add(self, portal: object) -> ClientThread:
-        """Register an open portal, and return the client's thread, starting it if necessary.
+        """Register an open portal (a client's handle on the background thread), and return that thread.
 
-        The caller must hold `lock`. Raises `RuntimeError` where the client would hang: after an unsafe fork, or with
-        green threads.
+        The thread is started if necessary. The caller must hold `lock`. Raises `RuntimeError` where the client would
+        hang: after an unsafe fork, or with green threads.
         """
         refuse_if_forked()
         if library := _find_green_thread_library():
@@ -231,9 +234,9 @@ class _Process:
         return self.thread
 
     def remove(self, portal: object) -> bool:
-        """Unregister a portal, and return True if it was the last one, so the caller must stop the thread.
+        """Unregister a portal (a client's handle on the background thread), and return True if it was the last one.
 
-        The caller must hold `lock`.
+        The caller must hold `lock`, and must stop the thread if the result is True.
         """
         self.portals.discard(portal)
         if not self.portals:
@@ -250,7 +253,7 @@ class _Process:
             time.sleep(POLL_S)
 
     def stop_unused_probes(self) -> None:
-        """Stop the outage probes that no open client needs.
+        """Stop the background tasks that poll for the end of an outage, unless an open client needs them.
 
         Call this before a fork or an exit: a program that has closed its clients expects gRPC to have stopped.
         """
@@ -308,7 +311,7 @@ class _Process:
         self._forks_in_progress = 0
 
     def _was_grpc_running_at_fork(self) -> bool:
-        if self._forks_in_progress:  # The `before` hook ran, and has recorded the answer.
+        if self._forks_in_progress:  # The `before` fork hook has recorded whether gRPC was running.
             return self._forks_with_grpc
         return _is_grpc_poller_missing()
 

@@ -22,9 +22,9 @@ class HistoryOutcome(StrEnum):
     ABANDONED = "abandoned"
     """An operator discarded the cleanup, or made the cluster forget the resource. The target may still exist."""
     UNREPORTED = "unreported"
-    """The target was either deleted or already gone.
+    """The target is gone, but it is unknown whether this cleanup deleted it or found it missing.
 
-    An earlier attempt may have deleted it, or a node was too old to record the difference.
+    Either an earlier attempt may have deleted the target, or a node was too old to record the difference.
     """
     UNKNOWN = "unknown"
 

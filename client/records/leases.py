@@ -278,13 +278,13 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedEnd:
-    """A forecast of when a resource's cleanup will start if nothing changes, and why then."""
+    """A forecast of when a resource's cleanup will start if nothing changes, and of what determines that time."""
 
     kind: str
-    """What determines the time, such as "timer", "ticket", "hold" or "grace".
+    """What determines when the cleanup starts, such as "timer", "ticket", "hold" or "grace".
 
-    "lease" means that a lease is being renewed, so the time will move. "due" means that the cleanup only waits for its
-    turn. If there is no time, this is the kind of the obstacle that does not end by itself.
+    "lease" means that a lease is being renewed, so the start will move. "due" means that the cleanup only waits for its
+    turn. If the cleanup will not start by itself, this is the kind of the obstacle that blocks it.
     """
     description: str
     """A human-readable explanation, such as "the ticket ends, then 2s of grace"."""
@@ -369,10 +369,10 @@ class Resource:
     steps: tuple[CleanupStep, ...] = ()
     """All of the resource's cleanups in order, if it has several.
 
-    The other fields then describe the current step.
+    The other cleanup fields, such as `target`, then describe the cleanup that is currently being worked on.
     """
     step_outcomes: tuple[CleanupOutcome, ...] = ()
-    """The outcomes of the `steps` that are done or kept, in order."""
+    """The outcome of each cleanup in `steps` that has finished, or was skipped because its target is permanent."""
     trash_until_wall_ms: int = 0
     """The time until which the target stays in the handler's trash, or 0 if it was not moved to a trash.
 
@@ -384,7 +384,10 @@ class Resource:
     It is None for a cleaned resource, and from a node before version 0.4.
     """
     in_doubt: bool = False
-    """True if a restore may have lost the resource's keep, so that it is not cleaned until an operator decides."""
+    """True if the resource may have been made permanent, and a restore from a backup may have lost that fact.
+
+    The resource is then not cleaned until an operator decides.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -443,10 +446,10 @@ class PendingCleanup:
     steps: tuple[CleanupStep, ...] = ()
     """All of the resource's cleanups in order, if it has several.
 
-    The other fields then describe the current step.
+    The other fields, such as `target`, then describe the cleanup that is currently being worked on.
     """
     step_outcomes: tuple[CleanupOutcome, ...] = ()
-    """The outcomes of the `steps` that are done or kept, in order."""
+    """The outcome of each cleanup in `steps` that has finished, or was skipped because its target is permanent."""
     trash_until_wall_ms: int = 0
     """The time until which the cleaned `target` stays in the handler's trash, or 0 if it was not moved to a trash."""
     blocked_advice: tuple[str, ...] = ()
@@ -458,7 +461,10 @@ class PendingCleanup:
     """
     labels: Mapping[str, str] = field(default_factory=dict)
     in_doubt: bool = False
-    """True if a restore may have lost the resource's keep, so that it is not cleaned until an operator decides."""
+    """True if the resource may have been made permanent, and a restore from a backup may have lost that fact.
+
+    The resource is then not cleaned until an operator decides.
+    """
     locked: bool = False
     """True if a running program had locked the target at the handler's last check.
 

@@ -66,13 +66,13 @@ class Brake:
 
     enabled: bool | None = None
     holders_min: int | None = None
-    """The minimum number of missing holders that engages the brake."""
+    """The minimum number of holders whose leases must expire within `window_ms` for the brake to pause cleanups."""
     share: float | None = None
-    """The fraction of all holders that the missing holders must also exceed, between 0 and 1."""
+    """The brake pauses cleanups only if the leases of more than this fraction of all holders expire. From 0 to 1."""
     window_ms: int | None = None
     """How long an expiry counts towards engaging the brake."""
     wait_ms_max: int | None = None
-    """The maximum time for which the brake waits for the missing holders."""
+    """The longest time for which the brake pauses cleanups while it waits for holders with expired leases to return."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +175,10 @@ class GrantsCheck:
 
 @dataclass(frozen=True, slots=True)
 class Refusals:
-    """How often a node has denied one RPC to one grant, or would have denied it in the mode "enforce"."""
+    """How often a node has denied one RPC to the callers with one grant (set of permissions).
+
+    If the node only logs violations of access control, this counts the calls that it would have denied.
+    """
 
     grant: str
     """The name of the grant, or "" for callers without a grant."""
@@ -252,13 +255,17 @@ class NodeStatus:
 
 @dataclass(frozen=True, slots=True)
 class FleetBrake:
-    """The settings and state of the cluster-wide brake, which counts missing holders across namespaces."""
+    """The settings and state of the cluster-wide brake, which pauses cleanups when many holders' leases expire
+    together.
+
+    Unlike the brake of a namespace, it counts the holders of all namespaces.
+    """
 
     enabled: bool
     holders_min: int
-    """The minimum number of missing holders that engages the brake."""
+    """The minimum number of holders whose leases must expire for the brake to pause cleanups."""
     share: float
-    """The fraction of all holders that the missing holders must also exceed."""
+    """The brake pauses cleanups only if the leases of more than this fraction of all holders expire."""
     engaged: bool
     since_ms: int
     """The cluster time at which the brake engaged, or 0 if it is not engaged."""
@@ -308,7 +315,10 @@ class Notice:
     severity: str = ""
     """The severity: "critical" (act now, even at night), "warning" or "info". It is "" before version 0.5."""
     keep_all: str = ""
-    """A shell pipeline that keeps all resources whose keeps a restore may have lost. It is "" for other notices."""
+    """A shell pipeline that makes permanent every resource that may have been permanent before a restore from a backup.
+
+    It is "" unless the notice is about such resources.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -407,9 +417,9 @@ class KeepStatus:
     """The state of the cluster's record of kept targets, which protects them from later cleanups."""
 
     remembered: bool = False
-    """True if the cluster remembers keeps.
+    """True if the cluster remembers which targets were made permanent.
 
-    Otherwise a later lease with the same cleanup makes a kept target temporary.
+    If False, a later lease with the same cleanup makes such a target temporary again.
     """
     count: int = 0
     """The number of remembered keeps. A resource with several targets counts once for each target."""
@@ -441,7 +451,7 @@ class Bounds:
     history_mib_max: int = 0
     """The MiB of memory that each node uses to remember deletions, ended leases and resources' events."""
     keeps_mib_max: int = 0
-    """The MiB of memory that each node uses to remember keeps. 0 means that the cluster does not remember keeps."""
+    """The MiB of memory that each node uses to remember which targets were made permanent. 0 turns that record off."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -568,7 +578,7 @@ class Worker:
     running: int
     """The number of tasks that the worker currently has, including those that are queued there."""
     fences: bool
-    """True if the worker never deletes a target that was re-created, however late its cleanup runs."""
+    """True if a delayed cleanup by this worker never deletes a target that was created again under the same name."""
     contested: bool
     """True if another machine uses the same host id. The worker then gets no tasks."""
     namespaces: tuple[str, ...] = ()
@@ -586,7 +596,7 @@ class AcceptedStores:
     places: tuple[str, ...]
     """The locations in which the handler deletes from now on."""
     keeps_lost: tuple[str, ...]
-    """The former locations whose keeps do not protect anything in the new locations."""
+    """The handler's former locations whose permanent files or objects are not recorded as permanent in the new ones."""
 
 
 @dataclass(frozen=True, slots=True)

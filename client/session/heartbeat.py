@@ -14,7 +14,10 @@ from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 BEAT_SHARE_MIN = 0.28
 """The shortest interval between heartbeats, as a fraction of the TTL. Each interval is chosen at random."""
 BEAT_SHARE_MAX = 1 / 3
-"""The longest interval between heartbeats, as a fraction of the TTL. This leaves time for two more tries."""
+"""The longest interval between heartbeats, as a fraction of the TTL.
+
+This leaves time for two more heartbeats before the session expires.
+"""
 RETRY_SHARE_MAX = 0.1
 """The longest delay before a failed heartbeat is retried, as a fraction of the TTL.
 

@@ -93,7 +93,8 @@ class Holdings:
             await ended.wait()
             if not task.cancelled():  # The task is cancelled only when the session stops.
                 task.result()
-        # The unkeep may have been applied, so raising a refusal would wrongly suggest that nothing has changed.
+        # The cluster may already have applied `unkeep`, so raising a refusal would wrongly suggest that nothing has
+        # changed.
         if tracked.asked.unkeep and self._state.lost.is_given_back:
             raise OutcomeUnknown(
                 f"the session was closed during the acquire of {tracked.asked.resource!r}, so the resource may no "
@@ -157,7 +158,11 @@ class Holdings:
         task.result()
 
     async def _send_keep(self, tracked: TrackedLease, timeout: float | None) -> None:
-        """Send a keep, and retry it for as long as the session is responsible for it."""
+        """Send the request that makes a lease's resource permanent.
+
+        If the session has taken over that request from the caller (`Wish.KEEP`), it is retried until the cluster
+        responds.
+        """
         backoff = CallBackoff(self._caller.world.random)
         try:
             while True:
@@ -177,10 +182,10 @@ class Holdings:
 
     @on_client_thread
     async def exit_block(self, tracked: TrackedLease, error: BaseException | None, *, keep_resource: bool) -> None:
-        """Release or keep the lease at the end of a `with` block.
+        """Release the lease at the end of a `with` block, and with `keep_resource` make its resource permanent.
 
-        `error` is the body's exception, or None. If there is one, a failure is added to it as a note instead of being
-        raised.
+        `error` is the exception that the block's body raised, or None. If the body raised and the release fails too,
+        the release's failure is added to `error` as a note instead of being raised.
         """
         lease = tracked.lease
         resumes = self._state.resumes
@@ -205,14 +210,16 @@ class Holdings:
             raise lease.loss()
 
     async def _release_or_postpone(self, tracked: TrackedLease) -> None:
-        """Release a block's lease now, or postpone the release during an outage that the program should not wait
-        for.
+        """Release the lease of a `with` block now.
+
+        If the program should not wait for an outage, release it afterwards.
         """
         if tracked.lease.lost.is_given_back:
             return
         connection = self._caller.connection
         wait = None
-        # If the file may have been cleaned, the program needs the cluster's answer, so the wait is not shortened.
+        # If the file has vanished, only the cluster knows whether a cleanup deleted it. The program needs that
+        # response, so the wait is not shortened.
         if tracked.is_scratch and not tracked.may_be_cleaned:
             wait = connection.create_brief_wait()
         await connection.postponed.send(
@@ -247,8 +254,9 @@ class Holdings:
             await asyncio.wait(self._keeps, timeout=within_s)
 
     async def finish_keeps(self) -> None:
-        """Wait for the pending keeps for one default timeout, and raise `OutcomeUnknown` if any is still
-        unconfirmed.
+        """Wait for the pending requests that make resources permanent, for at most the client's default timeout.
+
+        Raises `OutcomeUnknown` if the cluster has not confirmed all of them by then.
         """
         await self.wait_for_keeps(self._caller.timeout_s)
         if unconfirmed := [tracked for task, tracked in self._keeps.items() if not task.done()]:
@@ -296,15 +304,20 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         self._holdings.leave_to_heartbeat(self._tracked)
 
     def note_admitted(self) -> None:
-        """Record that the block has passed the `fail_fast` check, so that its acquire skips that check."""
+        """Make the block's acquire skip the `fail_fast` check for a known outage, because the caller has made that
+        check.
+        """
         self._tracked.is_admitted = True
 
     def note_scratch(self) -> None:
-        """Record that the block has `fallback`, so that it waits only briefly for its release."""
+        """Record that the lease is for a file or folder with `fallback=True`, so that leaving waits only briefly."""
         self._tracked.is_scratch = True
 
     def note_place(self, place: Place) -> None:
-        """Record the location of the block's temporary file, so that its keep can be repeated after a restore."""
+        """Record the location of the block's temporary file.
+
+        If the file is made permanent and a restore loses that, the client needs the location to send the keep again.
+        """
         self._tracked.place = place
 
     def note_moved_away(self, *, kept_as: bool) -> None:

@@ -25,18 +25,24 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.logs import get_client_logger
 
 REQUEST_AGE_MS_MAX = 60_000
-"""How long a delayed acquire can still create a lease, in cluster time. See `ClusterBounds.request_age_ms_max`."""
-RELEASES_REMEMBERED_MAX = 4_096
-"""The number of recent releases that a session remembers and repeats after a restore.
+"""How long after it was sent a delayed acquire can still create a lease, in cluster time.
 
-Ordinary releases and releases of leaked leases are counted separately.
+See `ClusterBounds.request_age_ms_max`.
+"""
+RELEASES_REMEMBERED_MAX = 4_096
+"""The number of recent releases that a session remembers, so that it can send them again after a restore.
+
+The limit applies separately to ordinary releases, and to releases of leases that the program never received.
 """
 
 logger = get_client_logger("strays")
 
 
 class LeakedLeases:
-    """The leaked leases of one session id, which end when that session does. Use it only on the connection's loop."""
+    """Tracks the leases that the cluster may have granted in one session, but that the program never received.
+
+    These leases end with the session at the latest. Use this class only on the connection's event loop.
+    """
 
     def __init__(self, caller: Caller, session_id: str) -> None:
         self._calls = LeaseCalls(caller)
@@ -56,8 +62,9 @@ class LeakedLeases:
 
     @contextmanager
     def tracking_acquires(self, *request_ids: str) -> Iterator[None]:
-        """Wrap acquires that are sent with `unique_request_id`, and record them as leaked if their outcome is
-        unknown.
+        """Return a context manager for acquire calls, which records their request ids if their outcome is unknown.
+
+        Any leases that those calls have created are released later. The calls must be sent with `unique_request_id`.
         """
         try:
             yield
@@ -78,9 +85,9 @@ class LeakedLeases:
         self._released.clear()
 
     async def release(self, within_s: float) -> None:
-        """Try once to release all leaked leases, with a timeout of `within_s` seconds for each batch.
+        """Try once to release all leases that the program never received, with a timeout of `within_s` for each batch.
 
-        Call this again until none is left, but never concurrently.
+        Call this again until no such lease is left, but never concurrently.
         """
         for ids in batched(self.lease_ids, BATCH_ITEMS_MAX):
             refused = item_errors(await self._calls.release_many(ids, within_s, on_behalf=True, is_own=True))
@@ -91,7 +98,10 @@ class LeakedLeases:
             await self._release_acquires(ids, within_s)
 
     async def _release_acquires(self, request_ids: list[str], within_s: float) -> None:
-        """Release the leases that these acquires created. An acquire that may still arrive stays queued."""
+        """Release any leases that the acquires with these request ids have created.
+
+        If an acquire may still be on its way to the cluster, its request id stays queued for another release.
+        """
         try:
             answer = await self._calls.release_acquires(self._session_id, request_ids, within_s)
         except (InvalidArgument, FeatureNotEnabled):

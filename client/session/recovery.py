@@ -55,7 +55,10 @@ from garbagetruck.v1 import lease_pb2
 CONCURRENT_READS_MAX = 32
 
 UNRELATED_REFUSALS = (RequestTooOld, SessionEnded, SessionNotFound, PermissionDenied, Unauthenticated)
-"""The refusals that are not caused by the lease itself, after which the whole recovery is retried."""
+"""The errors of an acquire that concern the session or the client, and not the particular lease.
+
+After such an error, the recovery of all the session's leases is retried.
+"""
 FINAL_REFUSALS = (NotFound, TargetInUse, TargetOverlaps)
 """The refusals that mean that the resource is gone, or that another resource now owns its target."""
 
@@ -93,7 +96,8 @@ class Recovery:
         for batch in batched(wanted, BATCH_ITEMS_MAX):
             requests = await self._find_missing_leases(batch)
             if self.leaked and any(each.generation for each in requests.values()):
-                # A holder may bypass quotas only once for each expired lease. A leaked lease may have used that up.
+                # The cluster lets a holder exceed its quota only once to replace an expired lease. A replacement whose
+                # response was lost may have used up that exception.
                 await self.leaked.release(self.call_timeout_s())
             await self._drop_cleaned_resources(requests)
             failure = await self._reacquire(requests) or failure
@@ -212,7 +216,7 @@ class Recovery:
 
 
 def is_after_restore(end: GarbageTruckError, lease: Lease) -> bool:
-    """Return True if the error `end` comes from a later incarnation of the cluster than the one that granted `lease`.
+    """Return True if the error `end` shows that the cluster was restored from a backup after it granted `lease`.
 
     This is for leases without a session. A session detects a restore from its heartbeats.
     """
@@ -224,12 +228,12 @@ def build_replacement_request(
 ) -> LeaseRequest | None:
     """Return the request that acquires an ended lease again, or None if somebody ended the lease on purpose.
 
-    `end` is the error with which the lease's renewal was refused, and `is_later` is True if the cluster was restored
-    since the lease was granted.
+    `end` is the error with which the lease's renewal was refused. `is_later` is True if the cluster was restored from a
+    backup since the lease was granted.
 
-    After an expiry the request has `existing`, so that an older node, which ignores `generation`, does not create the
-    resource. After a restore the request does not have `existing`, because the restore may also have lost the resource,
-    or the keep of its target.
+    After an expiry, the request sets `existing`. Otherwise an older node, which ignores `generation`, would create a
+    resource that is already gone. After a restore, the request does not set `existing`, because the restore may also
+    have lost the resource, or the record that its target is permanent.
     """
     asked = replace(
         asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None, drawn=False
@@ -243,8 +247,12 @@ def build_replacement_request(
 
 
 async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest, timeout: float | None) -> bool:
-    """Return True if a restored cluster has cleaned the resource, so that `request` would start a new generation."""
-    # `PermissionDenied` is safe to ignore: the acquire is then refused too, and that refusal places a hold.
+    """Return True if a cluster that was restored from a backup has already cleaned the lease's resource.
+
+    Sending `request` would then create a new resource of the same name, instead of protecting the old one.
+    """
+    # `PermissionDenied` is safe to ignore. The cluster will refuse the acquire too, and then puts a hold on the
+    # resource, which prevents its cleanup.
     with suppress(ResourceNotFound, PermissionDenied):
         if not request.existing:
             found = await resources.get(lease.resource, timeout=timeout)
@@ -256,7 +264,8 @@ async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest,
 def describe_generation_mismatch(asked_generation: int, generation: int) -> str:
     """Return the reason why a newly granted lease cannot replace the old one, or "" if it can.
 
-    It cannot if the node did not confirm the requested generation.
+    The node must have confirmed `asked_generation`. Otherwise the new lease may be on a newer resource of the same
+    name.
     """
     if asked_generation in {0, generation}:
         return ""
@@ -269,16 +278,18 @@ def describe_generation_mismatch(asked_generation: int, generation: int) -> str:
 def decide_after_refusal(
     asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool
 ) -> LeaseRequest | str:
-    """Return the request to retry with after acquiring a lease again was refused, or the reason why the lease is
-    lost.
+    """Decide what to do after the cluster has refused to replace an ended lease.
+
+    Return either the request with which to try again, or a string that explains why the lease is lost.
     """
     if isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
         return replace(asked, cleanup=None)  # The resource was kept, so it can only be leased without a cleanup.
     if resumes and not is_expiry and isinstance(error, CleanupConflict | InvalidArgument):
-        # A lease without a cleanup still protects the resource. If that was refused too, the grace is dropped next.
+        # Retry without the cleanup, because the lease still protects the resource. If that is refused too, retry
+        # without the grace.
         grace = asked.grace if asked.cleanup else None
         return replace(asked, cleanup=None, grace=grace)
-    # `until_ms` marks an embargo, which ends by itself.
+    # An error with `until_ms` means that the name is blocked only for a while after a deletion (an embargo).
     is_cleaned = isinstance(error, ResourceBeingCleaned) and "until_ms" not in error.metadata
     final_errors = FINAL_REFUSALS if resumes else Refused
     is_final = is_cleaned or isinstance(error, final_errors)

@@ -54,11 +54,11 @@ from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2, session_pb2
 
 FIND_ENDED_SHARE = 0.2
-"""The fraction of the TTL that a heartbeat may spend on finding leases that have ended."""
+"""The fraction of the session's TTL that a heartbeat may spend on checking which of the session's leases have ended."""
 RELEASE_UNUSED_SHARE = 0.1
-"""The fraction of the TTL that a heartbeat may spend on releasing unused leases.
+"""The fraction of the session's TTL that a heartbeat may spend on releasing leases that the program no longer uses.
 
-After this and `FIND_ENDED_SHARE`, the next heartbeat is due.
+This fraction and `FIND_ENDED_SHARE` together last until the next heartbeat is due.
 """
 OVERDUE_CALL_SHARE = 0.5
 """The timeout of a heartbeat's call once the session's deadline has passed, as a fraction of the TTL.
@@ -83,16 +83,19 @@ class Registration:
         self._state = state
         self.holder = holder
         self.ticket = ""
-        """The ticket of the latest block that had one.
+        """The ticket that was most recently passed to `use` or `take_over` in this session, or "".
 
-        While the ticket is open, no alarm or quota refuses a new session.
+        It is sent when a session is opened. While the ticket is valid, the cluster opens the session despite quotas and
+        alarms.
         """
         self.stream = Stream(caller, state)
         self.owed: list[Callable[[float], Awaitable[object]]] = []
         """The pending calls that heartbeats retry until they succeed. Each takes a timeout in seconds."""
         self._recovery = self._create_recovery("")
         self._last_synced = ("", UNKNOWN_INCARNATION)
-        """The session id and the incarnation in which the cluster was last known to have all leases."""
+        """The session id and the cluster's `Incarnation` when the cluster was last known to have all the session's
+        leases.
+        """
         self._released: deque[tuple[str, bool]] = deque(maxlen=RELEASES_REMEMBERED_MAX)
         """The recent releases, as (lease id, True if the release kept the resource)."""
         self._changes_begun = 0
@@ -100,7 +103,10 @@ class Registration:
         self._untracked_lease_count: int | None = 0
         """The number of the session's leases that were not acquired through this object, or None if unknown."""
         self._release_lost_at_ms: int | None = None
-        """The cluster time at which a lost session would have expired if its open blocks had not kept it alive."""
+        """The cluster time from which the leases of a lost session may be released.
+
+        The session would have expired at that time, if heartbeats had not continued for its open `with` blocks.
+        """
         self._lock = asyncio.Lock()
         self._reacquired_count = 0
         """The number of leases that were acquired again since the last recovery was logged."""
@@ -113,8 +119,9 @@ class Registration:
         return self._recovery.session_id
 
     def call_timeout_s(self) -> float:
-        """Return the timeout for a heartbeat's next call: the time until the deadline, or a share of the TTL after
-        it.
+        """Return the timeout for a heartbeat's next call, which is the time until the session's deadline.
+
+        Once that deadline has passed, the timeout is a fixed fraction of the TTL.
         """
         return self._state.deadline.remaining_s or max(ATTEMPT_S_MIN, self._state.ttl * OVERDUE_CALL_SHARE)
 
@@ -163,15 +170,15 @@ class Registration:
                     continue  # The new session has expired too. The next renewal handles that.
                 if incarnation.follows(self._last_synced[1]):
                     await self._repeat_releases()
-                await self._note_synced(incarnation)  # The loop renews again, to cover the leases acquired since.
+                await self._note_synced(incarnation)  # The loop renews again, to cover the leases acquired meanwhile.
             self._state.note_renewal(answer.sent_ns, answer.message.remaining_ms)
             self.stream.ensure_open(self.session_id)
             await self._do_housekeeping(answer.message, exact=self._changes_begun == ended_before)
 
     async def _repeat_releases(self) -> None:
-        """Send the recent releases and keeps again after a restore.
+        """Send the session's recent releases again after a restore, including those that made a resource permanent.
 
-        The restored cluster refuses those whose lease it lacks or has ended, which is harmless.
+        The restored cluster refuses a release if it does not know the lease or has already ended it. That is harmless.
         """
         self._recovery.leaked.note_restore()
         for keeps in (True, False):
@@ -180,7 +187,10 @@ class Registration:
                 await self._lease_calls.release_many(ids, self.call_timeout_s(), keep_resource=keeps)
 
     def _is_synced(self, session_id: str, incarnation: Incarnation) -> bool:
-        """Return True if the cluster is known to have all leases under this session id and in this incarnation."""
+        """Return True if the cluster is known to have all the session's leases under `session_id`.
+
+        `incarnation` must match too, because a restore from a backup may have lost leases.
+        """
         return session_id == self._last_synced[0] and not incarnation.follows(self._last_synced[1])
 
     def _was_restored(self, error: SessionEnded | SessionNotFound) -> bool:
@@ -206,7 +216,7 @@ class Registration:
         if not self._may_replace(error):
             raise error
         if not self._was_restored(error):
-            # The deadline is expired by force, because the clock of a paused machine may not have reached it.
+            # The local deadline is marked as passed, because the clock of a paused machine may not have reached it yet.
             self._state.deadline.cap_after_unknown_renewal(0, 0)
         opened = await self._calls.call_open(
             self.holder, self._state.ttl, self.call_timeout_s(), replaces=self.session_id, ticket=self.ticket
@@ -286,7 +296,7 @@ class Registration:
     # -- What a heartbeat does besides renewing ------------------------------------------------------------------------
 
     async def _do_housekeeping(self, renewal: session_pb2.RenewSessionResponse, *, exact: bool) -> None:
-        """After a renewal, detect ended leases, release unused ones, and retry the owed calls.
+        """After a renewal, detect ended leases, release unused leases, and retry the calls that are queued in `owed`.
 
         Errors and timeouts are ignored, because the next heartbeat tries again.
         """
@@ -304,7 +314,8 @@ class Registration:
                 await self._release_unused_leases(self._find_unused_leases(renewal.header.clock_ms), within_s)
                 await leaked.release(within_s)
                 while self.owed:
-                    # The call moves to the end first, so that a call that keeps failing does not block the others.
+                    # The call is first moved to the end of the queue, so that a call that keeps failing does not block
+                    # the others.
                     call = self.owed.pop(0)
                     self.owed.append(call)
                     await call(within_s)
@@ -343,10 +354,10 @@ class Registration:
             self._untracked_lease_count = max(0, lease_count - len(still_active))
 
     def _find_unused_leases(self, clock_ms: int) -> list[TrackedLease]:
-        """Return the leases to release: those whose release failed, and lost leases that no block uses.
+        """Return the leases to release: those whose release failed, and lost leases that no open `with` block uses.
 
-        The leases of a lost session are returned only once they would have expired without heartbeats, because the
-        program may still keep them until then.
+        If the whole session is lost, its leases are returned only after the time at which it would have expired without
+        heartbeats. Until then, the program may still make their resources permanent.
         """
         if self._state.deadline.is_frozen and self._release_lost_at_ms is None:
             self._release_lost_at_ms = clock_ms + round(self._state.ttl * 1_000)
@@ -391,7 +402,9 @@ class Registration:
             if tracked.asked.unkeep:
                 self._leases.keeps.forget((self._caller.namespace, tracked.asked.resource))
             if answer.message.lease.kept or answer.message.lease.contains_kept:
-                tracked.asked = replace(tracked.asked, cleanup=None)  # A restore may lose the existing keep too.
+                # The resource is already permanent, but a restore may lose that. So a replacement lease must have no
+                # cleanup.
+                tracked.asked = replace(tracked.asked, cleanup=None)
             tracked.incarnation = incarnation_from_response(answer.message)
             is_synced = self._is_synced(session_id, tracked.incarnation)
             tracked.lease = self._leases.attach(answer, self._state.deadline, renewed=is_synced)
@@ -403,9 +416,10 @@ class Registration:
         await self.stream.wait_until_answered()
 
     async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> Reply[Acquired]:
-        """Send the acquire, and record its lease as leaked if the outcome is unknown.
+        """Send the acquire request. If its outcome is unknown, arrange to release any lease that it has created.
 
-        A lease does not count as leaked if the caller gave a request id, because the caller can repeat the call.
+        Nothing is released if the caller gave a request id, because the caller can then repeat the call to get the
+        lease.
         """
         recovery = self._recovery
         item = build_acquire_item(tracked.asked)
@@ -420,7 +434,9 @@ class Registration:
             recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED
         ):
             message = f"session {recovery.session_id} expired before the acquire was answered"
-            if tracked.asked.unkeep:  # The unkeep was applied, but a refused retry would suggest that it was not.
+            # The cluster has already applied `unkeep`. If a retry were refused, its error would wrongly suggest that
+            # nothing has changed.
+            if tracked.asked.unkeep:
                 raise OutcomeUnknown(f"{message}, so the resource's keep may have been undone and it may be erased")
             raise SessionEnded(message, metadata={"end_reason": "expired"})
         return answer
@@ -480,7 +496,8 @@ class Registration:
             return False
         if isinstance(error, LeaseEnded):
             return self._state.resumes and error.metadata.get("end_reason") == SESSION_EXPIRED
-        # An earlier release may have been applied and the resource cleaned, so that release must not be undone.
+        # If an earlier release was applied, the resource may have been cleaned. The lease must then not be acquired
+        # again.
         may_be_held = is_first or tracked.wish is Wish.KEEP
         return may_be_held and (self._state.resumes or incarnation_from_error(error).follows(tracked.incarnation))
 

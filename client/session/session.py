@@ -147,17 +147,17 @@ class Session(Openable):
 
     @on_client_thread
     async def wait_for_stream(self, within_s: float) -> str:
-        """Wait up to `within_s` seconds until a node has accepted the session's stream. For internal use.
+        """Wait up to `within_s` seconds until a node has accepted the session's keep-alive stream. For internal use.
 
-        Return "" on success. Otherwise return the reason why the cluster will not wait for this holder if it goes
-        silent.
+        With that stream, the cluster waits for a holder that stops sending heartbeats but has not exited. Return "" on
+        success, and otherwise the reason why the cluster will not wait.
         """
         return await self._registration.stream.wait_until_accepted(within_s)
 
     def note_ticket(self, ticket: str) -> None:
-        """Remember a ticket to send when the session is opened, so that no quota or alarm refuses it.
+        """Remember a ticket from `hand_over`, to be sent when the session is opened. For internal use.
 
-        For internal use.
+        With a valid ticket, the cluster opens the session even if a quota is exhausted or an alarm is raised.
         """
         self._registration.ticket = ticket or self._registration.ticket
 
@@ -312,7 +312,7 @@ class Session(Openable):
 
     @property
     def is_keeping(self) -> bool:
-        """True if the session is still retrying a keep. For internal use."""
+        """True if the session is still retrying a request that makes a resource permanent. For internal use."""
         return any(each.wish is Wish.KEEP for each in self._state.tracked.copy().values())
 
     def abandon(self, lease: Lease) -> None:
@@ -327,9 +327,9 @@ class Session(Openable):
         return await self.start()
 
     async def start(self) -> Self:
-        """Open the session without the `fail_fast` check. For internal use.
+        """Open the session without the `fail_fast` check for a known outage. For internal use.
 
-        A keep that copies a file needs a session even if the cluster is known to be down.
+        When `keep_as` has to copy a file, it needs a session even if the cluster is known to be down.
         """
         assert self._heartbeat is None, "a session must not be entered twice"
         try:
@@ -354,7 +354,8 @@ class Session(Openable):
         except GarbageTruckError as failure:
             if error is None:
                 raise
-            # The body's error is more important. The session will expire by itself.
+            # The exception from the `with` body takes precedence over a failure to close. The session will expire by
+            # itself.
             error.add_note(f"session {self.id} could not be closed: {failure.message}")
         if error is None and self._state.lost.is_set():
             raise self._holdings.session_lost_error()

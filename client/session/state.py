@@ -21,13 +21,19 @@ class Phase(Enum):
     OPEN = auto()
     """The initial phase. Once the session has been entered, heartbeats renew it."""
     FINISHING = auto()
-    """The program has closed the session. Heartbeats continue until the pending keeps are answered."""
+    """The program has closed the session.
+
+    Heartbeats continue until all requests to make resources permanent are done.
+    """
     CLOSING = auto()
     """Heartbeats have stopped, and the close request is being sent to the cluster."""
     OVER = auto()
     """Heartbeats have stopped, and no close is in progress."""
     CRASHED = auto()
-    """A test has simulated a crash. Leaving a block sends nothing, and raises only if the block was to keep."""
+    """A test has simulated a crash of the holder.
+
+    Leaving a `with` block then sends no request. It raises only if the block should have made its resource permanent.
+    """
 
 
 class Step(Enum):
@@ -88,7 +94,10 @@ class SessionState:
         self.heartbeat_deadline.until_ns = 0
 
     def needs_heartbeat(self) -> bool:
-        """Return True if the session is not lost, or if it is lost but a lease still needs protection (I15)."""
+        """Return True if the session must still be renewed.
+
+        Even a lost session is renewed while one of its leases has an open `with` block or a pending keep request (I15).
+        """
         return not self.check_loss() or any(each.is_protected for each in self.tracked.values())
 
     def check_loss(self) -> bool:

@@ -22,18 +22,19 @@ from garbagetruck.client.session.state import SessionState
 from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
 
 STREAMS_LEVEL = 10
-"""The feature level from which the cluster supports session streams."""
+"""The lowest feature level (version of the cluster) at which an open gRPC stream can keep a session alive."""
 SILENCE_WAITS_LEVEL = 11
-"""The feature level from which the cluster waits for a silent holder before it ends the session."""
+"""The lowest feature level (version of the cluster) that delays the expiry of a session whose holder may be running."""
 HEARTBEAT_S_MAX = 7
 """The longest heartbeat interval of a session with a stream, whatever its TTL.
 
 Only with frequent heartbeats can a node distinguish the program's exit from a network failure.
 """
 OPEN_S_MAX = 1.0
-"""How long an acquire waits for a new stream to be accepted.
+"""How long an acquire waits for a node to accept the session's new keep-alive stream.
 
-The acquire waits because the first statement of its block may be a native call that holds the GIL.
+Right after the acquire, the program may call native code that holds the GIL and so stops the heartbeats. The stream
+should be open by then.
 """
 UNANSWERED_S_MAX = 10.0
 """How long a new stream may go without a response before it is replaced."""
@@ -75,7 +76,9 @@ class Stream:
         self._state = state
         self._session_id = ""
         self._route: object = None
-        """The session id and `Connection.route` of the latest stream, or None if that stream has ended."""
+        """The session id, channel and token (see `Connection.route`) of the latest stream. None if that stream has
+        ended.
+        """
         self._readers: set[asyncio.Task[None]] = set()
         self._accepted_reader: asyncio.Task[None] | None = None
         """The task that reads the latest stream that a node has accepted."""
@@ -90,7 +93,7 @@ class Stream:
         self._has_no_room = False
 
     def ensure_open(self, session_id: str) -> None:
-        """Open a stream for this session id on the current route, unless a valid one is open.
+        """Open a stream for this session id with the connection's current node and token, unless such a stream is open.
 
         Call this after each successful call in the session.
         """
@@ -113,10 +116,10 @@ class Stream:
                     await self._answered.wait()
 
     async def wait_until_accepted(self, within_s: float) -> str:
-        """Wait up to `within_s` seconds until a node has accepted a stream.
+        """Wait up to `within_s` seconds until a node has accepted the session's keep-alive stream.
 
-        Return "" on success. Otherwise return the reason why the cluster will not wait for this holder if it goes
-        silent.
+        Return "" on success. Otherwise return the reason why the cluster will not wait for this holder if its
+        heartbeats stop.
         """
         if (self._caller.connection.feature_level or 0) < SILENCE_WAITS_LEVEL:
             return TOO_OLD

@@ -19,7 +19,7 @@ class Wish(Enum):
     HOLD = auto()
     """No action. The program holds the lease, and will release it itself."""
     KEEP = auto()
-    """Retry the lease's keep until the cluster answers."""
+    """Retry the request that makes the lease's resource permanent, until the cluster responds."""
     RELEASE = auto()
     """Retry the release. The program is done with the lease, but the first release failed."""
     ABANDON = auto()
@@ -37,11 +37,14 @@ class Event(Enum):
     RELEASE_REQUESTED = auto()
     """The program requested a release or a keep, and will wait for the result and handle it itself."""
     RELEASE_DELEGATED = auto()
-    """The session takes over a release without keep."""
+    """The session becomes responsible for releasing the lease in the background. The resource stays temporary."""
     KEEP_DELEGATED = auto()
-    """The session takes over a keep, because it has `resume` or because the caller stopped waiting."""
+    """The session becomes responsible for retrying the request that makes the resource permanent.
+
+    This happens if the session has `resume`, or if the caller has stopped waiting.
+    """
     KEEP_ENDED = auto()
-    """The keep succeeded or failed permanently."""
+    """The request to make the resource permanent has succeeded, or has failed and will not be retried."""
 
 
 HOLD = Wish.HOLD
@@ -55,7 +58,10 @@ WISHES: Mapping[Event, Mapping[Wish, Wish]] = {
     Event.KEEP_DELEGATED: {HOLD: KEEP, RELEASE: KEEP, ABANDON: KEEP},
     Event.KEEP_ENDED: {KEEP: HOLD},
 }
-"""The transition table: for each event, the new wish by the current wish. Unlisted wishes do not change."""
+"""The transitions of a lease's pending action, as `WISHES[event][current action] = new action`.
+
+An action that is not listed for an event does not change.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -71,40 +77,50 @@ class TrackedLease:
     leaving: bool = False
     """True if a release was sent and may have been applied."""
     moved_away: bool = False
-    """True if the block has found that the program renamed or removed the temporary file.
+    """True if the program has renamed or removed the temporary file.
 
-    The release reports this.
+    The release request passes this on to the cluster.
     """
     kept_as: bool = False
-    """True if the file was renamed to a name whose keep is recorded. The release reports this."""
+    """True if `keep_as` has renamed the file to a path that the cluster has recorded as permanent.
+
+    The release request passes this on to the cluster.
+    """
     place: Place | None = None
-    """The location of the temporary file or object, which is needed to repeat its keep after a restore."""
+    """The location of the temporary file or object.
+
+    If the file is made permanent and a restore loses that, the client needs the location to send the keep again.
+    """
     lease: Lease = field(init=False)
     """The lease. This attribute does not exist until the acquire has been answered."""
     incarnation: Incarnation = UNKNOWN_INCARNATION
-    """The latest incarnation of the cluster that is known to have the lease."""
+    """The cluster's id and incarnation number (which each restore raises) when it was last known to have this lease."""
     is_admitted: bool = False
-    """True if the acquire skips the `fail_fast` check.
+    """True if the acquire skips the `fail_fast` check for a known outage.
 
-    A temporary file's block makes that check before its first call.
+    `temp_file` and the related functions make that check themselves, before their first call.
     """
     is_scratch: bool = False
-    """True if the lease's block has `fallback`, and so waits only briefly for the release."""
+    """True if the lease is for a file or folder with `fallback=True`.
+
+    The program waits only briefly for its release.
+    """
 
     def apply_event(self, event: Event) -> None:
         self.wish = WISHES[event].get(self.wish, self.wish)
 
     @property
     def is_protected(self) -> bool:
-        """True if the lease is active, and its block is open or its keep is pending.
+        """True if the lease is active, and either its `with` block is open or its resource is about to be made
+        permanent.
 
-        Heartbeats must continue for such a lease even if it is lost (I15).
+        Heartbeats must continue for such a lease, even after it was reported to the program as lost (I15).
         """
         return (self.in_block or self.wish is Wish.KEEP) and self.lease.state is LeaseState.ACTIVE
 
     @property
     def may_be_cleaned(self) -> bool:
-        """True if the file disappeared while the lease was in doubt.
+        """True if the file disappeared while the lease was past its deadline and not yet confirmed by the cluster.
 
         Only the cluster can then tell whether a cleanup or the program removed the file.
         """

@@ -109,7 +109,10 @@ class Terms:
 
 @dataclass(slots=True)
 class Held:
-    """A location that a block protects, with its lease and its file lock. A permanent file has neither."""
+    """A path or S3 location that a `with` block protects, with its lease and its file lock.
+
+    A permanent file has no lease and no lock.
+    """
 
     place: Place
     is_part: bool = False
@@ -119,7 +122,7 @@ class Held:
     block: Block | None = None
     lock: Lock | None = None
     scratch: Scratch | None = None
-    """The file or folder from a `fallback=True` block that this location is or lies in, if any."""
+    """The temporary file or folder with `fallback=True` that is at this location or contains it, if there is one."""
 
 
 class AsyncTemporary(Protocol):
@@ -269,20 +272,25 @@ class Temporary(ShortTracebacks, ABC):
     _session: Session
     _takes_over = False
     _is_kept_as = False
-    """True if `keep_as` has renamed the thing into a root, or if the thing is the copy that `keep_as` makes."""
+    """True if `keep_as` has renamed this file or folder to a path in a root, or if this is the copy that `keep_as`
+    makes.
+    """
     _brief_wait: BriefWait | None = None
-    """The short time limit on requests that applies while a thing with `fallback=True` is being leased, else None."""
+    """The short time limit on requests while a file or folder with `fallback=True` is being leased. Otherwise None."""
 
     def __init__(self, borrow: Callable[["Temporary"], Leasing], terms: Terms) -> None:
         self._borrow = borrow
         self._terms = terms
         self._ticket = ""
         self._held: list[Held] = []
-        """The protected locations. The block's own thing is last, after any temporary folders that its path leads
-        through.
+        """The locations that this block protects.
+
+        The block's own file or folder is last. Before it come any temporary folders that its path leads through.
         """
         self._scratches: list[Scratch] = []
-        """The files and folders from `fallback=True` blocks that count this block as one of their users."""
+        """The temporary files and folders with `fallback=True` that this block uses, and so keeps from being
+        deleted.
+        """
         self._calls = Calls()
         self._is_async = False
         self._is_open = False
@@ -353,7 +361,9 @@ class Temporary(ShortTracebacks, ABC):
         return f"<Temporary {self if self._held else 'that is not entered yet'}>"
 
     def _entered_place(self) -> Place:
-        """Return the location of the block's thing. Raise `RuntimeError` if the block has not been entered."""
+        """Return the location of the protected file, folder or object. Raise `RuntimeError` before the block is
+        entered.
+        """
         if not self._held:
             raise RuntimeError(
                 "a Temporary has no path before its block begins; write `with garbagetruck.temp_dir() as work:`"
@@ -374,7 +384,10 @@ class Temporary(ShortTracebacks, ABC):
 
     @property
     def _may_rename(self) -> bool:
-        """True if `keep_as` may rename instead of copy: this block created the thing, and has not shared or kept it."""
+        """True if `keep_as` may rename the file or folder instead of copying it.
+
+        That requires that this block created it, and has neither shared it nor made it permanent.
+        """
         if not isinstance(self, New):
             return False
         if own_scratch := self._held[-1].scratch:
@@ -421,9 +434,10 @@ class Temporary(ShortTracebacks, ABC):
         return cast("None", self._run_or_return_coroutine(call, partial(self._keep_and_check, timeout)))
 
     async def _keep_and_check(self, timeout: float | None) -> None:
-        """Keep the thing.
+        """Make the file, folder or object permanent, and then check the result.
 
-        Then raise `Gone` if it had no lease and has vanished, and warn about links that will break.
+        Raises `Gone` if it had no lease and has vanished. Logs a warning if it has a symbolic link to something
+        temporary.
         """
         await self._run(self._keep(timeout))
         place = self._entered_place()
@@ -437,9 +451,10 @@ class Temporary(ShortTracebacks, ABC):
                     logger.warning("%s", problem)
 
     async def _describe_link_to_temporary(self, timeout: float | None, *, stays: bool) -> str:
-        """Describe a symbolic link in the thing that depends on a temporary file or folder, or return "".
+        """Describe a symbolic link in this file or folder that depends on another temporary path. Return "" if there is
+        none.
 
-        `stays` is True if the thing keeps its name, and False if it is about to be renamed.
+        `stays` is True if this file or folder keeps its name, and False if it is about to be renamed.
         """
         find_links = partial(results.find_links_to_temporary, self.path, stays)
         # The search gets its own thread, because the event loop's default thread pool may be full.
@@ -527,14 +542,15 @@ class Temporary(ShortTracebacks, ABC):
             scratch.check_keep_as(self.path, destination)
         destination = await self._rebase_on_outermost_root(destination)
         if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
-            return  # an earlier call has already renamed the thing to this destination
+            return  # an earlier `keep_as` has already renamed the source to this destination
         self._require_open_and_not_renamed("keep_as")
         self._require_lease("keep_as")
         if places.is_missing(self._entered_place()):  # a cleanup may have deleted the source
             await self._run(self._confirm_lease(timeout))
         named = places.respell_root_as_typed(destination, typed)
         if self._entered_place().root and not destination.root:
-            # The destination has to be on the source's mount. That mount shows a root, so it cannot hide one.
+            # The destination must be on the source's mount. The source's root is visible on that mount, so the mount
+            # cannot be hiding a root's marker files.
             named.mount_point = ""
 
         def note_rename() -> None:
@@ -558,7 +574,7 @@ class Temporary(ShortTracebacks, ABC):
         ).run()
 
     async def _is_sole_user(self, timeout: float | None) -> bool:
-        """Return True if this block created the thing, and the cluster confirms that nobody else has a claim on it."""
+        """Return True if this block created the file or folder, and the cluster confirms that nobody else uses it."""
         self._require_lease("keep_as")
         if self._block is None or not self._may_rename:
             return False
@@ -649,7 +665,7 @@ class Temporary(ShortTracebacks, ABC):
         return ticket
 
     async def _find_files_open_for_writing(self) -> dict[int, str]:
-        """Return the files at or below the thing's path that this process has open for writing, by descriptor."""
+        """Return the files at or below this block's path that this process has open for writing, by file descriptor."""
         found = []
         for count, each in enumerate(results.scan_open_descriptors(self.path), 1):
             found.append(each)
@@ -720,7 +736,7 @@ class Temporary(ShortTracebacks, ABC):
                 raise self._block.lease.loss()
             self._end_ticket_later()
             return
-        if not await self._confirm_lease(None):  # while the lease is in doubt, only the ticket may protect the file
+        if not await self._confirm_lease(None):  # while the lease is unconfirmed, only the ticket may protect the file
             self._end_ticket_later()
             return
         try:
@@ -735,7 +751,7 @@ class Temporary(ShortTracebacks, ABC):
         connection = self._leasing.caller.connection
         if self._block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
             logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
-        # A test cluster's simulated outage uses the heartbeat, because the test's clock drives nothing else.
+        # In a simulated outage, the next heartbeat ends the ticket, because a test's clock triggers only heartbeats.
         if connection.outage.fail_fast and not connection.observer.outage:
             connection.postponed.add(self._end_postponed_ticket, ticket=self._ticket)
         else:
@@ -777,7 +793,7 @@ class Temporary(ShortTracebacks, ABC):
             each.require_lease()
 
     async def _confirm_lease(self, timeout: float | None) -> bool:
-        """Send a heartbeat if the lease is in doubt, and return False if it is still in doubt afterwards.
+        """If the lease is past its deadline, send a heartbeat to confirm it. Return False if it is still unconfirmed.
 
         Raises `LeaseLost` if the lease is lost.
         """
@@ -906,7 +922,7 @@ class Temporary(ShortTracebacks, ABC):
 
     @abstractmethod
     async def _begin(self) -> None:
-        """Take the leases and locks that protect the thing, and record them in `_held`."""
+        """Take the leases and file locks that protect the file, folder or object, and record them in `_held`."""
 
     async def _acquire(self, held: Held, resource: str, **fields: Any) -> None:
         """Lease `resource` and lock its local file, and store the lease and the lock in `held`."""
@@ -934,7 +950,9 @@ class Temporary(ShortTracebacks, ABC):
             await scratch.end_all(unused, on_thread=self._is_awaited())
 
     def _leave_scratches(self) -> list[Scratch]:
-        """Unregister this block from its scratch files and folders. Return those for which it was the last user."""
+        """Stop counting this block as a user of files and folders with `fallback=True`. Return those with no users
+        left.
+        """
         left = self._scratches
         self._scratches = []
         return [each for each in left if each.leave()]
@@ -957,7 +975,7 @@ class Temporary(ShortTracebacks, ABC):
         may_check_disk = not thing.is_part and may_block_this_thread()
         if may_check_disk and thing.block and places.is_local_path_absent(thing.place):
             thing.block.note_moved_away(kept_as=self._is_kept_as)
-        # The final steps are chosen here, because a call in another task can change its stage during the exit.
+        # The final steps are chosen now, because a call such as `keep` in another task can progress during the exit.
         ending = self._plan_final_steps(error) if self._calls or self._takes_over else None
         leave = partial(self._leave, ending)
         if not self._is_async:
@@ -968,8 +986,8 @@ class Temporary(ShortTracebacks, ABC):
     def _plan_final_steps(self, error: BaseException | None) -> Callable[[], Awaitable[None]]:
         """Return a coroutine function that does what remains to be done before the block's leases are released.
 
-        It completes a pending `keep`, raises for a missing `await`, ends the ticket if that is due, and tries to end
-        the ticket of a failed `hand_over`.
+        That function completes a pending `keep`, and raises if the program forgot to await a method. It ends the
+        block's ticket if that is due. It also tries to end any ticket that a failed `hand_over` has created.
         """
         find = self._calls.find
         problem = self._describe_missing_await()
@@ -992,7 +1010,8 @@ class Temporary(ShortTracebacks, ABC):
                 with suppress(LeaseLost):  # releasing the lease reports the loss afterwards
                     await self._end_ticket()
             if self._block and find(Stage.FAILED | Stage.REPEATED, "hand_over"):
-                # An extra heartbeat ends the failed call's ticket, because the program may exit before the next one.
+                # An extra heartbeat ends the ticket of a failed `hand_over` now, because the program may exit before
+                # the next regular heartbeat.
                 with suppress(GarbageTruckError):
                     await self._leasing.caller.connection.postponed.send(
                         partial(self._session.beat_now, END_UNDELIVERED_TICKET_S)
@@ -1001,8 +1020,9 @@ class Temporary(ShortTracebacks, ABC):
         return run_final_steps
 
     async def _leave(self, ending: Callable[[], Awaitable[None]] | None, error: BaseException | None) -> None:
-        """Run the final steps, and then release all leases. A lost lease is no error if `keep_as` has renamed the
-        thing.
+        """Run the block's final steps (`ending`), and then release all its leases.
+
+        A lost lease is not an error if `keep_as` has already renamed the file or folder.
         """
         try:
             if ending:
@@ -1034,7 +1054,10 @@ async def _release_all(blocks: list[Block], error: BaseException | None) -> None
 
 
 class New(Temporary):
-    """The context manager of `temp_dir` and `temp_file`, which leases a new random name and then creates it."""
+    """The context manager of `temp_dir` and `temp_file`.
+
+    It leases a random path, and then creates the folder or file.
+    """
 
     def __init__(
         self,
@@ -1065,12 +1088,14 @@ class New(Temporary):
         if self._fallback:
             await self._begin_scratch(location)
             return
-        if not self._is_kept_as:  # the copy for `keep_as` saves finished work, so it never fails fast
+        if not self._is_kept_as:  # the copy for `keep_as` saves finished work, so it ignores `fail_fast`
             self._leasing.caller.connection.outage.raise_if_down()
         await self._create_in_root(location)
 
     async def _begin_scratch(self, location: str) -> None:
-        """Create the thing in a root if the cluster responds quickly, and else in the system's temporary folder."""
+        """Create the file or folder in a root if the cluster responds quickly, and else in the system's temporary
+        folder.
+        """
         scratch.check_folder(location)
         if await self._try_lease_quickly(partial(self._create_in_root, location), falls_back=True):
             held = self._held[-1]
@@ -1097,7 +1122,8 @@ class New(Temporary):
         return f"gt0{random_part}".join(self._affixes)
 
     async def _create_in_root(self, location: str) -> None:
-        """Ask the cluster how things in the folder `location` are cleaned, and create the thing there.
+        """Ask the cluster which cleanup applies in the folder `location`, and lease and create the new file or folder
+        there.
 
         The response is cached. An empty `location` means the cluster's default root.
         """
@@ -1182,8 +1208,10 @@ class Existing(Temporary):
         await self._protect(location, places.split_into_root_and_path(location))
 
     async def _protect(self, location: str, asked: Place) -> None:
-        """Protect one location, by joining the `fallback=True` block that contains it, or else by leasing its
-        resource.
+        """Protect one location from deletion, normally by leasing the resource whose cleanup would delete it.
+
+        If the location belongs to an open block with `fallback=True`, this block is counted as a user of that block's
+        file or folder instead.
         """
         connection = self._leasing.caller.connection
         around = scratch.find(location, asked)
@@ -1216,7 +1244,8 @@ class Existing(Temporary):
         held_before = len(self._held)
         asked = asked and await self._rebase_on_outermost_root(asked)
         for retries_left in reversed(range(OWNER_LOOKUPS_MAX)):
-            # This check comes before the request, because a file that appears later may have a lease by then.
+            # The file's existence is checked before the request. A file that appears after the request may have a lease
+            # that the response does not show.
             was_missing = asked is not None and places.is_missing(asked)
             found = await self._run(self._leasing.find_owner(asked, self._ticket))
             held = Held(found.place, found.is_part, found.is_kept and found.is_part)

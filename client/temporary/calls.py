@@ -83,10 +83,11 @@ class Calls(list[Call]):
         return next((each.renamed_to for each in self if each.renamed_to), None)
 
     def find_unfinished(self) -> str:
-        """Return the method name of a call that prevents the ticket from ending, or "".
+        """Return the method name of a call, such as `keep_as`, that must finish before the block's ticket may end, or
+        "".
 
-        Such a call is still running, or has failed in another task or thread, so that the caller may not know of the
-        failure.
+        Such a call is either still running, or has failed in another task or thread. In the second case, the code that
+        ends the ticket may not know of the failure.
         """
         for each in self:
             is_unseen = each.stage is Stage.FAILED and each.failed_in is not _current_task_or_thread()

@@ -24,16 +24,17 @@ from garbagetruck.client.temporary import places, results
 from garbagetruck.v1.temporary_pb2 import KeepResponse, Place
 
 UNUSABLE = (InvalidArgument, PermissionDenied, TargetOverlaps, PermissionError)
-"""The errors that mean that this program may not create a `temp_file` in a folder, so the next folder is tried.
+"""The errors that mean that `keep_as` may not create its temporary copy in a folder, and should try another folder.
 
-For the default folder, `Unavailable` and any `OSError` also lead to the next folder.
+For the default folder, `Unavailable` and any `OSError` also make `keep_as` try another folder.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeepAs:
-    """One call of `keep_as`. The callbacks come from the `Temporary`, and block instead of awaiting under a plain
-    `with`.
+    """Carries out one call of `Temporary.keep_as`, with callbacks that the `Temporary` provides.
+
+    Under a plain `with` statement, the callbacks block instead of suspending.
     """
 
     source: Place
@@ -83,7 +84,11 @@ class KeepAs:
         return await self._copy(source, None)
 
     async def _record_and_verify_keep(self) -> None:
-        """Record the destination as kept. Raise `InvalidArgument` if the cluster's root is not the folder seen here."""
+        """Have the cluster record the destination as permanent.
+
+        Raises `InvalidArgument` if this process and the cluster see different folders at the path of the destination's
+        root.
+        """
         kept = await self.record_keep()
         foreign = places.describe_cluster_mismatch(kept.place, kept.header.cluster_id)
         problem = foreign or places.describe_root_mismatch(kept.place, self.destination)
@@ -99,9 +104,11 @@ class KeepAs:
     async def _copy(self, source: Path, far_root: str | None) -> None:
         """Copy the source into a `temp_file` on the destination's mount, and rename that copy to the destination.
 
-        Several folders are tried in turn. The first is `far_root`, the destination's root, if the source is on another
-        mount, and else the default folder. The destination's own folder comes later, because the copy's resource
-        outlasts the rename, and would block an erasure of that folder for a while.
+        Several folders are tried for the copy. If the source is on another mount, the first choice is the destination's
+        root, `far_root`. Otherwise the first choice is the default folder.
+
+        The destination's own folder is a later choice. The cluster still tracks the copy for a while after the rename,
+        which would block an operator's erasure of that folder.
         """
         destination = places.path_of(self.destination)
         problems = []

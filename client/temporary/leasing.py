@@ -62,13 +62,16 @@ CLOSE_S_MAX = 1.0
 """How long to wait for idle sessions to close, as before a fork or at exit. They would expire anyway."""
 SECRET_BYTES = 16
 UNWANTED_TICKET_MS = 60_000
-"""The longest TTL of a ticket that `end_undelivered_ticket` requests only in order to end it."""
+"""The longest TTL with which `end_undelivered_ticket` repeats a failed `hand_over`, to learn the ticket and end it."""
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
 KEEP_TOO_OLD = f"keep_as, and keep() without a lease, need version 0.5 on every node; {LOW_LEVEL_REMEDY}"
 NOT_RECORDED = "has no lease and will not be deleted now, but no keep is recorded, so a later lease could delete it"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
-"""The reasons of `Unavailable` after which a keep is not retried. The cluster is up, so they may last indefinitely."""
+"""The reasons of an `Unavailable` error that do not mean an outage.
+
+They may last indefinitely, so a request to make a file permanent is not retried after them.
+"""
 WARNINGS_REMEMBERED_MAX = 1_024
 
 logger = get_client_logger("temporary")
@@ -141,7 +144,8 @@ class Leasing:
             except DeadlineExceeded as error:
                 if timeout is not None:
                     raise error from None
-                # A program that enters a block expects `Unavailable`, and does not know that this involves a read.
+                # A timeout is raised as `Unavailable`, which is the error that callers of `temp_file` and the related
+                # functions expect.
                 raise Unanswered.like(error) from None
             self._answered_s = loop.time()
         return answer.message
@@ -199,7 +203,7 @@ class Leasing:
         return is_outage and timeout is None and self.caller.connection.is_open
 
     async def is_alone(self, place: Place, session: Session, lease: Lease, timeout: float | None) -> bool:
-        """Return True if `lease` is the only claim on the file or folder, so that `keep_as` may rename it."""
+        """Return True if nothing but `lease` protects the file or folder, so that `keep_as` may rename it."""
 
         async def find_owner_or_reacquire() -> FindOwnerResponse:
             try:
@@ -222,7 +226,10 @@ class Leasing:
         return found.is_alone
 
     async def keep(self, place: Place, ticket: str, timeout: float | None, **fields: Any) -> KeepResponse:
-        """Record a path as permanent without using a lease. The response has the path as the nodes spell it."""
+        """Have the cluster record a path as permanent, without using a lease.
+
+        The response has the path as the nodes see it, which may differ from this process's view.
+        """
         request = KeepRequest(place=None if ticket else place, ticket=ticket, **fields)
         try:
             answer = await self._retry_through_outage(partial(self._send_keep, request, timeout), timeout)
@@ -357,7 +364,9 @@ class Leasing:
 
     @property
     def is_busy(self) -> bool:
-        """True if a block is open, or a keep has not reached the cluster yet. Any thread may read this."""
+        """True if a `with` block is open, or a request to make a file permanent is still pending. Any thread may read
+        this.
+        """
         return bool(self.blocks) or any(each.is_keeping for each in self._sessions.copy().values())
 
 

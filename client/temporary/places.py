@@ -105,11 +105,13 @@ def split_into_root_and_path(location: str) -> Place:
 
 
 async def rebase_on_outermost_root(place: Place, find_owner: Callable[[Place], Awaitable[FindOwnerResponse]]) -> Place:
-    """Return the same location relative to the outermost root that the cluster knows.
+    """Return the same location, but relative to the outermost enclosing root that the cluster knows.
 
-    Marker files inside such a root are only copies, as from an unpacked archive. The nodes cannot verify a worker's
-    marker files, and any user can put some into /tmp. So an outer worker root counts only if the location is leased or
-    kept there.
+    A root is recognized by its marker files. Marker files deeper inside a known root are only copies, for example from
+    an unpacked archive, and do not make a root.
+
+    An outer root that belongs to a worker counts only if the location is leased or permanent there. The nodes cannot
+    verify a worker's marker files, and any user could put such files into /tmp.
     """
     root = Path(place.root)
     with suppress(InvalidArgument):
@@ -119,7 +121,8 @@ async def rebase_on_outermost_root(place: Place, find_owner: Callable[[Place], A
         if outer.root:
             outer.path = Path(outer.path, root.name, place.path).as_posix()
             outer = await rebase_on_outermost_root(outer, find_owner)
-            with suppress(PermissionDenied, PreconditionFailed, Gone):  # these prove that the cluster knows the root
+            # these errors prove that the cluster knows the root
+            with suppress(PermissionDenied, PreconditionFailed, Gone):
                 found = await find_owner(outer)
                 is_unverified_worker_root = outer.host and not (found.resource or found.is_kept)
                 if describe_root_mismatch(found.place, outer) or is_unverified_worker_root:
@@ -144,8 +147,9 @@ def refresh_nfs_cache(place: Place) -> Place:
 
 
 def respell_root_as_typed(place: Place, typed: Path) -> Place:
-    """Return a copy of `place` whose root is spelled as in the program's path, so that the keep gets a familiar
-    name.
+    """Return a copy of `place` whose root is written as in `typed`, the path that the program passed.
+
+    The cluster then records the kept file under a name that the user recognizes.
     """
     named = copy(place)
     root = str(typed).removesuffix(f"/{place.path}")
@@ -342,9 +346,9 @@ def owner_of_new_files(folder: FindFolderResponse) -> int | None:
 def describe_cleaner_problem(
     folder: FindFolderResponse, *, for_folders: bool, owner: int | None = None, access: tuple[str, bool] = ("", False)
 ) -> str:
-    """Return an error message if the root's cleaner could not delete what this process creates in the folder, else "".
+    """Return an error message if the cluster could not delete what this process creates in the folder, and else "".
 
-    `owner` is the uid of new files. `access` is `Connection.access`, from which the suggested command is built.
+    `owner` is the uid of new files. `access` is `Connection.access_summary`, from which a suggested command is built.
     """
     place = folder.place
     choices = f"your roots are: {folder.choices}"
@@ -416,8 +420,9 @@ def _is_safe_as_shared_root(root: str) -> bool:
 
 
 def _describe_link_or_mount(root: Path, folder: Path) -> str:
-    """Return an error message if a link or a mount keeps the cleaner from reaching `folder` from `root`, and else
-    "".
+    """Return an error message if a symbolic link or a mount point lies between `root` and `folder`, and else "".
+
+    The node or worker that deletes files in the root would not pass through it.
     """
     real = root.resolve() / folder.relative_to(root)
     if folder.resolve() != real:
@@ -444,7 +449,8 @@ def _find_blocking_folder(root: Path, last: Path, uid: int, gids: Collection[int
             continue
         granted = found.st_mode >> 3 if found.st_gid in gids else found.st_mode
         needed = stat.S_IWOTH | stat.S_IXOTH if is_last else stat.S_IXOTH
-        # The cleaner has already tested its access to the root, which an ACL may grant despite the mode bits.
+        # The root's own mode is not checked. The node or worker has tested its access to the root, which an ACL may
+        # grant despite the mode bits.
         is_tested_root = folder == root and not (is_last and is_new)
         lacks_permission = granted & needed != needed and not is_tested_root
         is_sticky = is_last and found.st_mode & stat.S_ISVTX

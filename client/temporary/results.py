@@ -24,13 +24,17 @@ from garbagetruck.client.temporary import places
 from garbagetruck.client.temporary.buffers import flush as flush  # noqa: PLC0414 - earlier releases defined it here
 
 PERMISSIONS = 0o777
-"""The mode bits that a result inherits from the file it replaces. Setuid is excluded, because the owner may differ."""
+"""The mode bits that a file from `keep_as` inherits from the file that it replaces.
+
+Setuid is excluded, because the two files may have different owners.
+"""
 LINK_SEARCH_ENTRIES_MAX = 100_000
 
 
 def check_destination(destination: Path, *, is_folder: bool) -> None:
-    """Raise `OSError` if this user cannot write to the destination's folder, or the result cannot replace what is
-    there.
+    """Raise `OSError` if `keep_as` could not rename a file, or with `is_folder` a folder, to `destination`.
+
+    Either this user cannot write to the destination's folder, or something is there that cannot be replaced.
     """
     folder = places.nearest_existing_path(destination.parent)
     if not os.access(folder, os.W_OK, effective_ids=os.name != "nt"):
@@ -76,10 +80,11 @@ def _walk(thing: Path) -> Iterator[tuple[Path, int]]:
 
 
 def scan_open_descriptors(thing: Path) -> Iterator[tuple[int, str] | None]:
-    """Yield (descriptor, path) for each descriptor that writes to `thing` or below it, and None for each other one.
+    """Yield one item for each open file descriptor of this process, to find those that write to `thing` or below it.
 
-    This reads /proc, so it finds nothing outside Linux. Opening the file to ask the kernel would be faster, but closing
-    it again would release this process's POSIX locks on the file, such as SQLite's.
+    The item is (descriptor, path) for such a descriptor, and None for any other. This reads /proc, so it finds nothing
+    outside Linux. Opening the file to ask the kernel would be faster, but closing it again would release this process's
+    POSIX locks on the file, such as SQLite's.
     """
     real = os.path.realpath(thing)
     with suppress(OSError), os.scandir("/proc/self/fd") as links:
@@ -121,7 +126,7 @@ def copy(source: Path, into: BinaryIO) -> None:
 
 
 def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode: int | None) -> None:
-    """Give the result the owner, group and mode that it must have at the destination, and sync it to disk."""
+    """Give the file or folder `result` the owner, group and mode that it must have at `destination`, and fsync it."""
     result_stat = result.stat()
     source_stat = source.stat()
     parent = places.nearest_existing_path(destination.parent).stat()
@@ -137,7 +142,8 @@ def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode
         replaced = destination.stat()
         gid = replaced.st_gid
         default_mode = replaced.st_mode & PERMISSIONS
-        # In a world-writable folder, any user could bypass `mode` and own the result by creating the name first.
+        # In a world-writable folder, the owner and mode of a replaced file cannot be trusted: any user could create
+        # that file first, and so choose them.
         if mode is None or not parent.st_mode & stat.S_IWOTH:
             uid = replaced.st_uid
     except FileNotFoundError:
@@ -194,7 +200,10 @@ def _umask() -> int:
 
 
 def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
-    """Rename the result to the destination, creating missing parent folders. Return the folders that need syncing."""
+    """Rename the file or folder `result` to `destination`, and create any missing parent folders.
+
+    Return the folders that the caller must fsync to make the rename durable.
+    """
     present = places.nearest_existing_path(destination.parent)
     mode = result.stat().st_mode
     if stat.S_ISDIR(mode) and os.path.lexists(destination):  # a rename would replace an empty folder

@@ -35,29 +35,39 @@ RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH"
 The value is a JSON object that maps each folder's path to whether the folder is leased.
 """
 MARKER_PREFIX = ".garbagetruck-scratch-"
-"""The name prefix of a marker file that is put beside unleased scratch inside a root or a temporary folder.
+"""The name prefix of a marker file, which makes other processes refuse to `use` a file or folder that has no lease.
 
-That happens under `garbagetruck run`, for example. The marker makes other processes refuse to `use` the scratch, which
-no lease would protect. In any other location, the nodes refuse such a `use`.
+A block with `fallback=True` creates such a file or folder in the system's temporary folder if the cluster does not
+respond. The marker is put beside it only if that folder is inside a root or a leased folder, as under `garbagetruck
+run`. In any other location, the nodes themselves refuse the `use`.
 """
 
 _OPEN: dict[str, "Scratch"] = {}
-"""The scratch files and folders that are in use in this process, by real path. Any thread may change this."""
+"""The files and folders with `fallback=True` that are in use in this process, by real path.
+
+Any thread may change this.
+"""
 
 
 class Scratch:
-    """A reference count of the blocks that use one scratch file or folder. It is thread-safe."""
+    """A temporary file or folder with `fallback=True`, and a count of the `with` blocks that use it.
+
+    It is thread-safe.
+    """
 
     def __init__(self, path: str, *, is_leased: bool) -> None:
         self.path = path
         self.is_leased = is_leased
         self._block: Block | None = None
         self._client: object = None
-        """The client that holds the lease. None if the scratch has no lease, or if `garbagetruck run` holds it."""
+        """The client that holds the lease on the file or folder. None if there is no lease, or `garbagetruck run` holds
+        it.
+        """
         self.end: Callable[[], None] = lambda: None
-        """A callback that deletes the scratch, or releases its lease.
+        """A callback that deletes the file or folder, or releases its lease.
 
-        The last block to leave calls it, unless that block holds the lease and so releases it anyway.
+        The last `with` block that stops using the file calls it, unless that block holds the lease and so releases it
+        anyway.
         """
         self._pid = os.getpid()
         self._blocks = 1
@@ -65,7 +75,7 @@ class Scratch:
 
     @classmethod
     def register_leased(cls, path: Path, client: object, block: Block, lock: Lock | None) -> Self:
-        """Register and return a scratch that a block has created and leased in a root."""
+        """Register and return a `Scratch` for a file or folder that `block` has leased and created in a root."""
 
         def release() -> None:
             if lock:
@@ -81,9 +91,14 @@ class Scratch:
 
     @classmethod
     def create_local(cls, name: str, mode: int | None, *, is_folder: bool) -> Self:
-        """Create and register a scratch in the system's temporary folder. It is deleted at exit at the latest."""
+        """Create a file or folder without a lease in the system's temporary folder, and register and return its
+        `Scratch`.
+
+        The file or folder is deleted when the process exits, at the latest.
+        """
         path = Path(tempfile.gettempdir()).resolve() / name
-        # This raises if the temporary folder is missing. The cluster may have cleaned it, and would not do so again.
+        # This raises if the system's temporary folder is missing. The cluster may have cleaned that folder, and would
+        # not clean it a second time if it were created again.
         path.parent.stat()
         needs_marker = DRAWN_NAME.search(str(path.parent)) or places.split_into_root_and_path(str(path.parent)).root
         places.create(path, mode, is_folder=is_folder)
@@ -102,20 +117,23 @@ class Scratch:
 
     @property
     def is_shared(self) -> bool:
-        """True if more than one block uses the scratch."""
+        """True if more than one `with` block uses the file or folder."""
         return self._blocks > 1
 
     def require_lease(self) -> None:
-        """Raise `LeaseLost` if the scratch's lease is lost, unless a test has crashed the holder on purpose."""
+        """Raise `LeaseLost` if the lease on the file or folder is lost, unless a test has simulated a crash of its
+        holder.
+        """
         block = self._block
         if block is not None and block.lease.lost.is_set() and not block.has_crashed:
             raise block.lease.loss()
 
     def join(self, client: object) -> bool:
-        """Count a block of `client` as another user, and return True. Return False if the scratch may not outlast it.
+        """Count a `with` block of `client` as another user of the file or folder, and return True.
 
-        That is the case if the scratch has already ended, if this is a forked child, or if the lease belongs to another
-        client, which the program may close at any time.
+        Return False if counting the block would not protect the file. That is the case if all earlier users have left,
+        or if this is a forked child. It is also the case if the lease belongs to another client, which the program may
+        close at any time.
         """
         if os.getpid() != self._pid or self._client not in (None, client):
             return False
@@ -138,10 +156,11 @@ class Scratch:
 
 
 def find(location: str, place: Place) -> Scratch | None:
-    """Return the open scratch that is or contains the real path `location`, or None.
+    """Return the open file or folder with `fallback=True` that is at the real path `location` or contains it, or None.
 
-    The search stops at the location's root, because a root inside a scratch has its own leases. An example is a test
-    cluster under `run --fallback`. Raises `InvalidArgument` for the unleased scratch of another process.
+    The search upwards stops at the location's root, because a root inside such a folder has its own leases. An example
+    is a test cluster under `run --fallback`. Raises `InvalidArgument` if the file or folder belongs to another process
+    and has no lease.
     """
     run_folders = _read_run_variable()
     if places.is_in_bucket(place):
@@ -164,7 +183,10 @@ def _marker_path(thing: Path) -> Path:
 
 
 async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
-    """Delete or release these scratch files and folders, which have no users left. Cancellation does not stop this."""
+    """Delete these files and folders with `fallback=True`, or release their leases, because they have no users left.
+
+    Cancelling the caller does not stop this.
+    """
 
     def end() -> None:
         for each in unused:
@@ -204,7 +226,11 @@ def check_folder(location: str) -> None:
 
 
 def check_keep_as(source: Path, destination: Place) -> None:
-    """Raise `InvalidArgument` unless `keep_as` would also work after a fallback: for a file, and into a root."""
+    """Raise `InvalidArgument` unless `source` is a file and `destination` is in a root.
+
+    With `fallback=True` the source may be in the system's temporary folder, and no other `keep_as` would work from
+    there.
+    """
     if source.is_dir():
         raise not_allowed_error(
             "keep_as", "keep_as cannot keep a folder from it", "keep its files, with `use(work / name)` and keep_as"
@@ -216,8 +242,9 @@ def check_keep_as(source: Path, destination: Place) -> None:
 
 
 def check_destination(destination: Place) -> None:
-    """Raise `TargetOverlaps` if a destination of `keep_as` is inside unleased scratch, which the cluster cannot
-    detect.
+    """Raise `TargetOverlaps` if a destination of `keep_as` is inside a `fallback=True` folder that has no lease.
+
+    Such a folder will be deleted, but the cluster does not know of it and so cannot refuse the destination.
     """
     location = places.format_path_or_url(destination)
     around = find(location, destination)
@@ -226,7 +253,9 @@ def check_destination(destination: Place) -> None:
 
 
 def not_allowed_error(field: str, problem: str, remedy: str) -> InvalidArgument:
-    """Return the error for an operation that `fallback=True` forbids, because it would fail after a fallback."""
+    """Return the error for an operation that `fallback=True` forbids, because the operation needs a file with a
+    lease.
+    """
     return invalid(
         field, f"a block with `fallback` is private scratch, so {problem}; {remedy}, or leave `fallback` out"
     )
@@ -236,7 +265,10 @@ def not_allowed_error(field: str, problem: str, remedy: str) -> InvalidArgument:
 
 
 def _delete(path: Path, owner_pid: int) -> None:
-    """Delete unleased scratch, except in a forked child. A failure is only logged, because the block's work is done."""
+    """Delete a `fallback=True` file or folder that has no lease. In a forked child, do nothing.
+
+    A failure is only logged, because the program has already finished its work with the file.
+    """
     if os.getpid() != owner_pid:
         return
     try:

@@ -71,21 +71,21 @@ LAST_POLL_S_MAX = 1.0
 CALL_S_MAX = 5.0
 """The timeout of a Begin or Answer call, including its retries on other nodes."""
 HOST_IN_USE_S_MAX = 20.0
-"""How long a worker retries after `HostInUse`.
+"""How long a worker retries after the error `HostInUse`.
 
-After a reboot, the host's former worker times out within this time.
+After a reboot, the leader may still list the host's previous worker. That worker times out within this time.
 """
 UNLOGGED_OUTAGE_S_MAX = 3.0
 """How long Polls may go unanswered before a warning is logged, so that a failover is not logged."""
 GATHER_S = 0.02
-"""How long answers are collected into one batch while tasks wait for a slot.
+"""How long the results of finished tasks are collected into one batch, if further tasks are waiting to run.
 
 Each batch costs the cluster two log entries.
 """
 WAIT_S_MAX = 0.5
-"""The longest time that a task waits for a slot."""
+"""The longest time that a task waits to run while the worker is already running `concurrency` functions."""
 WAIT_SHARE_MAX = 0.25
-"""The largest fraction of its remaining time that a task spends waiting for a slot."""
+"""The largest fraction of its remaining time that a task waits while `concurrency` functions are already running."""
 
 logger = get_client_logger("worker")
 
@@ -417,10 +417,10 @@ class _Worker:
                     await self._fail_slow_observe(message, observation)
 
     async def _fail_slow_observe(self, message: worker_pb2.Task, observation: Awaitable[object]) -> None:
-        """Report an `observe` call that has timed out as failed, and wait for the call to end.
+        """Report a timed-out call of the program's `observe` function as failed, and wait for that call to end.
 
-        The call still occupies its slot. So that the leader counts it as load, the worker lists a placeholder task
-        until then.
+        Until then the call still counts against `concurrency`. The worker therefore reports a placeholder task to the
+        leader, so that the leader does not overload the worker.
         """
         placeholder = worker_pb2.Task(id=secrets.token_hex(16))
         self._held[placeholder.id] = self._held[message.id]
@@ -449,9 +449,10 @@ class _Worker:
     async def _run_in_slot(
         self, call: Callable[[Function, Threads, Task], Awaitable[TaskAnswer]], function: Function, task: Task
     ) -> TaskAnswer:
-        """Wait for a slot, run `function` through `call`, and return the answer with its duration.
+        """Wait until fewer than `concurrency` functions are running, and then run `function` through `call`.
 
-        The answer is NOT_STARTED if no slot becomes free in time, or if the worker is stopping.
+        Return the task's result with its duration. The result is NOT_STARTED if the wait is too long, or the worker is
+        stopping.
         """
         if not await self._slots.acquire(min(WAIT_S_MAX, task.remaining * WAIT_SHARE_MAX)):
             return not_started_answer()
@@ -507,7 +508,7 @@ class _Worker:
         )
 
     async def _report_answer(self, message: worker_pb2.Task, answer: TaskAnswer) -> None:
-        """Send a task's answer, and retry until it is delivered or the worker is stopping."""
+        """Send a task's result to the leader, and retry until it is delivered or the worker is stopping."""
         answer.task_id = message.id
         backoff = CallBackoff(self._connection.world.random)
         while not await self._answers.send(answer):
@@ -533,7 +534,9 @@ class _Worker:
         return [answer.sent_ns + each * NS_PER_MS if each > 0 else 0 for each in granted]
 
     async def _send_answers(self, answers: list[TaskAnswer]) -> list[bool]:
-        """Send a batch of answers, and return for each answer False if it must be sent again."""
+        """Send a batch of task results to the leader. Return a flag for each result, which is False if it must be sent
+        again.
+        """
         request = worker_pb2.AnswerRequest(worker_id=self._id, answers=answers)
         try:
             await self._connection.call(lambda stubs: stubs.worker.Answer, request, timeout_s=CALL_S_MAX, mutates=False)

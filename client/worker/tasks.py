@@ -37,9 +37,9 @@ T = TypeVar("T")
 _Call = tuple[Callable[[], object], asyncio.Future[Any]]
 
 TEXT_CHARACTERS_MAX = 512
-"""The maximum length of an identity or a reason.
+"""The maximum length of a target's id or of a reason in a task's result.
 
-A longer reason is truncated, and a longer identity is an error.
+A longer reason is truncated, and a longer id is an error.
 """
 BYTES_MAX = 2**53 - 1
 
@@ -79,30 +79,40 @@ class Task:
     generation: int = 0
     """The generation of the resource, which distinguishes resources that had the same name at different times."""
     identity: str | None = None
-    """The id that `observe` returned for the target before the claim, or "" if the target did not exist.
+    """The id that the worker's `observe` function returned for the target before the cleanup started.
 
-    It is None if the worker has no `observe` function, and inside that function.
+    It is "" if the target did not exist. It is None if the worker has no `observe` function, and while that function
+    runs.
     """
     fencing_token: int = 0
-    """The fencing token of the cleanup's claim, or 0 in `observe`.
+    """The fencing token of this cleanup attempt. Data that carries a higher token is newer, and must not be deleted.
 
-    Data that carries a higher token was created later, and must not be deleted.
+    The value is 0 if the task is passed to the worker's `observe` function, which only identifies the target.
     """
     idempotency_key: str = ""
-    """A key that is the same for all attempts at this cleanup, or "" in `observe`."""
+    """A key that is the same for all attempts at this cleanup.
+
+    The value is "" if the task is passed to the worker's `observe` function, which only identifies the target.
+    """
     attempt: int = 0
-    """The number of this attempt, starting at 1. It is 0 in `observe`."""
+    """The number of this attempt to delete the target, starting at 1.
+
+    The value is 0 if the task is passed to the worker's `observe` function, which only identifies the target.
+    """
     cluster_id: str = ""
-    """The cluster's id, or "" in `observe`. Fencing tokens of different clusters cannot be compared."""
+    """The id of the cluster that sent the task. Fencing tokens of different clusters cannot be compared.
+
+    The value is "" if the task is passed to the worker's `observe` function, which only identifies the target.
+    """
     erase: bool = False
     """True if an operator ran `cleanup now`.
 
     The function must then delete the target for good, bypassing any trash.
     """
     within_kept: str = ""
-    """The path of the nearest kept target that contains this one, or "".
+    """The path of the nearest permanent folder or prefix that contains the target, or "" if there is none.
 
-    Do not remove it, even if it becomes empty.
+    Do not remove that folder, even if it becomes empty.
     """
     clock: Callable[[], float] = field(default=lambda: float("inf"), repr=False)
     """A function that returns the seconds until the deadline. For internal use."""
@@ -111,19 +121,22 @@ class Task:
     sizes: list[int] = field(default_factory=list, repr=False)
     """The values that were passed to `removed`, not yet validated. For internal use."""
     quiet_ms: int | None = field(default=None, repr=False)
-    """In `observe`: call `not_yet` if the target is locked, or has changed within this many milliseconds.
+    """For how many milliseconds the target must have been unchanged before it may be deleted.
 
-    It is None if no such check is wanted, as when an operator has ordered the cleanup.
+    The worker's `observe` function, which checks the target before the cleanup, should call `not_yet` if the target is
+    locked or has changed more recently. The value is None if no such check is wanted, as when an operator has ordered
+    the cleanup.
     """
     founded_ms: int = field(default=0, repr=False)
     """The time at which the cluster was founded, in milliseconds since 1970.
 
-    It is 0 if unknown, and in `observe`.
+    The value is 0 if the time is unknown, or if the task is passed to the worker's `observe` function.
     """
     orphaned_for_ms: int = field(default=0, repr=False)
-    """In `observe`: the milliseconds since the last lease on a temporary target ended, or 0 if no check is needed.
+    """The milliseconds since the last lease on a temporary target ended, or 0 if no check is needed.
 
-    If the target is a folder that has changed since then, call `not_yet`.
+    The worker's `observe` function, which checks the target before the cleanup, should call `not_yet` if the target is
+    a folder that has changed since then.
     """
 
     @property
