@@ -168,7 +168,7 @@ class Disturbance:
 
 
 STANDSTILL_MS_MIN = 300
-"""The shortest stall that is recorded. It equals three Raft heartbeats, and shorter stalls are harmless."""
+"""The shortest freeze of the test process that is recorded: three Raft heartbeats. Shorter freezes are harmless."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,21 +184,21 @@ class Standstill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """The result of a check that a scenario made, as opposed to the checks that every run gets."""
+    """The result of a check that is specific to one scenario, unlike the general checks that follow every run."""
 
     what: str
     holds: bool
     at_ns: int
     stalled_ms: int = 0
-    """For a timing check, the longest stall of the host during the checked period. Otherwise 0.
+    """The longest time for which the test machine froze during a check of timing. It is 0 for all other checks.
 
-    If the host stalled, a failed check makes the run undecided and is not a violation.
+    A freeze could explain why the check failed, so the run is then undecided instead of failed.
     """
 
 
 Record = Attempt | Written | Gone | Left | Cleaned | StatusSample | UsageSample | Disturbance | Standstill | Finding
 KINDS: dict[type, str] = {StatusSample: "sight", UsageSample: "burden"}
-"""The `kind` field in history.jsonl for the records that do not use their class name in lower case."""
+"""The `kind` that history.jsonl shows for these record classes. Other records use their class name in lower case."""
 RecordT = TypeVar("RecordT", bound=Record)
 
 
@@ -216,12 +216,13 @@ class History:
     figures: dict[str, int] = field(default_factory=dict)
     """The measurements that the scenario adds to the report, by name."""
     stall_check_due_ns: int | None = None
-    """When the task that detects stalls is next due to wake up, or None if that task has not started."""
+    """When the task that detects freezes of the test process should next wake up, or None if it has not started."""
 
     def longest_standstill_ms(self, since_ns: int, now_ns: int) -> int:
-        """Return the length of the longest stall that ended after `since_ns`, or 0 if there was none.
+        """Return the length of the longest freeze of the test process that ended after `since_ns`, or 0 if there was
+        none.
 
-        This includes a stall that has only just ended, and is not recorded yet.
+        This includes a freeze that has only just ended, and is not recorded yet.
         """
         spans_ns = [each.ended_ns - each.began_ns for each in self.records_of(Standstill) if each.ended_ns > since_ns]
         unrecorded_ns = 0 if self.stall_check_due_ns is None else now_ns - self.stall_check_due_ns

@@ -39,7 +39,7 @@ def find_violations(history: History) -> list[str]:
 
 
 def find_undecided_reasons(history: History) -> list[str]:
-    """Return the reasons why the run is undecided even if it has no violations."""
+    """Return the reasons why the run tested too little to pass, such as a fault that had no effect."""
     faults = list(history.records_of(Disturbance))
     doubts = [f"{each.fault} had no visible effect" for each in faults if not each.proof]
     doubts.extend(

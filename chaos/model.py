@@ -102,9 +102,10 @@ class LeaseModel:
         return [each for each in self.by_key.get(key, ()) if each.is_relied_on_at(at_ns)]
 
     def find_denied_leases(self, key: str) -> list[Promise]:
-        """Return the resource's leases whose renewal was denied, which forbid a cleanup even after expiry (I12).
+        """Return the resource's leases whose renewal was denied for lack of permission.
 
-        The cluster puts a hold on such a resource. Call `release` on these leases when that hold is removed.
+        Their holders are known to be alive, so the cluster must put a hold on the resource, and must not clean it even
+        after the leases expire (I12). Call `release` on these leases when that hold is removed.
         """
         return [each for each in self.by_key.get(key, ()) if each.lifetime.denied and each.given_up_ns == NEVER_NS]
 
@@ -136,7 +137,7 @@ def find_misordered_tokens(promises: Iterable[Promise]) -> Iterator[str]:
     for one, other in pairwise(leases):
         if one.token == other.token:
             yield f"I5: token {one.token} was issued to {one.lease_id} and to {other.lease_id}"
-    # In token order, no lease may have been requested after one with a higher token was acknowledged.
+    # If lease B was requested after lease A was acknowledged, then B must have the higher token.
     earliest: Promise | None = None
     for lease in reversed(leases):
         if earliest is not None and earliest.acked_ns < lease.first_sent_ns:

@@ -1,4 +1,4 @@
-"""Adds keeps directly to a snapshot file, which is far faster than creating them through clients."""
+"""Writes many keeps (records of permanent files) into a snapshot, which is far faster than making them by API."""
 
 from collections.abc import Callable
 from contextlib import closing

@@ -31,7 +31,7 @@ class Report:
     verdict: RunOutcome
     violations: tuple[str, ...] = ()
     doubts: tuple[str, ...]
-    """The reasons why the run is undecided even if it has no violations."""
+    """The reasons why the run tested too little to pass, such as a fault that had no effect."""
     repeat: str
     """The command that repeats this run."""
     seconds: float = 0.0

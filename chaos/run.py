@@ -157,7 +157,7 @@ async def _drain(
     await cluster.leader()
     await check_final_leases(context, seed)
     await asyncio.gather(*(client.release_long_leases() for client in clients))
-    # The clients have stopped, so this set cannot grow any more.
+    # The clients have stopped, so no more objects can be kept.
     permanent_keys = context.history.foreign | kept_keys(context.history)
     cleanup_timeout_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
     await poll_until(cleanup_timeout_s, lambda: permanent_keys.issuperset(object_folder.keys), poll_s=POLL_S)

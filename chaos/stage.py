@@ -78,7 +78,9 @@ class Stage:
         self._say = say
         self._timed_from_ns = 0
         self._starts_timing = True
-        """True if the next fault starts a new period in which `check_timing` looks for stalls of the host."""
+        """True if the next fault starts a new measuring period. `check_timing` excuses freezes of the machine in that
+        period.
+        """
 
     @asynccontextmanager
     async def with_fault(
@@ -181,9 +183,9 @@ class Stage:
             self.fail(f"{what} within {seconds:g} s")
 
     def mark_undecided(self, why: str) -> None:
-        """Mark the run as undecided, and continue. Violations still count.
+        """Mark the run as undecided (neither passed nor failed), and continue. A violation still fails the run.
 
-        `why` is recorded as the name of a fault without an effect, so the report uses it as the subject of a sentence.
+        The report shows `why` as the name of a fault that had no effect, so `why` must be a noun phrase.
         """
         now_ns = self._now_ns()
         self._history.add(Disturbance(fault=why, began_ns=now_ns, healed_ns=now_ns, recovered_ns=now_ns, proof=""))
@@ -204,10 +206,11 @@ class Stage:
         self._record_finding(Finding(what=what, holds=holds, at_ns=self._now_ns()))
 
     def check_timing(self, what: str, *, holds: bool, stalled_ms: int | None = None) -> None:
-        """Record a check that a stall of the host could also make fail. After a stall, a failure is undecided.
+        """Record the result of a check that depends on timing, and could therefore fail just because the machine froze.
 
-        A stall counts only if it ended after the first fault since the previous timing checks began. If the scenario's
-        load stalls this process, pass `stalled_ms` as measured by another process.
+        If the check fails after such a freeze, the run is undecided instead of failed. Only freezes since the first
+        fault after the previous timing checks count. If the scenario's own load freezes this process, pass `stalled_ms`
+        as measured by another process.
         """
         now_ns = self._now_ns()
         self._starts_timing = True

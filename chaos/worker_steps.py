@@ -12,11 +12,11 @@ class Step(StrEnum):
     IDLE = "idle"
     """The worker is waiting in a Poll call, and has no task."""
     OBSERVING = "observing"
-    """The worker has received the OBSERVE task."""
+    """The worker has received the OBSERVE task, which asks it to inspect the target before the cleanup is claimed."""
     OBSERVED = "observed"
-    """The leader has received the worker's answer to the OBSERVE task."""
+    """The leader has received the result of the worker's inspection of the target (the OBSERVE task)."""
     OFFERED = "offered"
-    """The worker has received the CLEAN task, but has not sent its Begin request yet."""
+    """The worker has received the task to delete (CLEAN), but has not yet asked for permission to start (Begin)."""
     BEGUN = "begun"
     """The leader has granted the worker's Begin request, so the worker may delete."""
     DELETING = "deleting"
@@ -69,7 +69,7 @@ class StepReader:
             self._tasks.update((task.id, task) for task in response.tasks)
             self._held.update(task.id for task in response.tasks)
             for task in response.tasks:
-                # A CLEAN task implies OBSERVED, and can arrive before the response to the worker's Answer call.
+                # A CLEAN task proves that the leader has the OBSERVE result, even if it has not acknowledged it yet.
                 step = Step.OBSERVING if task.kind == worker_pb2.TASK_KIND_OBSERVE else Step.OBSERVED
                 yield step, task
         elif isinstance(request, worker_pb2.BeginRequest) and isinstance(response, worker_pb2.BeginResponse):
@@ -83,5 +83,5 @@ class StepReader:
             yield from self._steps_for_outcome(request, worker_pb2.TASK_OUTCOME_OBSERVED, Step.OBSERVED)
 
     def _steps_for_outcome(self, request: worker_pb2.AnswerRequest, outcome: int, step: Step) -> Reached:
-        """Yield `step` for each task that the request reports with the given outcome."""
+        """Yield (`step`, task) for each task for which the worker's request reports the given outcome."""
         return ((step, self._tasks[each.task_id]) for each in request.answers if each.outcome == outcome)

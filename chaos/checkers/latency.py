@@ -11,9 +11,9 @@ from garbagetruck.chaos.model import NS_PER_MS
 SAMPLES_MIN = 20
 """The fewest acquires that a time span needs for a meaningful comparison."""
 BUSY_MS_MAX = 300.0
-"""The highest p99 latency of a usable baseline. Above it, the machine is too busy to show a fault's effect."""
+"""The highest acceptable p99 latency without a fault. Above it, the machine is too busy to show a fault's effect."""
 NOISE_FACTOR = 2.0
-"""The factor by which latency may exceed the baseline before `NOISE_MS` is added."""
+"""The factor by which latency under a fault may exceed the latency without it. `NOISE_MS` is tolerated on top."""
 NOISE_MS = {50: 10.0, 99: 400.0}
 """The extra latency that is tolerated as noise, by percentile.
 

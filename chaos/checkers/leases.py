@@ -14,10 +14,7 @@ from garbagetruck.chaos.model import NS_PER_MS, Promise, find_misordered_tokens
 ENDED_REASONS = frozenset({"LEASE_ENDED", "SESSION_ENDED", "ended"})
 """The refusal reasons with which the cluster reports that a lease has ended."""
 TRY_AGAIN_REASONS = frozenset({"REQUEST_TOO_OLD"})
-"""The refusal reasons that imply nothing about the lease.
-
-After any other refusal, the holder has lost the lease.
-"""
+"""The refusal reasons that only mean "retry the call". Any other refusal means that the holder has lost its lease."""
 LIVENESS_VERBS = frozenset({Verb.READ, Verb.RENEW, Verb.RENEW_SESSION})
 """The calls whose responses show whether a lease is still live."""
 

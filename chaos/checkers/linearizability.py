@@ -41,12 +41,15 @@ def find_undecided_resources(history: History, *, steps_max: int = STEPS_MAX) ->
 
 
 def count_reads_with_several_leases(history: History) -> int:
-    """Count the reads that returned several leases. Such reads make the linearizability check more meaningful."""
+    """Count the reads that found several leases on one resource. The more there are, the more the run has tested."""
     return sum(len(each.seen) > 1 for each in history.records_of(Attempt))
 
 
 def _search_each_resource(history: History, steps_max: int) -> Iterator[tuple[str, SearchResult]]:
-    """Run the search for each resource that has a call other than a granted acquire, and yield (key, result)."""
+    """Search for a valid order of each resource's calls, and yield (resource key, result).
+
+    A resource whose only calls are granted acquires is skipped.
+    """
     for key, calls in sorted(group_calls_by_resource(history).items()):
         if any(each.act is not Act.STARTS for each in calls.answered):
             yield key, search(calls, steps_max=steps_max)
@@ -138,7 +141,7 @@ def _derive_calls(
 
 
 def _build_call(attempt: Attempt, act: Act, leases: frozenset[str]) -> Call:
-    """Build the search's `Call` for an attempt, with the description that a violation would show."""
+    """Convert a recorded request into a `Call` for the linearizability search, with a description for error reports."""
     caller = f"{attempt.verb} by {attempt.client} at {attempt.node}"
     if attempt.lease_id:
         description = f"{caller} of {attempt.lease_id}: {attempt.reason or 'ok'}"

@@ -16,14 +16,17 @@ STEP_DOWN_MS_MAX = 3_000
 This is one election timeout, plus slack for busy machines.
 """
 LAG_MS_MAX = 2_000
-"""How far the cluster time in a leader's status may lag behind.
+"""How out of date the cluster time in a leader's status may be.
 
-A leader that is about to step down may report only the time of the last tick.
+A leader that is about to step down may report the time of its last clock tick instead of the current time.
 """
 GROWTH_MAX = {"resident_bytes": 1.5, "descriptors": 1.5, "threads": 1.5, "journal_bytes": 2.0}
-"""The allowed ratio of a node's usage in the last quarter of its samples to that in the second quarter."""
+"""The factor by which a node's usage of memory, descriptors, threads or disk may grow during a run.
+
+The last quarter of the samples is compared with the second quarter.
+"""
 SLACK = {"resident_bytes": 32 << 20, "descriptors": 32, "threads": 8, "journal_bytes": 16 << 20}
-"""The absolute growth of each measure that is always tolerated, whatever the ratio."""
+"""The growth in memory, descriptors, threads or disk usage that is always tolerated, even beyond `GROWTH_MAX`."""
 SAMPLES_MIN = 40
 """The fewest usage samples that a process or node needs for its growth to be checked."""
 
@@ -49,7 +52,8 @@ def check_one_leader_per_term(history: History) -> Iterator[str]:
 
 def check_cluster_time_is_not_fast(history: History) -> Iterator[str]:
     """Report if cluster time ran faster than the observer's clock, within a term or between terms (I7)."""
-    # The times of a status request and its response bound how far cluster time was ahead of the observer's clock.
+    # A node reads its clock at some moment between our request and its response. Each sample therefore gives an upper
+    # and a lower bound for the lead, which is how far cluster time is ahead of our clock.
     lead_ms_max: dict[int, float] = {}
     lead_ms_min: dict[int, float] = {}
     for sample in history.records_of(StatusSample):

@@ -127,9 +127,10 @@ def lateness_ms(history: History) -> list[float]:
 
 
 def _list_lease_ends(promises: Promises, key: str, *, before_ns: int) -> list[tuple[int, int]]:
-    """Return (time of the last call, latest possible end) for each lease on a key.
+    """Return a pair for each lease on `key`: when its last call returned, and the latest time at which it can end.
 
-    Granted leases count only if they were requested before `before_ns`. Unanswered acquires always count.
+    A granted lease is included only if it was requested before `before_ns`. An acquire that got no response is always
+    included, because it may have created a lease.
     """
     known = [
         promises.latest_end(promise) for promise in promises.by_key.get(key, ()) if promise.first_sent_ns < before_ns
@@ -138,9 +139,10 @@ def _list_lease_ends(promises: Promises, key: str, *, before_ns: int) -> list[tu
 
 
 def _min_lateness_ns(ends_ns: Sequence[tuple[int, int]], at_ns: int, faults: Sequence[_Span]) -> int:
-    """Return a lower bound for the time from the end of the last lease until `at_ns`.
+    """Return how long at least all of an object's leases had been over at the time `at_ns`.
 
-    If that time exceeds `LATENESS_MS_MAX`, the duration of the faults since each lease's last call is subtracted.
+    Faults may delay a cleanup. So if the result would exceed `LATENESS_MS_MAX`, the time spent under faults since each
+    lease's last call is subtracted.
     """
     late_ns = at_ns - max((until_ns for _, until_ns in ends_ns), default=0)
     if late_ns <= LATENESS_MS_MAX * NS_PER_MS:

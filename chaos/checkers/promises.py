@@ -13,9 +13,9 @@ EXTENDING = frozenset({Verb.ACQUIRE, Verb.RENEW, Verb.OPEN_SESSION, Verb.RENEW_S
 """The calls that start or extend the lifetime of a lease or session."""
 
 End = tuple[int, int]
-"""A lease's end, as (time at which its last call returned, latest possible expiry).
+"""Two times for one lease: (when its last call returned, the latest time at which it can expire).
 
-Only an outage after that call can postpone the expiry further.
+The lease can expire later than that only if the cluster has an outage after that call.
 """
 
 
@@ -26,9 +26,12 @@ class Promises(LeaseModel):
     possible: list[Attempt] = field(default_factory=list)
     """The acquires that never got a response. Each may have created a lease that no client knows about."""
     possible_ends_ns: dict[str, list[End]] = field(default_factory=lambda: defaultdict(list))
-    """The latest ends of the leases that unanswered acquires may have created, by resource key."""
+    """By resource key, the latest possible end of each lease that an acquire without a response may have created."""
     kept_ns: dict[str, int] = field(default_factory=dict)
-    """When each lease's release with `keep_resource` was acknowledged, or `NEVER_NS` if the outcome is unknown."""
+    """By lease id, when the cluster acknowledged the release that made the lease's resource permanent (a keep).
+
+    The time is `NEVER_NS` if the client never learned whether the keep succeeded.
+    """
     expiries: dict[str, End] = field(default_factory=lambda: defaultdict(lambda: (0, 0)))
     """The latest possible expiry of each lease or session, by its id.
 
@@ -68,7 +71,7 @@ def build_lease_model(history: History) -> Promises:
 
 
 def _record_acquires(promises: Promises, acquires: list[Attempt]) -> None:
-    """Add a promise for each granted acquire, and collect the acquires that never got a response."""
+    """Add the lease of each granted acquire to the model, and collect the acquires that never got a response."""
     first_sent_ns: dict[str, int] = {}
     for attempt in sorted(acquires, key=lambda each: each.sent_ns):
         if attempt.outcome is not Outcome.NOT_APPLIED:

@@ -21,7 +21,7 @@ class Act(Enum):
     STARTS = "starts"
     """The call creates its lease. Leases must be created in the order of their fencing tokens."""
     ENDS = "ends"
-    """The call ends its lease, which may have ended already."""
+    """The call releases its lease. This is valid even if the lease has already ended."""
     IS_LIVE = "is live"
     IS_OVER = "is over"
     HOLDS = "holds"
@@ -43,8 +43,10 @@ class Call:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Calls:
-    """The input of the search for one resource: its answered calls, and the events that may have happened
-    unobserved.
+    """The input of the linearizability search for one resource.
+
+    It has the calls that got a response, and the lease starts and ends that may have happened without any client seeing
+    them.
     """
 
     answered: list[Call] = field(default_factory=list)
@@ -146,16 +148,18 @@ class _Search:
                 continue
             child = self._make_child(node, position, state)
             if state == node.state:
-                # This call is valid here and changes nothing, so trying other calls first cannot find more orders.
+                # The call fits here and leaves the state unchanged, so there is no need to try other calls first.
                 return [child]
             children.append(child)
         children.reverse()  # The stack then pops the call that was sent first.
         return children
 
     def _find_candidates(self, node: _Node) -> tuple[list[int], int]:
-        """Return the positions of the calls that can take effect next, and the time of the earliest pending response.
+        """Return the positions of the calls that can come next in the order, and the time by which one of them must
+        come.
 
-        A pending call can be next if it was sent no later than that response.
+        That time is the earliest response among the calls that are not ordered yet. Any such call that was sent no
+        later than that response is a candidate.
         """
         chosen: list[int] = []
         horizon_ns: int | None = None
@@ -206,7 +210,10 @@ class _Search:
                 return None if ended is None else self._assume_live(ended, call.leases, horizon_ns)
 
     def _assume_live(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
-        """Return the state in which unanswered acquires have made all `leases` live, or None if they cannot have."""
+        """Return the state with all `leases` live, assuming that acquires without a response created the missing ones.
+
+        Return None if no such acquire can have done so by `horizon_ns`.
+        """
         absent = leases - state.live
         if absent & state.over or not self._are_possible_by(self.calls.may_start_ns, absent, horizon_ns):
             return None
@@ -221,7 +228,9 @@ class _Search:
 
     @staticmethod
     def _are_possible_by(since_ns: Mapping[str, int], leases: frozenset[str], horizon_ns: int) -> bool:
-        """Return True if every lease has an entry in `since_ns` that is no later than `horizon_ns`."""
+        """Return True if each lease can have started (or ended) by `horizon_ns`. `since_ns` has each one's earliest
+        time.
+        """
         return all(lease in since_ns and since_ns[lease] <= horizon_ns for lease in leases)
 
 

@@ -1,6 +1,6 @@
 """Faults that break the grants file or replace certificates.
 
-A fault is proven when every node reports the change in its own status.
+Such a fault counts as having had an effect once every node reports the change in its own status.
 """
 
 import asyncio

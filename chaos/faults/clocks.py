@@ -23,8 +23,9 @@ class _ClockFault(Fault, ABC):
     """The base class for faults that make the clocks of some nodes wrong."""
 
     _PROOF_FORMAT: str
-    """The format string for one node's proof. It gets the node id, the number of wrong readings (`times`), and the
-    `last` wrong reading.
+    """The format string for the text that shows that the fault had an effect on one node.
+
+    It gets the node id, the number of wrong clock readings (`times`), and the `last` wrong reading.
     """
 
     def __init__(self, nodes: Sequence[str], order: str, name: str) -> None:

@@ -36,7 +36,7 @@ class DatabaseFault(Fault, ABC):
     """The base class for PostgreSQL faults. Subclasses implement `break_database` and `repair_database`."""
 
     _before = 0
-    """The value, at injection, of the counter whose increase proves the fault's effect."""
+    """A counter's value when the fault was injected. If the counter has risen since, the fault has had an effect."""
 
     @override
     def unavailable_reason(self, cluster: Cluster) -> str:
@@ -60,7 +60,7 @@ class DatabaseFault(Fault, ABC):
 
     @abstractmethod
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
-        """Undo the fault, and set `proof` if it had an effect."""
+        """Undo the fault. If the fault had an observable effect, describe that effect in `self.proof`."""
 
 
 class DatabaseKilled(DatabaseFault):

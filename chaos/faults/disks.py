@@ -7,7 +7,7 @@ from garbagetruck.chaos.processes.cluster import Cluster
 
 
 class DiskFault(Fault):
-    """Makes one node's disk misbehave. `order` is one of the faults that `chaos.processes.disk` lists.
+    """Makes one node's disk misbehave in the way that `order` names, such as `full` (see `chaos.processes.disk`).
 
     If the node exits as expected, `heal` restarts it on a working disk.
     """

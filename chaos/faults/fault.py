@@ -14,7 +14,7 @@ class Fault(ABC):
 
     name: str
     proof = ""
-    """A description of the fault's observed effect, or an empty string if there was none. Final after `heal`."""
+    """A description of the fault's observed effect, or an empty string if there was none. Read it after `heal`."""
 
     def unavailable_reason(self, cluster: Cluster) -> str:
         """Return the reason why the fault cannot be injected here, or an empty string if it can."""

@@ -80,14 +80,15 @@ class Load(Fault):
 
     @abstractmethod
     async def _generate_load(self, channel: grpc.aio.Channel, number: int) -> None:
-        """Generate the load of the caller with this number.
-
-        After a gRPC error, it is called again for the next node.
+        """Send the requests of caller `number` over `channel`. After a gRPC error, this is called again with the next
+        node.
         """
 
     @abstractmethod
     def describe_effect(self) -> str:
-        """Describe the load that the nodes have handled, or return an empty string if that is not enough yet."""
+        """Describe the load that the nodes have handled. Return an empty string while it is too little to count as a
+        test.
+        """
 
 
 class Batches(Load):
@@ -131,7 +132,10 @@ class Batches(Load):
 
 
 class MemoryFill(Batches):
-    """A load of batches that counts as effective only once a node has refused a lease for lack of memory."""
+    """Callers that acquire leases in batches to fill the nodes' memory.
+
+    This fault counts as having had an effect only once a node has refused a lease for lack of memory.
+    """
 
     @override
     def describe_effect(self) -> str:

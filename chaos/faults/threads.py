@@ -33,6 +33,8 @@ class Stall(Fault):
         self.proof = "; ".join(each for each in node.threads.effects() if each != HELD)
 
     async def _wait_for_effects(self, node: Node, lines: int) -> None:
-        """Wait until the node has recorded `lines` effects: one when the thread stalls, and one when it resumes."""
+        """Wait until the node has written `lines` reports. It writes one when its thread stalls, and one when it
+        resumes.
+        """
         if not await poll_until(REPORT_TIMEOUT_S, lambda: len(node.threads.effects()) >= lines):
             raise ClusterFailed(f"{node.id} did not stall or resume its thread within {REPORT_TIMEOUT_S:g} s")

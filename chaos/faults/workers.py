@@ -18,14 +18,17 @@ from garbagetruck.chaos.processes.workers import WorkerProcess
 from garbagetruck.chaos.worker_steps import Mishap, Step
 
 REACHED_S_MAX = 45.0
-"""The timeout for a worker to reach the step or show the fault's effect. After it, the fault has no proof."""
+"""How long to wait for a worker to reach the chosen cleanup step, or to show the fault's effect.
+
+After this timeout, the fault counts as having had no effect.
+"""
 
 
 @dataclass(slots=True)
 class Victim:
-    """A worker to hit with a fault, and the path of the file during whose cleanup it is hit.
+    """A worker that a fault will hit, and the path of the file that the worker will be cleaning up at that moment.
 
-    `release` releases the file's lease, which starts the cleanup.
+    Calling `release` releases the file's lease, which starts the cleanup.
     """
 
     worker: WorkerProcess
@@ -49,7 +52,7 @@ class Victim:
 
 
 class HitWorkers(Fault):
-    """Kills, freezes or cuts off several workers when each reaches the given step.
+    """Kills, freezes or cuts off several workers, each at the moment when it reaches the given step of a cleanup.
 
     A frozen worker is resumed after `freeze_s_max`, even if `heal` has not been called yet.
     """
@@ -93,7 +96,7 @@ class HitWorkers(Fault):
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        # Wait for proof of each network cut, because an idle worker whose node has died sends nothing for a while.
+        # Wait until each cut has blocked some traffic: an idle worker whose node has died sends nothing for a while.
         await poll_until(
             REACHED_S_MAX, lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF)
         )

@@ -21,7 +21,10 @@ def main(arguments: list[str]) -> None:
 
 
 def _run_control_trial(names: list[str]) -> Trial:
-    """Run the mutants' simulations without any mutant. The outcome is SURVIVED if they pass, and else UNDECIDED."""
+    """Run the named mutants' simulations on unmodified code, to confirm that they pass without a planted bug.
+
+    The outcome is SURVIVED if they all pass, and UNDECIDED otherwise.
+    """
     violated = run_control(MUTANTS[name].catcher for name in names)
     if violated is None:
         return Trial(TrialOutcome.SURVIVED, "")

@@ -61,13 +61,16 @@ class Mutant:
 
     @property
     def patched_names(self) -> tuple[str, ...]:
-        """The dotted names of the attributes that the mutant patches. Reading this property briefly plants the bug."""
+        """The dotted names of the attributes that the mutant replaces.
+
+        To find them, the patch is applied and undone.
+        """
         with self.planted() as patch:
             return tuple(patch.patched_names)
 
     @contextmanager
     def planted(self) -> Iterator[Patch]:
-        """Plant the bug in this process for the duration of the block."""
+        """Patch the mutant's bug into this process's code for the duration of the `with` block."""
         with patching() as patch:
             self.plant(patch)
             yield patch

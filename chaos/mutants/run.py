@@ -16,12 +16,12 @@ from garbagetruck.chaos.mutants.mutant import Mutant
 from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome
 
 TRIAL_S_MAX = 900.0
-"""The timeout for one trial: twice the time that a mutant needs to survive all seeds on an idle machine."""
+"""The timeout for testing one mutant. It is twice the time that running all seeds takes on an idle machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """A mutant, the result of its trial, and the duration of the trial."""
+    """A mutant (a deliberate bug), whether the simulator caught it, and how long that test took."""
 
     mutant: Mutant
     trial: Trial
@@ -29,7 +29,7 @@ class Judged:
 
 
 class ProcessPool:
-    """Runs trials in at most `jobs` concurrent child processes."""
+    """Tests mutants in child processes, of which at most `jobs` run at a time."""
 
     def __init__(self, jobs: int) -> None:
         self._slots = asyncio.Semaphore(jobs)

@@ -26,10 +26,10 @@ class Trial:
 
 
 def run_simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
-    """Run the mutant with one seed after another, until a seed shows the expected violation.
+    """Simulate one seed after another with the mutant's bug planted, until a seed shows the expected violation.
 
-    The mutant counts as caught only if the same seed passes without it. `passing` lists the seeds that the caller
-    already checks without a mutant under all kinds of faults, so that they need not be run again.
+    The mutant counts as caught only if the same seed passes without the bug. That second run is skipped for the seeds
+    in `passing`, which the caller already tests on unmodified code under all kinds of faults.
     """
     catcher = mutant.catcher
     world = WORLDS[catcher.world]

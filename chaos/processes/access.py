@@ -18,7 +18,7 @@ from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.local.ports import TLS_PORT_OFFSETS
 
 SERVICE = "service"
-"""The name of the test service's client certificate, and of the grant that scenarios break."""
+"""The test service's name. It names both its client certificate and its grant, which some scenarios break."""
 API = "api"
 """The name of the nodes' server certificate."""
 

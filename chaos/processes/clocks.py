@@ -21,10 +21,10 @@ from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks
 WALL = "wall"
 RATE = "rate"
 FOLLOWED = "followed"
-"""The first effect that a node records, as soon as it has read a new order."""
+"""The line that a node writes to confirm that it has read the request for a new clock fault."""
 PPM = 1_000_000
 ORDER_POLL_NS = 20 * NS_PER_MS
-"""The minimum interval between reads of the order file. Reading it on every clock access would be too slow."""
+"""How often at most the file that requests a clock fault is read. A read on every clock access would be too slow."""
 
 
 class Oscillator:
@@ -51,7 +51,7 @@ class Oscillator:
 
 
 class UnreliableClocks:
-    """Wraps the system's clocks, and shifts them or changes their rate according to the current order."""
+    """Wraps the system's clocks, and shifts them or changes their rate when the test requests that through a file."""
 
     def __init__(self, orders: Orders, system: Clocks = SYSTEM_CLOCKS) -> None:
         self._orders = orders
@@ -99,7 +99,9 @@ class UnreliableClocks:
             return self._system.wall_ns() + self._off_ns
 
     def _apply_current_order(self) -> None:
-        """Read the order file, unless it was read very recently, and apply the ordered offset or drift."""
+        """Read the file that requests a clock fault, unless it was just read, and apply the requested offset or
+        drift.
+        """
         now_ns = self._system.monotonic_ns()
         if now_ns - self._order_read_ns < ORDER_POLL_NS:
             return

@@ -82,7 +82,10 @@ class Node:
     disk: Orders
     clocks: Orders
     threads: Orders
-    """The order files that inject thread stalls. `disk` and `clocks` do the same for disk and clock faults."""
+    """The files through which the test makes one of this node's threads stall.
+
+    `disk` and `clocks` are the corresponding files for disk faults and clock faults.
+    """
     places: cluster_pb2.Member
     """The node's id and addresses, in the form that `AddMember` takes."""
     stubs: Stubs
@@ -90,7 +93,7 @@ class Node:
     """The feature level to start the node with, or None for the newest level."""
     process: asyncio.subprocess.Process | None = None
     awaited_process: asyncio.subprocess.Process | None = None
-    """The last process whose exit was expected and waited for."""
+    """The last process that was meant to exit and was waited for. Its exit is not reported as unexpected."""
     prelude: str = ""
     """A shell command to run before each start of the node, for example to set resource limits."""
     cgroup: Path | None = None
@@ -197,7 +200,9 @@ class Cluster:
 
     @property
     def vault(self) -> Path:
-        """The folder in which the cluster's `vault` handler deletes objects."""
+        """The folder of the vault, a test store that enforces fencing tokens. The `vault` handler deletes objects
+        there.
+        """
         return self.folder / "vault"
 
     @property

@@ -16,7 +16,10 @@ WARNING = "nothing was archived for"
 TIMEOUT_S = 2.0
 POLL_S = 0.25
 FIRST_INCARNATION = 1
-"""The incarnation number of a cluster that has never been restored."""
+"""The incarnation number of a cluster that has never been restored.
+
+A restore from a backup gives it a higher number.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ SETTINGS: Mapping[str, Any] = {
     "kind": "postgres",
     # The nodes must not migrate the schema themselves.
     "migrate": False,
-    # All timeouts keep their defaults.
+    # Only intervals are shortened. The storage's timeouts keep their defaults.
     "archive_interval": "100ms",
     "snapshot_interval": "4s",
 }

@@ -25,7 +25,9 @@ SYNC_ERRORS = {READ_ONLY: errno.EROFS, SYNC_FAILS: errno.EIO}
 
 
 class DiskOrders:
-    """Applies the currently ordered disk fault to the node's disk operations."""
+    """Reads which disk fault the test currently requests, and makes the node's disk operations fail or wait
+    accordingly.
+    """
 
     def __init__(self, orders: Orders) -> None:
         self._orders = orders
@@ -57,7 +59,7 @@ class DiskOrders:
 
 
 class UnreliableFile:
-    """A wrapper around a `DiskFile` that applies the currently ordered disk fault."""
+    """A wrapper around a `DiskFile` whose writes and syncs fail or wait while the test requests a disk fault."""
 
     def __init__(self, file: DiskFile, orders: DiskOrders) -> None:
         self._file = file
@@ -95,7 +97,7 @@ class UnreliableFile:
 
 
 class UnreliableDisk(RealDisk):
-    """The operating system's disk, with the faults that the order file at `orders` requests."""
+    """The real disk, with injected faults. The test requests a fault by writing its name to the file `orders`."""
 
     def __init__(self, orders: Path) -> None:
         self._orders = DiskOrders(Orders(orders))

@@ -14,18 +14,21 @@ NODE = "garbagetruck.chaos.processes.node"
 
 
 def order_file_paths(folder: Path, node_id: str) -> tuple[Path, Path, Path]:
-    """Return the paths of the order files in `folder` for a node's disk, clocks and threads."""
+    """Return the paths of the three files through which a test requests a node's disk, clock and thread faults."""
     return folder / f"{node_id}.disk", folder / f"{node_id}.clocks", folder / f"{node_id}.threads"
 
 
 def build_node_command(folder: Path, node_id: str, plug_ins: Path, config: Path) -> tuple[str, ...]:
-    """Return the command that starts a chaos node whose order files are in `folder`."""
+    """Return the command that starts a node with fault injection.
+
+    The node reads fault requests from files in `folder`.
+    """
     orders = map(str, order_file_paths(folder, node_id))
     return (*python(), "-m", NODE, *orders, str(plug_ins), "--config", str(config))
 
 
 class Orders:
-    """An order file and its file of effects. Both the chaos run and the faulty process use this class."""
+    """Two files shared by a test and a child process: one requests a fault (the *order*), and one logs its effects."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -34,31 +37,33 @@ class Orders:
     # -- the driver's side ---------------------------------------------------------------------------------------------
 
     def write_order(self, order: str) -> None:
-        """Clear the recorded effects and write a new order. The write is atomic, because the node may be reading."""
+        """Request a new fault, and clear the effects of the previous one. The write is atomic, as the node may be
+        reading.
+        """
         self._effects_path.unlink(missing_ok=True)
         unfinished = self._path.with_name(self._path.name + ".new")
         unfinished.write_text(order, encoding="utf-8")
         unfinished.replace(self._path)
 
     def remove_order(self) -> list[str]:
-        """Delete the order to end the fault, and return the effects that it had."""
+        """End the fault by deleting the file that requests it, and return the effects that the process logged."""
         self._path.unlink(missing_ok=True)
         return self.effects()
 
     def effects(self) -> list[str]:
-        """Return the effects that the latest order has had so far."""
+        """Return the lines that the process has logged so far about the effects of the latest requested fault."""
         return self._effects_path.read_text(encoding="utf-8").splitlines() if self._effects_path.exists() else []
 
     # -- the node's side -----------------------------------------------------------------------------------------------
 
     def read_words(self) -> list[str]:
-        """Return the words of the current order, or an empty list if there is no order."""
+        """Return the requested fault split into words, such as `["slow", "0.1"]`, or an empty list if there is none."""
         try:
             return self._path.read_text(encoding="utf-8").split()
         except FileNotFoundError:
             return []
 
     def record_effect(self, what: str) -> None:
-        """Record that the current order had an effect."""
+        """Log that the requested fault has had an effect, so that the test can verify this."""
         with self._effects_path.open("a", encoding="utf-8") as stream:
             stream.write(what + "\n")

@@ -18,7 +18,7 @@ SETTINGS: Settings = {
     # The limits are small, so that even a short run fills journal segments and takes snapshots.
     "raft": {"segment_bytes": 1 << 18, "snapshot_entries": 1_000, "free_bytes_alarm": 0},
     "node": {"drain_timeout": "5s"},
-    # The timeout is short, because the claim of a killed leader blocks a retry until a second after its deadline.
+    # If a leader is killed during a cleanup, the retry must wait for this timeout plus a second, so it is kept short.
     "cleanup": {"attempt_timeout": "2s"},
 }
 CALM: Settings = {

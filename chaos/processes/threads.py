@@ -18,14 +18,14 @@ RAFT_THREAD = "raft-thread"
 RAFT_THREAD_PREFIX = "raft-"
 """The prefix of the name that a node gives to its Raft thread."""
 HELD = "held"
-"""The effect that a thread records when its stall begins."""
+"""The line that a thread logs when its stall begins, so that the test knows that the fault has taken effect."""
 ORDER_POLL_NS = 20 * NS_PER_MS
-"""The minimum interval between reads of the order file. Reading it on every clock access would be too slow."""
+"""How often at most the file that requests a stall is read. A read on every clock access would be too slow."""
 POLL_S = 0.01
 
 
 class UnreliableThreads:
-    """Stalls the thread that the current order names, at the moment when that thread reads the monotonic clock."""
+    """Blocks a node's thread when the test requests that through a file. The thread blocks as it reads the clock."""
 
     def __init__(self, orders: Orders) -> None:
         self._orders = orders
@@ -42,7 +42,7 @@ class UnreliableThreads:
         return replace(clocks, monotonic_ns=monotonic_ns)
 
     def _stall_if_ordered(self) -> None:
-        """Block the calling thread for as long as the order file names it."""
+        """Block the calling thread for as long as the test requests a stall of this thread."""
         name = _current_thread_name()
         now_ns = time.monotonic_ns()
         if not name or now_ns - self._order_read_ns[name] < ORDER_POLL_NS:
@@ -57,7 +57,7 @@ class UnreliableThreads:
 
 
 def _current_thread_name() -> str:
-    """Return the name that orders use for the calling thread, or an empty string if it cannot be stalled."""
+    """Return `main-loop` or `raft-thread` for the calling thread, or an empty string for any other thread."""
     thread = threading.current_thread()
     if thread is threading.main_thread():
         return MAIN_LOOP

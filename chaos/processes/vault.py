@@ -16,12 +16,12 @@ from enum import StrEnum
 from pathlib import Path
 
 GATE_S_MAX = 120.0
-"""The longest time for which a closed gate blocks a handler, so that no process waits forever."""
+"""The longest time for which a test may hold up a handler at a gate (a pause point), so that none waits forever."""
 POLL_S = 0.01
 
 
 class Point(StrEnum):
-    """A point in a cleanup at which a gate can block the handler."""
+    """A point in a cleanup at which a test can make the handler wait."""
 
     CLAIMED = "claimed"
     """The claim is committed, but the object is not deleted yet."""
@@ -101,22 +101,25 @@ class Vault:
     # -- gates --------------------------------------------------------------------------------------------------
 
     def close_gate(self, point: Point, key: str) -> None:
-        """Close a gate, so that a handler which reaches this point for this key blocks."""
+        """Make any handler wait when it reaches `point` in the cleanup of `key`, until `open_gate` is called."""
         self._gate_path(point, key).touch()
 
     def open_gate(self, point: Point, key: str) -> None:
-        """Open a gate, so that a handler which is blocked at this point for this key continues."""
+        """Let a handler continue that is waiting at `point` in the cleanup of `key`."""
         self._gate_path(point, key).unlink(missing_ok=True)
 
     def pid_at_gate(self, point: Point, key: str) -> int | None:
-        """Return the pid of the process that last waited at the gate, or None if no process has reached it."""
+        """Return the pid of the process that last waited at `point` in the cleanup of `key`, or None if none has."""
         try:
             return int(self._waiter_path(point, key).read_text(encoding="utf-8"))
         except (FileNotFoundError, ValueError):
             return None
 
     def pass_gate(self, point: Point, key: str) -> None:
-        """Block while the gate is closed, for at most `GATE_S_MAX`."""
+        """Wait while the test holds up the cleanup of `key` at `point`, for at most `GATE_S_MAX`.
+
+        Handlers call this.
+        """
         if not self._gate_path(point, key).exists():
             return
         self._waiter_path(point, key).write_text(str(os.getpid()), encoding="utf-8")

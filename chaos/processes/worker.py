@@ -26,7 +26,7 @@ from garbagetruck.cluster.handlers.file import removal
 from garbagetruck.v1 import worker_pb2
 
 READY = "ready"
-"""The effect that a worker records when a leader first responds to its poll."""
+"""The line that a worker logs for the test when a leader first responds to its poll."""
 PROXIES = "CHAOS_PROXIES"
 """The environment variable that maps each node's address to its proxy's address, as JSON.
 
@@ -37,7 +37,7 @@ IDLE_S = 0.1
 
 
 class Trap(aio.UnaryUnaryClientInterceptor):
-    """A gRPC interceptor that follows the worker's calls, and suspends the process at the ordered step."""
+    """A gRPC interceptor that follows the worker's calls, and suspends it at the cleanup step that the test chose."""
 
     def __init__(self, orders: Orders) -> None:
         self._orders = orders
@@ -45,7 +45,9 @@ class Trap(aio.UnaryUnaryClientInterceptor):
         self._is_ready = self._has_stopped = False
 
     def suspend_if_ordered(self, step: Step, *path: str) -> None:
-        """Suspend this process if the current order names this step and path. This happens at most once."""
+        """Suspend this process with SIGSTOP if the test chose this cleanup step and file path. This happens at most
+        once.
+        """
         if not self._has_stopped and self._orders.read_words() == [step, *path]:
             self._has_stopped = True
             self._orders.record_effect(step)
@@ -112,9 +114,10 @@ def run_function(orders: str, handler: str, root: str) -> None:
 
 
 def run_on_host(main: Callable[[], None], orders: str, handler: str, root: str) -> None:
-    """Run `garbagetruck worker HANDLER --root ROOT`.
+    """Run the built-in file worker, `garbagetruck worker HANDLER --root ROOT`.
 
-    The DELETING step is placed just before the file handler's rename, which is its first change to the file.
+    A test that chooses the DELETING step suspends the worker just before it renames the file, which is its first change
+    to the file.
     """
     trap = _install_trap(orders)
     rename = vars(removal)["rename_no_replace"]

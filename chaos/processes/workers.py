@@ -25,9 +25,9 @@ ON_HOST = _BEGINNING + "from garbagetruck.cli.main import main; worker.run_on_ho
 
 
 class WorkerProcess:
-    """A worker in a child process. Its order file and log are at `place`, with the suffixes `.orders` and `.log`.
+    """A worker in a child process. Call `start` once. Always call `close`, even if `start` fails.
 
-    Call `start` once. Always call `close`, even if `start` fails.
+    The worker logs to `<place>.log`, and reads from `<place>.orders` at which cleanup step it must suspend itself.
     """
 
     process: asyncio.subprocess.Process | None = None

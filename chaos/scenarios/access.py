@@ -196,8 +196,8 @@ async def _run_holders(stage: Stage, name: str, nodes: dict[str, Stubs]) -> Asyn
 async def _check_files(stage: Stage, holders: Sequence[_Holder]) -> None:
     """Wait until the file of a crashed holder is deleted, and then check that the running holders' files remain.
 
-    The crashed holder's lease ends after all short leases, so any wrong deletion of their files would have been due
-    first.
+    The crashed holder's lease ends after all the short leases. So once its file is gone, any wrong deletion of the
+    other files would already have been due.
     """
     crashed = _create_holder(stage, stage.caller.fresh_request_id(), stage.cluster.apis, SHORT_MS + 1_000)
     await crashed.acquire(stage)

@@ -18,7 +18,7 @@ DRIFT_PPM = 50_000
 """The injected clock drift. It is 100 times that of real clocks, so that it exceeds the noise of a busy machine."""
 TTL_MS = 5_000
 LATE_MS_MAX = 5_000
-"""How late a lease may be seen to expire, beyond what a slow clock explains. An idle machine needs 100 ms."""
+"""How much later than expected a lease may expire, after allowing for a slow clock. An idle machine needs 100 ms."""
 END_S_MAX = 60.0
 POLL_S = 0.02
 

@@ -16,7 +16,10 @@ from garbagetruck.cluster.node.lifecycle import EXIT_DAMAGED
 
 LOAD_S = 2.0
 SNAPSHOTS = 2
-"""The number of snapshots that a node keeps. A node can start without any while it still has its whole log."""
+"""The number of snapshots that a node retains.
+
+While a node still has its whole log, it can start without a snapshot.
+"""
 SNAPSHOTS_S_MAX = 120.0
 
 
@@ -46,7 +49,7 @@ async def corrupt_snapshot(stage: Stage) -> None:
 
 
 async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
-    """Wait until the node has all its snapshots, and has deleted the start of its journal, so that it needs them."""
+    """Wait until the node cannot start without a snapshot: it has `SNAPSHOTS` of them, and has trimmed its journal."""
 
     def depends_on_snapshots() -> bool:
         return len(list_snapshots(data_dir)) >= SNAPSHOTS and is_first_segment_deleted(data_dir)

@@ -25,9 +25,9 @@ SERVICES = 20
 NAMESPACES = 10
 """The number of namespaces. Each gets only two services, which is too few to engage the namespace's own brake."""
 BEAT_S = 1.0
-# A third of the services have no session. They are too few to engage the fleet's brake by themselves, so the sessions
-# must count too. These times ensure that the sessions count as silent when the first grace ends, however late their
-# heartbeats were. If the heartbeats were on time, no session has expired by then.
+# The cluster-wide brake must engage before the first grace ends. Only a third of the services have plain leases, which
+# is too few to engage it, so the silent sessions must count too. With the times below, every session counts as silent
+# by then, however late its heartbeats were. A session whose heartbeats were on time has not yet expired by then.
 TTL_MS = 3_000
 SESSION_TTL_MS = 15_000
 GRACE_MS = 10_000

@@ -28,11 +28,11 @@ from garbagetruck.chaos.workload import sessions
 from garbagetruck.client.truck import connect
 
 RENEWAL_BATCHES_P99_MAX = 6
-"""The limit for the p99 latency of renewals under load, as a multiple of the time of one batch without load."""
+"""The p99 latency of renewals under load may be this many times the duration of a batch acquire on an idle cluster."""
 TTL_BATCHES = 50
-"""The sessions' TTL as a multiple of the time of one batch. It applies if the result exceeds `sessions.TTL_S`."""
+"""The sessions' TTL is this many times the duration of one batch acquire, but at least `sessions.TTL_S`."""
 OPENING_BATCHES = 10
-"""The time over which the silent connections are opened, as a multiple of the time of one batch.
+"""The idle connections are opened gradually, over this many times the duration of one batch acquire.
 
 A fixed time would be a heavier load on a slow machine than on a fast one.
 """
@@ -111,7 +111,9 @@ async def run_until_effective(stage: Stage, load: Batches) -> None:
 
 
 async def time_a_batch(stage: Stage) -> float:
-    """Return the median duration in milliseconds of a batch from a single caller, to gauge the machine's speed."""
+    """Return the median duration of a batch acquire from a single caller in milliseconds, to gauge the machine's
+    speed.
+    """
     batches = Batches(1, total=TIMED_BATCHES * BATCH)
     await run_until_effective(stage, batches)
     if not batches.calls_ms:
@@ -212,7 +214,10 @@ class LoadTest:
 
 @asynccontextmanager
 async def with_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIterator[LoadTest]:
-    """Create the namespaces, time a batch, and run sessions whose TTL suits the machine's speed during the block."""
+    """Run `count` client sessions during the `with` block, and yield a `LoadTest` that checks that they survive.
+
+    First create the namespaces, and time a batch acquire to choose a session TTL that suits the machine's speed.
+    """
     for namespace in (NAMESPACE, sessions.NAMESPACE):
         await set_up_namespace(stage.cluster, namespace)
     batch_ms = await time_a_batch(stage)

@@ -20,7 +20,7 @@ from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import resource_pb2
 
 FILES = 6
-"""The number of files whose holders move to the restored cluster. As many files have holders that never return."""
+"""The number of files whose holders move to the restored cluster. The same number of files have holders that vanish."""
 SHORT_MS = 500
 TTL_MS = 15_000
 """A TTL that is longer than a restore takes."""
@@ -29,9 +29,9 @@ LONGER_MS = 60_000
 LOAD_S = 2.0
 WAIT_TIMEOUT_S = 30.0
 RESUMED_S = 12.0
-"""A wait that is longer than the interval at which the old cluster polls PostgreSQL."""
+"""How long to wait for the old cluster to poll PostgreSQL again. This is longer than its polling interval."""
 LANDED_S = 3.0
-"""A wait that is long enough for any cleanup attempt that began before the pause to finish."""
+"""How long to wait after cleanups are paused, so that any attempt that was already running has finished."""
 POLL_S = 0.2
 
 
@@ -71,8 +71,8 @@ async def _check_mistaken_restore(stage: Stage, ttl_ms: int, *, cut_off: bool) -
             holding = moved.create_task(holders.renew_forever(RecordingCaller("moved", context, stage.random), ttl_ms))
             await away.aclose()
             await _check_old_cluster_deletes_nothing(stage, keys)
-            # This slow check runs during the fault. Afterwards, its duration would count as a delay of the cleanups,
-            # which the old cluster never resumes.
+            # Run this slow check while the fault is still active. The old cluster never resumes its cleanups, so any
+            # time spent after the fault would be counted as lateness of those cleanups.
             await check_password_not_leaked(stage)
             holding.cancel()
     all_renewed = holders.renewed >= len(holders.leases) and not holders.refused

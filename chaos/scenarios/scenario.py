@@ -30,7 +30,9 @@ class Outline:
     feature_level: int | None = None
     """The feature level to start the nodes with, or None for the newest level."""
     covers: tuple[int, ...] = ()
-    """The numbers of the dangers in chaos/README.md that the scenario tests, besides those that every run checks."""
+    """The failure modes that this scenario tests specifically, by their numbers in chaos/README.md's list of
+    dangers.
+    """
     settings: Settings = field(default_factory=dict)
     """Node settings in addition to those of every run."""
     postgres: bool = False

@@ -24,7 +24,11 @@ MTU_BYTES = 1_500
 SETTINGS = {"raft": {"free_bytes_alarm": 1, "snapshot_entries": 200}}
 """Settings with which a full disk raises the disk alarm, and soon makes the node exit at its next snapshot."""
 Sickness = Callable[[str, str], Fault]
-"""A function that creates a fault from two node ids: the sick node, and a follower for faults of a single link."""
+"""A function that creates the fault which makes a node unhealthy.
+
+It takes that node's id, and the id of a follower. A fault that breaks a single link uses the follower as the link's
+other end.
+"""
 
 
 def _disk_sickness(order: str) -> Sickness:
@@ -42,9 +46,9 @@ def _lose_large_packets(sick: str, _: str) -> Fault:
 def _define_scenario(
     name: str, summary: str, danger: int, *sicknesses: Sickness, exits: bool = False, nodes: int = 3
 ) -> Scenario:
-    """Create a scenario that applies each sickness first to a follower and then to the leader.
+    """Create a scenario that injects each of the given faults first into a follower and then into the leader.
 
-    `danger` is a number from chaos/README.md. If `exits` is true, the sick node must exit with a disk error.
+    `danger` is the failure mode's number in chaos/README.md. If `exits` is true, the node must exit with a disk error.
     """
 
     async def play(stage: Stage) -> None:

@@ -39,7 +39,7 @@ WAIT_TIMEOUT_S = 60.0
 LOAD_S = 1.0
 RETRY_S = 0.2
 HOLDERS = 2
-"""The number of holders at each site."""
+"""The number of clients that lease and write files in each worker's folder."""
 ONE_ATTEMPT = "one-attempt"
 """A namespace in which a cleanup becomes a dead letter after a single failed attempt."""
 SCRATCH = "scratch"
@@ -63,7 +63,9 @@ async def worker_hosts(stage: Stage) -> None:
 
 
 class Site:
-    """A folder, and the worker that cleans it. All keys in the folder start with the name of the site's fault."""
+    """A folder and the worker that cleans it, used to test one kind of fault. All its keys start with that fault's
+    name.
+    """
 
     worker: WorkerProcess
 
@@ -90,7 +92,7 @@ class Site:
 
 @dataclass(slots=True)
 class Probe:
-    """The file during whose cleanup the fault hits a worker."""
+    """A test file. A fault hits the worker while the worker is cleaning up this file."""
 
     site: Site
     key: str
@@ -136,7 +138,10 @@ class Probe:
 
 
 async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
-    """Play one round for each step, `plan.times` times. Then check that every probe's name could be leased again."""
+    """For each cleanup step, hit the workers with faults at that step. Repeat all this `plan.times` times.
+
+    Then check that the name of every test file could be leased again.
+    """
     await set_up_namespace(stage.cluster, ONE_ATTEMPT, attempts_max=1)
     probes: list[Probe] = []
     overtaken = 0
@@ -144,8 +149,9 @@ async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
         writing = []
         for number, step in itertools.product(range(1, stage.plan.times + 1), steps):
             kills_leader = number % 2 == 0
-            # Losing a worker before Begin must not use up an attempt. But if the leader dies too, its claim counts as
-            # an attempt, so then only the two steps before the claim are free.
+            # Losing a worker before its Begin request must not use up a cleanup attempt, so those steps are tested in a
+            # namespace that allows only one attempt. If the leader dies too, its claim does count as an attempt. Then
+            # only the two steps before the claim can be tested there.
             free_steps = BEFORE_BEGIN[:2] if kills_leader else BEFORE_BEGIN
             namespace = ONE_ATTEMPT if step in free_steps else ""
             caller = RecordingCaller(f"{step}-{number}", stage.context, stage.random, namespace)
@@ -162,9 +168,9 @@ async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
 
 
 async def _play_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
-    """Hit each site's worker at `step`, start replacement workers, and wait until the probes are cleaned.
+    """Inject a fault into each worker at `step`, start replacement workers, and wait until the test files are cleaned.
 
-    Return the number of probes that were cleaned, and whose name was requested again, while the fault lasted.
+    Return how many test files (`probes`) were cleaned, and had their name requested again, while the fault lasted.
     """
     await stage.run_workload(LOAD_S)
     victims = [Victim(each.site.worker, each.site.mishap, each.key, each.release) for each in probes]
@@ -197,7 +203,10 @@ async def _stop_worker(stage: Stage, worker: WorkerProcess) -> None:
 
 @asynccontextmanager
 async def _run_sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
-    """Run a worker, holders and observers for each site during the block. Afterwards, wait for the last cleanups."""
+    """During the `with` block, run one folder with its own worker, holders and observers for each kind of fault.
+
+    Afterwards, wait for the last cleanups.
+    """
     context = stage.context
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         sites = [Site(stage, program, mishap, stack) for mishap in Mishap]

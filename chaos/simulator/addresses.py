@@ -15,7 +15,7 @@ PORT_BASES = {"raft": 0, "api": 1_000, "http": 2_000, "peer": 3_000}
 
 
 class HostBook(AddressBook):
-    """An address book that is kept in an attribute of the simulated host, instead of in a file."""
+    """A node's saved list of its peers' addresses. It is kept in an attribute of the simulated host, not in a file."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(DATA_DIR)

@@ -46,7 +46,9 @@ class ArchiveCheck:
     def __post_init__(self) -> None:
         self._incarnation = 1
         self._compared = 0
-        """The index up to which the archived entries of the current incarnation have been compared with the log."""
+        """The last archived log index that has been compared with the log. It refers to the log since the latest
+        restore.
+        """
         self.history = HistoryCheck(self.storage.history, self.fail)
         self.restores = 0
         self.archived_index = 0
@@ -70,14 +72,18 @@ class ArchiveCheck:
         RestoreCheck(state, succession, self.fail).run()
 
     def on_cluster_restored(self, incarnation: int, index: int) -> None:
-        """Record that the cluster was restored as a new incarnation, whose log continues after `index`."""
+        """Record that the cluster was restored from a backup. Its new log, number `incarnation`, continues after
+        `index`.
+        """
         self._incarnation = incarnation
         self._compared = index
         self.archived_index = 0
         self.history.on_cluster_restored(incarnation)
 
     def has_all_up_to(self, index: int) -> bool:
-        """Return True if all entries up to `index` are archived and covered by the history of cleanups."""
+        """Return True if both the log archive and the stored history of cleanups are complete up to the log index
+        `index`.
+        """
         self._compare_entries()
         return min(self.archived_index, self.history.recorded_index) >= index
 
@@ -88,7 +94,9 @@ class ArchiveCheck:
             self.fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
 
     def _rebuild_state(self, source: StoredSource) -> tuple[State, Succession]:
-        """Rebuild the state as a restoring node would. Return it with the description of the next incarnation."""
+        """Rebuild the state from the backup, as a restore would. Return it with the details of the cluster that would
+        result.
+        """
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
         state, succession = restoring.read_without_succession(
             reassemble_chunks(build_restored_snapshot(self.storage, source, wanted))
@@ -109,7 +117,11 @@ class ArchiveCheck:
 
 
 def find_restore_source(storage: MemoryStorage, before: int = INCARNATION_MAX) -> StoredSource | None:
-    """Return the backup that a restore would choose among the incarnations below `before`, or None if there is none."""
+    """Return the backup that a restore would choose, or None if there is none.
+
+    Each restore gives the cluster a higher incarnation number. Only backups with a number below `before` are
+    considered.
+    """
     reserved = [
         each for each in run_without_loop(storage.incarnations.list_reservations()) if each.incarnation.number < before
     ]

@@ -15,9 +15,15 @@ from garbagetruck.chaos.simulator.programs.program import Application, Program
 from garbagetruck.chaos.simulator.raft.host import Host
 
 WAIT_S_MAX = 40
-"""The timeout of each wait. It exceeds the longest job, and also a TTL plus the time that cleanups may take."""
+"""The timeout of each wait at the end of a run.
+
+It exceeds the longest job, and also a TTL plus the time for cleanups.
+"""
 LAG_S = 1
-"""How far a node may lag in applying entries when a run ends. Some lag always remains, because nodes log the time."""
+"""How many seconds a node may lag in applying entries when a run ends.
+
+Some lag always remains, because the leader keeps appending entries with the cluster time.
+"""
 ARCHIVE_LAG_S = 3
 """How far the archive may lag behind the applied entries when a run ends."""
 

@@ -1,4 +1,4 @@
-"""Faults that need whole nodes, in addition to those of `raft.faults`.
+"""Faults for simulated nodes that run the full server, in addition to the Raft-only faults of `raft.faults`.
 
 This module also records the periods in which no node could reach a majority, for the check of cluster time.
 """
@@ -44,7 +44,7 @@ JUMPS_MS = (-86_400_000, -3_000, 3_000, 86_400_000)
 
 
 class ClusterFaults(Faults):
-    """Injects faults into a cluster of whole nodes.
+    """Injects faults into a simulated cluster whose nodes run the full server, and not only Raft.
 
     Storage faults are included only if `has_storage` is set, and those in `MULTI_NODE_FAULTS` only if there are several
     nodes.

@@ -25,20 +25,20 @@ TTL_S = 3.0
 HEARTBEAT_AGE_S_MAX = 1.1
 """The greatest age at which a holder's last heartbeat still counts as recent."""
 GRACE_S = 2.5
-"""The grace in the fleet's namespaces.
+"""The grace for the holders that are cut off together.
 
-It exceeds the time between the first and last expiry of the fleet's leases.
+It is longer than the time between their first and last expiry.
 """
 BEGINS_S = (1.5, 4.0)
 CUT_S = (7.0, 10.0)
 LATEST_S = 10
-"""The deadline for the cut. If the holders have not all had a recent heartbeat by then, the cut is skipped."""
+"""The latest time at which the holders are cut off. If not all have had a recent heartbeat by then, none is cut off."""
 POLL_S = 0.1
 LATE_MEMBERS = 2
 LATE_S = 7.0
-"""How much later the late holders reconnect. This is longer than the grace, and shorter than the brake's window."""
+"""How long after the others the two late holders reconnect. This exceeds the grace, but not the brake's window."""
 RESUME_SHARE = 0.2
-"""The probability that a holder opens its session with `resume`."""
+"""The probability that a holder opens its session with `resume`, so that it takes its leases again after an expiry."""
 
 
 class Fleet:
@@ -117,7 +117,8 @@ class Fleet:
     def _reconnect_most(self) -> None:
         """Reconnect all holders except the late ones, and schedule the late holders' return."""
         if not all(self._leases[name].id in self._oracle.ended for name in MEMBERS if name not in self._resuming):
-            # Cluster time stood still, so no brake has engaged, and late holders would count as crashed.
+            # Some leases have not expired, because cluster time stood still, so no brake has engaged. Without a brake,
+            # a holder that returned late would be treated as crashed.
             self._reconnect_all()
             return
         self._world.note("most of the fleet is back")

@@ -22,14 +22,17 @@ class HistoryCheck:
         self._history = history
         self._fail = fail
         self._endings: list[tuple[tuple[int, int], int, Ending]] = []
-        """The finished cleanups, each as ((incarnation, index of its entry), time of day in ms, ending)."""
+        """The finished cleanups, each as (log position, wall-clock time in ms, details of the cleanup).
+
+        A log position is (incarnation, log index). The incarnation number rises whenever the cluster is restored.
+        """
         self._incarnation = 1
         self._now_ms = 0
         self._clock_went_back = False
 
     @property
     def recorded_index(self) -> int:
-        """The log index up to which the history covers the current incarnation, or 0."""
+        """The log index up to which the history of cleanups has been written since the cluster's last restore, or 0."""
         extent = run_without_loop(self._history.extent())
         return extent.position.index if extent and extent.position.incarnation == self._incarnation else 0
 
@@ -66,9 +69,10 @@ class HistoryCheck:
             self._fail(f"I13: the history has surplus rows, which match no finished cleanup: {surplus}")
 
     def _may_be_missing(self, extent: Extent, at_ms: int) -> bool:
-        """Return True if a row may be missing because its time is before the history begins, or in a declared gap.
+        """Return True if the stored history may lack a cleanup that finished at `at_ms`.
 
-        After the clock has gone backwards, a gap's times do not identify the entries that it covers, so any gap counts.
+        That is allowed before the history begins, and within a period that the history declares as a gap. If the clock
+        has ever gone backwards, the times are unreliable, so any declared gap is accepted.
         """
         if self._clock_went_back and extent.gaps:
             return True

@@ -1,4 +1,4 @@
-"""Passes each log entry to all oracles when the first node applies it, and periodically checks the backup storage."""
+"""Passes each log entry to the invariant checkers (oracles) when it is first applied, and checks the backup storage."""
 
 from collections.abc import Sequence
 

@@ -20,7 +20,7 @@ TIMEOUT_S = 2.0
 
 
 class MemberOperator(Operator):
-    """A simulated operator who changes the members of a cluster of whole nodes.
+    """A simulated operator who adds, removes and replaces nodes that run the full server, and not only Raft.
 
     Each change keeps the same request id across retries.
     """
@@ -57,7 +57,7 @@ class MemberOperator(Operator):
 
     @override
     def _is_change_final(self, task: MemberChange) -> bool:
-        """Return True if the member records of a leader reflect the change."""
+        """Return True if the membership change is complete according to some leader's list of members."""
         leaders = [each for each in map(node_of, self._hosts) if each is not None and each.role is Role.LEADER]
         records = [each.machine.member(task.host.name) for each in leaders]
         if not task.wanted:
@@ -67,4 +67,4 @@ class MemberOperator(Operator):
 
     @override
     def _spread_member_list(self) -> None:
-        """Do nothing, because whole nodes learn the members from the replicated member records."""
+        """Do nothing, because nodes that run the full server learn the members from the replicated state."""

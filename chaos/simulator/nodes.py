@@ -1,7 +1,7 @@
 """A whole simulated node: the product's `Node` in a simulated `World`, with hooks that report to the oracles.
 
-Must not know: which parts a node has, how they are connected, or which tasks they run (`cluster.node.compose` and
-`cluster.node.running`).
+This module does not deal with which components a node has, how they are connected, or which tasks they run. That is
+left to `cluster.node.compose` and `cluster.node.running`.
 """
 
 import asyncio
@@ -83,7 +83,7 @@ class RemovedError(Exception):
 
 
 class SimulatedNode(RaftNode):
-    """One run of a whole node, from its start to its exit. `parts` is the product's `Node`."""
+    """One simulated server process, from its start to its exit. `parts` is the real `Node` object that it runs."""
 
     _host: Host
 
@@ -166,7 +166,9 @@ class SimulatedNode(RaftNode):
         return self._cluster.world.now_ns + (BEGAN_MS + self._host.wall_ahead_ms) * NS_PER_MS
 
     def _founding_operations(self) -> Sequence[Operation]:
-        """Return the operation that sets this run's bounds, if the next batch founds the cluster."""
+        """Return the operation that configures this run's limits if the next batch is a new cluster's first, or else
+        nothing.
+        """
         if self.machine.cluster_id or self.parts.identity.joined:
             return ()
         return (SetBounds(self._context.bounds),)
@@ -212,7 +214,11 @@ class SimulatedNode(RaftNode):
 
     @override
     def on_restored(self, state: object, index: int) -> None:
-        """Report a restored snapshot, taking the log's checksum from the oracle because real snapshots have none."""
+        """Report that the node has loaded a snapshot.
+
+        The report needs the log's checksum. Real snapshots have none, so it is taken from the Raft checker (the
+        oracle).
+        """
         super().on_restored((index, self._cluster.oracle.checksum_at(index), ()), index)
 
     def on_applied(self, applied: Applied) -> None:
@@ -222,7 +228,7 @@ class SimulatedNode(RaftNode):
         self._context.on_restored(self)
 
     def on_progress(self) -> None:
-        """Fail the run if the node has paused cleanups because it wrongly believes that the states have diverged."""
+        """Fail the run if the node has paused cleanups because it wrongly believes that the nodes' states differ."""
         if self.parts.core.digests.holds_cleanups:
             self.main.world.fail(f"I3: {self.name} reports a divergence, although all states are equal")
 

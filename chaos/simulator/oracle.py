@@ -13,7 +13,10 @@ from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseMod
 
 @dataclass(slots=True)
 class Span:
-    """A period in which no cleanup of a certain key may begin. `why` is the reason that a violation shows."""
+    """A period in which no cleanup of a certain key may begin.
+
+    `why` is the reason, for the error message if one does.
+    """
 
     why: str
     since_ns: int
@@ -50,11 +53,16 @@ class Oracle:
     timers: set[str] = field(default_factory=set)
     """The ids of the timer leases: those that no client has renewed or has promised to renew."""
     attached: set[str] = field(default_factory=set)
-    """The ids of the sessions for which a node has served a stream."""
+    """The ids of the sessions that have had an open stream to a node."""
     repeated_ns: dict[str, int] = field(default_factory=lambda: defaultdict(lambda: NEVER_NS))
-    """When a node last accepted a keep that a client repeated after a restore, by resource name."""
+    """By resource name, when a node last accepted a keep that a client sent again because a restore may have lost
+    it.
+    """
     _silent: set[str] = field(default_factory=set)
-    """The holders that have let a lease expire which was not a timer."""
+    """The holders that have let a heartbeat lease expire.
+
+    Timer leases do not count, because they are meant to expire.
+    """
     _answers: dict[str, tuple[str, int]] = field(default_factory=dict)
     _first_sent_ns: dict[str, int] = field(default_factory=dict)
     _attempts: Counter[str] = field(default_factory=Counter)
@@ -114,7 +122,8 @@ class Oracle:
         if not remaining_ms or {request_id, lease_id} & self._given_up:
             lease.release(first_sent_ns)  # The lease has ended or was given up, so no client relies on it.
             return
-        # A deletion may precede the acknowledgement. A higher token shows that the lease already existed then.
+        # The object may have been deleted before this acquire was acknowledged. If that cleanup had a higher fencing
+        # token than the lease, then the lease already existed, and the deletion was wrong.
         for removal in self.removals:
             if removal.key == key and first_sent_ns <= removal.at_ns < lease.until_ns and removal.token > token:
                 self._fail_removed_in_use(removal, lease)
@@ -236,13 +245,16 @@ class Oracle:
             self.fail(f"I6: request {request_id} made two leases, {first} and {lease_id}")
 
     def check_lease_expired(self, lease_id: str, holder: str) -> None:
-        """Check a lease that an applied entry has expired, and record its holder as silent unless it was a timer."""
+        """Check that a lease did not expire early. Unless it was a timer, note that its holder has stopped renewing."""
         self.check_reported_end(lease_id, "by its event")
         if lease_id not in self.timers:
             self._silent.add(holder)
 
     def check_counted_as_cut_off(self, holder: str) -> None:
-        """Fail if the brakes count this holder as possibly cut off, although only its timers have expired."""
+        """Fail if a brake counts this holder as possibly cut off, although the only leases it let expire were timers.
+
+        Timers are meant to expire, so they are no sign of a network failure.
+        """
         if holder not in self._silent:
             self.fail(f"I4: {holder} counts towards the brake, although only its timers have expired")
 
@@ -280,7 +292,7 @@ class Oracle:
             self.fail(f"I3: {node} loaded a snapshot at index {index}, and its digest differs from that at {known}")
 
     def check_batch_time(self, clock_ms: int, stamped_at_ns: int) -> None:
-        """Check that the timestamp of a committed batch has not gained on real time (I7).
+        """Check that cluster time has not run faster than real time, using the timestamp of a committed batch (I7).
 
         `clock_ms` is the cluster time that the batch was given at the real time `stamped_at_ns`. Call this in log
         order.

@@ -21,7 +21,7 @@ FLEET = "fleet"
 WORKERS = "workers"
 OUTAGE = "store_outage"
 SHARES = {MEMBERS: 0.2, CORRUPT: 0.15, STORAGE: 0.6, FLEET: 0.3, WORKERS: 0.25, OUTAGE: 0.2}
-"""The optional parts of a run, each with the probability that a run has it when no kinds are named."""
+"""The optional features of a run, each with the probability that it is enabled when `--faults` is not given."""
 LANE_SHARE = 0.5
 LONG_GRACE_SHARE = 0.4
 WAITS_SHARE = 0.75
@@ -42,10 +42,10 @@ KINDS = tuple(dict.fromkeys((*FAULTS, *SHARES, *JOBS, *ALIASES)))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The nodes, faults, jobs and options of one run.
+    """The nodes, faults, jobs and options of one run. `parts` are its optional features, which are keys of `SHARES`.
 
-    `parts` are keys of `SHARES`. If `has_long_grace` is set, the grace is long enough for a program that resumes its
-    session to survive a cut.
+    If `has_long_grace` is set, a program that is cut off has time to reconnect and take its leases again within the
+    grace.
     """
 
     nodes: Sequence[str]

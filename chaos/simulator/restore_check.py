@@ -1,8 +1,8 @@
 """Checks that a restored cluster deletes nothing without an operator's decision (I9).
 
-The product's code begins a new incarnation from a restored state, and the state machine runs for the longest TTL. Every
-lease must have its full TTL again. Nothing may be cleaned, even after an operator has resumed cleanups and the longest
-TTL has passed once more. Every keep must still be remembered (I14).
+The check starts a cluster's state machine from a restored state, using the product's code, and runs it for the longest
+TTL. Every lease must have its full TTL again. Nothing may be cleaned, even after an operator has resumed cleanups and
+the longest TTL has passed once more. Every keep must still be remembered (I14).
 """
 
 from collections.abc import Callable, Iterator
@@ -26,7 +26,7 @@ PAGE = 1_000
 
 
 class RestoreCheck:
-    """Checks one restored state, which it modifies in the process. `fail` is called with each violation."""
+    """Checks a cluster state that was restored from a backup, and modifies that state. `fail` gets each violation."""
 
     def __init__(self, state: State, succession: Succession, fail: Callable[[str], None]) -> None:
         self._fail = fail

@@ -49,7 +49,7 @@ from garbagetruck.cluster.raft.pysyncobj import virtual_time
 from garbagetruck.storage.memory import MemoryStorage, Vault
 
 PROGRAMS = ("p1", "p2", "p3", "p4")
-"""The names of the simulated programs. Every second program opens its session with `resume`."""
+"""The names of the simulated programs. Every second one uses `resume`, to take its leases again after they expire."""
 QUIT_S = 22
 """The simulated time at which faults end and programs stop starting new jobs."""
 BEHIND_BALANCER = 0.3
@@ -62,9 +62,9 @@ TICKET_TTLS_S = (1.0, 8.0)
 LASTING_S = 3_600.0
 HAND_OFF_MS = (0.05, 4.0)
 KILL_AFTER_STEP_MS = (0, 5, 15, 50)
-"""The possible delays between a cleanup step's deletion and the killing of the leader.
+"""The possible delays from the deletion in one step of a multi-step cleanup until the leader is killed.
 
-They range from before the step's result is reported to after the next step is claimed.
+The shortest kills the leader before the step's result is reported, and the longest after the next step is claimed.
 """
 FOREIGN = ("foreign", "scratch/foreign", "albums/1-not", "tmp/foreign")
 """The keys of objects that are never leased, and so must never be deleted."""

@@ -26,7 +26,7 @@ from garbagetruck.cluster.handlers.interface import (
 
 STORE = "store"
 KEPT = "kept"
-"""The store's response for a key that the application has confirmed, and that must therefore not be deleted."""
+"""The store's response to a delete if the application has marked the key as permanent, so that it is not deleted."""
 CALL_S_MAX = 1.0
 HANGS = 0.03
 """The share of cleanup attempts in which the handler hangs."""
@@ -35,7 +35,11 @@ RAISES = 0.05
 DECLINES = 0.08
 """The share of cleanup attempts that fail with the guarantee that nothing was deleted."""
 PUTS_OFF = 0.05
-"""The share of `observe` calls that raise `NotYet`, and of deletions that are reported as still in progress."""
+"""The probability that the handler postpones a cleanup.
+
+It applies both to the check before a deletion, which then raises `NotYet`, and to the deletion, which is then reported
+as still in progress.
+"""
 
 
 class ObjectStore:
@@ -62,7 +66,10 @@ class ObjectStore:
         """The number of deletes and writes that were refused because their fencing token was too low."""
 
     def write(self, key: str, token: int) -> bool:
-        """Write an object, and return True. Return False if a later write or delete has fenced off this token."""
+        """Write an object, and return True.
+
+        Return False if a write or delete with a higher fencing token came first.
+        """
         if token < self._highest_delete.get(key, 0) or token < self.objects.get(key, 0):
             self.fenced += 1
             self._world.note(f"store fences write {key} token={token}")
@@ -72,7 +79,9 @@ class ObjectStore:
         return True
 
     def identity(self, key: str) -> str:
-        """Return the object's version, `KEPT` if it is confirmed, or `ABSENT` if it does not exist."""
+        """Return the object's version, `KEPT` if the application has made it permanent, or `ABSENT` if it does not
+        exist.
+        """
         if key in self.confirmed:
             return KEPT
         return f"v{self.objects[key]}" if key in self.objects else ABSENT
@@ -181,26 +190,26 @@ class StoreHandler(Handler):
 BEGINS_MS = (2_500, 4_000)
 LASTS_MS = (9_000, 11_000)
 FIRST_ATTEMPTS_MAX = 16
-"""The attempts that are allowed at the start of an outage, until the opening of the breaker is committed."""
+"""How many cleanup attempts may fail at the start of a store outage, before the circuit breaker has opened."""
 ATTEMPTS_OF_A_LEADER_MAX = 6
-"""The additional attempts that are allowed for each change of leader.
+"""How many more cleanup attempts may fail during a store outage for each change of leader.
 
-A new leader counts failures from zero, so it needs some to open the breaker, and has other attempts in flight.
+A new leader counts failures from zero, so some attempts must fail before it opens the circuit breaker. Others are in
+flight by then.
 """
 COMMITS_WITHIN_NS = 500 * NS_PER_MS
-"""How recent the last commit must be for an attempt to count.
+"""A failed cleanup attempt is counted only if the cluster has committed an entry within this time.
 
-A cluster that cannot commit cannot open the breaker.
+A cluster that cannot commit cannot open the circuit breaker, so it is not to blame for further attempts.
 """
 
 
 class Outage:
     """A long outage of the store, during which the handler's circuit breaker must open.
 
-    `tried` counts the failed attempts. Without a breaker, every slot tries about once a second. With a breaker,
-    attempts come one at a time after the first seconds. The end of the run checks that the backlog was cleaned (I4).
-
-    `log` returns the oracle of the current Raft log.
+    `tried` counts the failed cleanup attempts. Without a breaker, each of the concurrent cleanups retries about once a
+    second. With a breaker, attempts come one at a time after the first seconds. The end of the run checks that the
+    backlog was cleaned (I4). `log` returns the checker of the current Raft log.
     """
 
     def __init__(self, world: World, network: Network, store: ObjectStore, log: Callable[[], RaftOracle]) -> None:

@@ -18,7 +18,7 @@ PPM = 1_000_000
 TURN_NS = 20_000
 """The simulated time that one iteration of an event loop takes."""
 TURNS_AT_ONCE_MAX = 200_000
-"""The number of scheduler steps without an idle moment at which the run is aborted as an endless loop."""
+"""If the scheduler takes this many steps without ever being idle, the run is aborted as an endless loop."""
 
 
 class RandomStream(random.Random):
@@ -107,7 +107,7 @@ class Process:
 
     def _on_alarm(self, alarm_s: float) -> None:
         """Wake the process, because its next timer is due."""
-        if alarm_s == self._alarm_s:  # Otherwise an earlier alarm has replaced this one.
+        if alarm_s == self._alarm_s:  # If they differ, an earlier wake-up was scheduled in place of this one.
             self._alarm_s = math.inf
             self._timers_due = True
             self._mark_runnable()

@@ -200,7 +200,10 @@ def classify_rpc_error(failure: grpc.aio.AioRpcError) -> tuple[Outcome, str]:
 
 
 def classify_error(error: GarbageTruckError, *, sent: bool) -> Outcome:
-    """Classify an error as refused, not applied or unknown. It is unknown unless the call provably had no effect."""
+    """Return whether a call that failed with this error was refused, was not applied, or has an unknown outcome.
+
+    The outcome is unknown unless the call provably had no effect.
+    """
     if isinstance(error, Refused):
         return Outcome.REFUSED
     is_plain_unavailable = isinstance(error, Unavailable) and not isinstance(error, OutcomeUnknown)

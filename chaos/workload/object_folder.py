@@ -58,7 +58,7 @@ class ObjectFolder:
         object_id = f"{key}#{self._serial}"
         draft = self._drafts / str(self._serial)
         draft.write_text(f"{object_id} under lease {lease_id}\n", encoding="utf-8")
-        # On a file system without extended attributes, the handler has only the file's identity to go by.
+        # Without extended attributes, no token is stored, and the handler can only compare the file's identity.
         with contextlib.suppress(OSError):
             setxattr(str(draft), TOKEN_ATTRIBUTE, str(token).encode())
         status = draft.stat()

@@ -39,7 +39,9 @@ class Heartbeats:
     renewals_failed: int
     renewal_ms_p99: int
     sessions_stalled_ms: int
-    """The longest stall of the sessions' process. That process is nearly idle, so the host caused the stall."""
+    """The longest freeze of the process that runs the sessions. That process is nearly idle, so the machine was the
+    cause.
+    """
 
 
 @dataclass(frozen=True, slots=True)

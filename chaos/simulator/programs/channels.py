@@ -83,7 +83,9 @@ class Transport:
         return listening[next(self._turns) % len(listening)] if listening else None
 
     def reset_streams(self, name: str) -> None:
-        """Reset all streams of the process `name` at both ends, as its death or a keepalive timeout would."""
+        """Reset all streams of the client process `name` at both ends, as if it had died or a keepalive had timed
+        out.
+        """
         for stream in [each for each in self.streams if each.client.name == name]:
             stream.reset()
 

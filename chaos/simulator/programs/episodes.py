@@ -29,15 +29,15 @@ STORE_EPISODES = ("other_store", "no_store", "reload", "reconfigure", "no_handle
 RESTORE = "restore"
 EPISODES = (*PRESSURES, *STORE_EPISODES, RESTORE)
 LANES = (ALARMS, QUOTAS, (*STORE_EPISODES, *(RESTORE,) * len(STORE_EPISODES)))
-"""The groups of episodes. The episodes of a group never overlap.
+"""The groups of episodes (multi-step faults). Within a group, only one episode runs at a time.
 
 `RESTORE` is repeated so that a restore is as likely as all handler changes together.
 """
 
 SILENT_S = (1.1 * TTL_S, 1.4 * TTL_S)
-"""How long a program is cut off under an alarm or quota.
+"""The range of how long a program is cut off while an alarm or quota is active.
 
-Its session expires in this time, but the long grace does not.
+It is long enough for the session to expire, but shorter than the TTL plus the long grace.
 """
 FULL_DISK_BYTES = 64 * MIB
 FULL = 1
@@ -52,7 +52,10 @@ SECOND_NAME = "second"
 
 
 class Episodes:
-    """Runs random episodes of the given `kinds` in the operator's process. Each kind is the name of a method."""
+    """Runs random episodes (multi-step faults) in the operator's process.
+
+    Each of `kinds` names a method of this class.
+    """
 
     _truck: Truck
 
@@ -83,7 +86,7 @@ class Episodes:
         self.is_over = True
 
     async def _run_lane(self, lane: Sequence[str]) -> None:
-        """Run random episodes from one lane, one after another, until the programs quit."""
+        """Run randomly chosen multi-step faults from the group `lane`, one after another, until the programs quit."""
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
         while (kinds := [each for each in lane if each in self._kinds]) and not self._has_quit():
             kind = self._chance.choice(kinds)
@@ -139,9 +142,10 @@ class Episodes:
             self._operator.limit_rate(program.name, None)
 
     async def _cut_off_resuming_program(self, beside: Callable[[Program], Awaitable[None]] | None = None) -> bool:
-        """Cut off a resuming program for just over its TTL, and wait until the grace has passed.
+        """Cut off a program whose session has `resume` for just over its TTL, and wait until the grace has passed.
 
-        `beside` runs concurrently, if given. Return True if the program still had a running block when the cut ended.
+        `beside` runs concurrently, if given. Return True if the program was still inside a `with` block when it was
+        reconnected.
         """
         busy = [each for each in self._faults.eligible_programs if each.resume]
         if not busy:
@@ -184,7 +188,7 @@ class Episodes:
     async def no_handler(self) -> bool:
         """Restart one node without the store's handler.
 
-        This has an effect on running blocks even if nothing is written.
+        This affects running `with` blocks even if they write nothing.
         """
         self._stores.has_lacked_handler = True
         has_blocks = bool(self._application.oracle.blocks)
@@ -203,7 +207,8 @@ class Episodes:
 
     async def second_name(self) -> bool:
         """Give all nodes a second handler for the same store, and let the programs use both handlers for a while."""
-        self._kinds -= {"second_name", "move"}  # The second handler stays, and a move would have to move it too.
+        # The second handler is never removed. That rules out `move`, which moves only the first handler's store.
+        self._kinds -= {"second_name", "move"}
         self._stores.places[SECOND_NAME] = self._stores.places[STORE]
         with _override_attribute(self._stores, "names", [STORE, SECOND_NAME]):
             return await self._wait_and_follow_advice()
@@ -238,7 +243,9 @@ class Episodes:
         return len(self._application.oracle.written) > written
 
     def _is_store_recorded(self) -> bool:
-        """Return True if a leader has recorded the store's identity, without which it cannot detect a wrong store."""
+        """Return True if a leader has recorded which store the handler deletes in. Only then can it detect a wrong
+        store.
+        """
         leaders = (node_of(host) for host in self._hosts if runs_leader(host))
         records = (node.machine.stores().get(STORE) for node in leaders if node is not None)
         return any(each and each.stores for each in records)
@@ -248,8 +255,8 @@ class Episodes:
     async def restore(self) -> bool:
         """Cut off the backup storage, lose all disks a little later, and restore the cluster.
 
-        The operator follows the manual, but does not repeat any keeps. Return True if the backup lacks a lease under
-        which a program wrote.
+        The operator follows the manual, except that it does not redo any keeps that the backup lacks. Return True if
+        the backup lacks a lease under which a program wrote an object.
         """
         self._kinds.remove(RESTORE)
         disaster = self._disaster
@@ -263,9 +270,8 @@ class Episodes:
         self._world.after(0, disaster.lose_all_hosts)
         with _override_attribute(self._faults, "spares_programs", to=True):
             await asyncio.sleep(self._chance.uniform(*DOWN_S))
-            await _wait_until(
-                lambda: not self._stores.own.requests_in_flight
-            )  # The old nodes' requests must arrive first.
+            # Requests that the dead nodes sent to the store must arrive before the cluster is restored.
+            await _wait_until(lambda: not self._stores.own.requests_in_flight)
             apart.remove(REMOTE_STORAGE)
             self._world.after(0, disaster.restore)
             await retry_until_answered(

@@ -1,4 +1,4 @@
-"""Faults that hit a single program. They are injected only while the program is running a block."""
+"""Faults that hit a single program. They are injected only while the program is inside a lease's `with` block."""
 
 from collections.abc import Callable, Collection
 from functools import partial
@@ -19,13 +19,16 @@ BETWEEN_S = (1.0, 5.0)
 REVOKE_NS = 6 * NS_PER_S
 """The longest time that an operator's command to close a session may need to take effect."""
 PING_S = 0.6 * TTL_S
-"""The time after which a silent program's streams time out. As with real pings, a heartbeat is overdue by then."""
+"""How long after a program is cut off or paused its streams time out.
+
+As in production, a heartbeat is overdue by then.
+"""
 SILENT = 1 / 2
 """The share of `cut_off` faults that stop the program's requests. The others drop only the responses."""
 
 
 class ProgramFaults:
-    """Injects random faults of the given `kinds` into programs. `programs` maps each name to its latest run."""
+    """Injects random faults of the given `kinds` into programs. `programs` has the latest process of each, by name."""
 
     def __init__(
         self,
@@ -50,7 +53,7 @@ class ProgramFaults:
 
     @property
     def eligible_programs(self) -> list[Program]:
-        """The programs that can get a fault now: those that are running a block and have no fault yet."""
+        """The programs that can get a fault now: those that are inside a lease's `with` block and have no fault yet."""
         free = [] if self.spares_programs else [each for each in self._programs.values() if each.blocks]
         return [each for each in free if each.name not in self.troubled]
 
@@ -136,7 +139,7 @@ class ProgramFaults:
         again.start()
 
     def revoke(self, program: Program) -> Callable[[], None]:
-        """Have the operator close the session of one of the program's running blocks."""
+        """Have the operator close a session in which the program is currently holding a lease."""
         session_id = self._chance.choice(program.blocks).session_id
         program.ended_sessions.append(session_id or program.session)
         program.stopped_ns = program.now_ns + REVOKE_NS

@@ -45,7 +45,7 @@ async def rerun(program: Program) -> None:
 
 
 async def reuse(program: Program) -> None:
-    """Lease a temporary file's name a second time, and take nested leases on it while the outer block runs.
+    """Lease a temporary file's name a second time, and take nested leases on it inside the outer `with` block.
 
     The nested step is repeated if it fails, or if the outer lease was lost or replaced.
     """
@@ -119,7 +119,10 @@ async def folder(program: Program) -> None:
 
 
 async def erase(program: Program) -> None:
-    """Unkeep an upload, or unkeep an album or blob with `all`, which also ends the keeps of other resources."""
+    """Make a kept upload, album or blob temporary again.
+
+    For an album or blob, the unkeep uses `all`, which also ends the keeps that were made under other resource names.
+    """
     kind, unkeep = program.chance.choice((("uploads", True), ("albums", "all"), ("blobs", "all")))
     thing = program.shared_name(kind)
     async with program.block(thing, [thing], unkeep=unkeep) as lease:
@@ -127,7 +130,9 @@ async def erase(program: Program) -> None:
 
 
 async def retract(program: Program) -> None:
-    """Store a document as `duplicate` does, and erase it again. Other documents may still need its blob."""
+    """Store a document as the `duplicate` job does, and unkeep it again. Other documents may still need its shared
+    blob.
+    """
     row = program.new_name("rows")
     blob = program.shared_name("blobs")
     async with program.block(row, [row, blob], keep=True) as lease:
@@ -139,9 +144,10 @@ async def retract(program: Program) -> None:
 
 
 async def record(program: Program) -> None:
-    """Write a file and a row, confirm them with a database commit as for `keep_if`, and then read the file.
+    """Write a file and a row, commit them in the application's database, and then read the file.
 
-    The job may run twice, the first time without reaching its commit.
+    The commit protects them from their cleanup, as with `keep_if`. The job may run twice, and then stops before the
+    commit the first time.
     """
     make_name = program.chance.choice((program.new_name, program.shared_name))
     file = make_name("records")

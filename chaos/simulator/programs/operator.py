@@ -43,7 +43,7 @@ BRAKE_OF_FLEET = Brake(enabled=True, holders_min=3, share=0.5, window_ms=10_000)
 READ_S = (0.05, 0.5)
 """The range of the random pause between two reads of a lease."""
 RECENT = 8
-"""The number of most recent leases from which each read picks one."""
+"""Each of the operator's reads picks one lease from this many most recent leases."""
 RETRY_S = 0.1
 LAST_TTL_S = 1.5
 
@@ -65,11 +65,11 @@ class Operator:
         self._lines: dict[str, str] = {}
         self._rates: dict[str, str] = {}
         self.named: list[str] = []
-        """The objects and folders whose cleanup `status` reported as blocked by a keep, at the last tidy-up."""
-        self.is_settled = False
-        """True if, at the last tidy-up, every remaining resource was either reported by `status` or held by a
-        ticket.
+        """The objects and folders that `status` last reported as impossible to clean up, because a keep protects
+        them.
         """
+        self.is_settled = False
+        """True if, when last checked, every remaining resource was reported by `status` as blocked, or had a ticket."""
 
     def write_grants(self, programs: Sequence[str], fleet: Fleet | None) -> None:
         clients = (*programs, *(fleet.namespaces if fleet else ()))
@@ -81,7 +81,8 @@ class Operator:
         """Write a client's grant to the grants file. If `valid` is False, the grant is for a different access token."""
         proof = format_proof_line(access_token_for(name if valid else f"another-{name}"))
         self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\n{LIMITS[role]}\n'
-        if role == "client":  # The client names its implicit session after the first holder, not the machine.
+        if role == "client":
+            # The client uses the first holder name below for its implicit session, instead of this machine's name.
             self._lines[name] += f'holders = ["{name}-temp", "{name}"]\n'
         if name in CONFINED:
             self._lines[name] += f"resources = {[f'{each}/' for each in (name, *FOLDERS)]}\n"
@@ -98,7 +99,8 @@ class Operator:
     def set_up(self, fleet: Fleet | None, *, has_brakes: bool, then: Callable[[], None]) -> None:
         """Configure the namespaces' graces and brakes, and then call `then`.
 
-        In a run with a fleet, only the fleet's namespaces get a brake, so that other holders do not count towards it.
+        `fleet` is a group of holders that will be cut off together. If there is one, only its namespaces get a brake,
+        so that other holders cannot affect that brake.
         """
         brake = replace(BRAKE, enabled=has_brakes and not fleet)
         fleets = dict.fromkeys(fleet.namespaces.values() if fleet else (), (GRACE_S, BRAKE_OF_FLEET))
@@ -158,9 +160,9 @@ class Operator:
         self.run(acquire_and_write)
 
     def tidy(self) -> None:
-        """Start a tidy-up: follow the advice of `status`, end the long graces, and consume the remaining tickets.
+        """Start removing whatever still delays cleanups at the end of a run. Call this only when no job is running.
 
-        Call this only when no job is running.
+        The operator follows the advice of `status`, ends the long graces, and uses up the remaining tickets.
         """
         if not self._is_tidying:
             self.run(self._tidy_up)
@@ -174,7 +176,10 @@ class Operator:
             self._is_tidying = False
 
     async def _unblock_cleanups(self, truck: Truck) -> None:
-        """Release the brakes, consume the remaining tickets, and end the waits after a restore if this run does so."""
+        """Release the brakes, and use up the remaining tickets.
+
+        In some runs, also end the waiting period that a restore imposes on cleanups.
+        """
         # The empty name stands for all namespaces.
         braked = [*self._braked, ""] if self._braked else []
         for name in braked:
@@ -196,7 +201,11 @@ class Operator:
             await truck.in_namespace(name).cleanups.resume(end_wait=True, reason="the run ends")
 
     async def _review_remaining_resources(self, truck: Truck) -> None:
-        """Update `named` and `is_settled`, remove the holds of refused holders, and end the long graces."""
+        """Go through the resources that are left at the end of a run, and let their cleanups start where possible.
+
+        This removes the holds that protect holders whose renewals were denied, and cuts long graces short. It also
+        records which resources stay blocked, in `named` and `is_settled`.
+        """
         kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}
         left = [each async for each in truck.cleanups.preview(within="1h", with_timers=False)]
         named = [each.resource for each in left if each.blocked_by == "contains_kept" and each.blocked_by in kinds]

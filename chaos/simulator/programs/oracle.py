@@ -27,7 +27,8 @@ TEMPORARY = "tmp/"
 class Block:
     """A running `with` block, and the objects that it uses.
 
-    `is_excused` returns True while a fault makes it acceptable that these objects are deleted under the block.
+    `is_excused` returns True while a fault makes it acceptable to delete these objects although the block is still
+    running.
     """
 
     program: str
@@ -37,25 +38,26 @@ class Block:
     """The id of the session that holds the block's lease. It is set only for blocks on temporary objects."""
     began_ns: int = 0
     is_void: bool = False
-    """True if one of the block's objects was already deleted at a restore, which the restored cluster may not know."""
+    """True if one of the block's objects had already been deleted when the cluster was restored from a backup.
+
+    The restored cluster may not know about that deletion.
+    """
 
 
 @dataclass(slots=True, eq=False)
 class Intent:
-    """A program's request to keep (confirm) or unkeep (erase) objects and all keys below them, under a resource
-    name.
-    """
+    """A program's request to keep or unkeep some objects, including all keys below them, under one resource name."""
 
     name: str
     things: Sequence[str]
     sent_ns: int
     answered_ns: float = math.inf
     ends_all: bool = False
-    """True if this erasure may also end the keeps that were made under other resource names."""
+    """True if this is an unkeep that may also end the keeps that were made under other resource names."""
     renews: bool = False
     """True if this keep was made without a lease.
 
-    It then renews an earlier keep, under that keep's resource name.
+    Such a keep renews an earlier keep, and takes over its resource name.
     """
     may_be_undone: bool = False
     outlasts_restore: Callable[[], bool] = lambda: False
@@ -97,9 +99,9 @@ class ApplicationOracle:
     fail: Callable[[str], None]
     now_ns: Callable[[], int] = lambda: 0
     ends_waits: bool = False
-    """True if the operator ends the cleanup waits after a restore.
+    """True if the operator ends the waiting period that a restore imposes on cleanups.
 
-    Otherwise, only the temporary objects that were written after the restore must be deleted in the end.
+    If False, the final check requires only the deletion of temporary objects that were written after the restore.
     """
     blocks: list[Block] = field(default_factory=list)
     confirmations: list[Intent] = field(default_factory=list)
@@ -114,9 +116,10 @@ class ApplicationOracle:
     lost_tokens: range = range(0)
     """The fencing tokens of the leases that were lost in a restore, because the backup lacks them."""
     _unknown: Container[str] = ()
-    """The objects that were written under `session.lease` after the backup, and that the restored cluster lacks.
+    """The objects that a restored cluster has no record of, because they were written (with `session.lease`) after the
+    backup.
 
-    Until the program that wrote such an object reconnects, `use` treats the object as permanent.
+    `use` treats such an object as permanent until the program that wrote it reconnects.
     """
     restored_ns: int = -1
     _removed_by: dict[str, int] = field(default_factory=dict)
@@ -136,9 +139,9 @@ class ApplicationOracle:
             self.fail(f"I1: {thing} was deleted under a ticket")
 
     def check_block_start(self, block: Block, generation: int) -> None:
-        """Check that a block does not begin on a deleted object.
+        """Check that the objects of a `with` block that is starting have not been deleted.
 
-        `generation` is that of its lease, or 0 without one.
+        `generation` is the generation of the leased resource, or 0 if the block has no lease.
         """
         thing = block.things[0]
         if thing not in self.existing and self._removed_by.get(thing, 0) > generation and not block.is_excused():
@@ -160,9 +163,9 @@ class ApplicationOracle:
             self.fail(f"I17: {thing} is in use, and is called gone: {why}")
 
     def check_take_over_refusal(self, ticket: Ticket, why: str) -> None:
-        """Fail if an alarm or quota refused the first attempt to take over a valid ticket (I12).
+        """Fail if an alarm or quota refused the first `take_over` of a valid ticket (I12).
 
-        A ticket is exempt from these limits for only one lease, so later attempts may be refused.
+        Only the first lease taken with a ticket is exempt from alarms and quotas, so later attempts may be refused.
         """
         if ticket.deliveries == 1 and self._is_ticket_valid(ticket):
             self.fail(f"I12: {ticket.thing} may be deleted when its ticket expires, and its consumer is refused: {why}")
@@ -172,9 +175,9 @@ class ApplicationOracle:
         return [each for each in self.tickets if each.is_lasting and each.text and not each.has_ended()]
 
     def may_lose_keep(self, thing: str) -> bool:
-        """Return True if an object that seemed permanent may be temporary again, after a restore or an erasure.
+        """Return True if a kept object may have become temporary again, through a restore or an unkeep.
 
-        Users of such an object may have been given no lease.
+        A program that began to use the object while it was permanent may have no lease that protects it.
         """
         keeps = _intents_covering(thing, self.confirmations)
         return thing in self._unknown or any(
@@ -202,9 +205,10 @@ class ApplicationOracle:
                 self.fail(f"I14: {thing} was deleted, and then confirmed")
 
     def check_read_refusal(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
-        """Fail if a reader was refused a kept resource as unknown or being cleaned (I14).
+        """Fail if a reader of a kept resource was told that it is unknown or being cleaned (I14).
 
-        A keep that a restore may have lost counts only if the client repeated it, at `repeated_ns`, before the read.
+        If a restore may have lost the keep, fail only if the client sent the keep again (at `repeated_ns`) before the
+        read.
         """
         keeps = [each for each in self.confirmations if each.name == name and each.answered_ns <= asked_ns]
         known = (each for each in keeps if not each.may_be_undone or each.answered_ns <= repeated_ns <= asked_ns)
@@ -241,7 +245,7 @@ class ApplicationOracle:
         return any(_intents_covering(thing, self.confirmations) for thing in things)
 
     def has_other_names(self, name: str, things: Sequence[str]) -> bool:
-        """Return True if a resource other than `name` has requested one of these objects, or a key above or below
+        """Return True if a resource other than `name` was requested for one of these objects, or a parent or child of
         one.
         """
         others = [place for place, names in self.names.items() if names != {name}]
@@ -267,7 +271,9 @@ class ApplicationOracle:
         return [thing for thing in tracked if not self._may_stay(thing) and not _is_at_or_below(thing, held)]
 
     def _must_exist(self, thing: str) -> bool:
-        """Return True if the object is committed, or has a certain keep that no erasure can have ended."""
+        """Return True if the application's database has committed the object, or it was surely kept and not unkept
+        since.
+        """
         erasures = _intents_covering(thing, self.erasures)
         keeps = _intents_covering(thing, self.confirmations)
 
@@ -280,9 +286,11 @@ class ApplicationOracle:
         )
 
     def _must_survive_restore(self, thing: str) -> bool:
-        """Return True if a temporary object that was kept before a restore must survive, even if the keep was lost.
+        """Return True if this temporary object was kept before a restore, and must survive even if the backup lacks the
+        keep.
 
-        Its name is random, so no later job leases it. Only an operator who ends the wait can then cause its deletion.
+        Its name is random, so no later job leases it. It can then be deleted only if an operator ends the waiting
+        period that the restore imposes on cleanups.
         """
         is_kept = any(each.answered_ns < self.restored_ns for each in _intents_covering(thing, self.confirmations))
         return (
@@ -293,20 +301,26 @@ class ApplicationOracle:
         )
 
     def _may_stay(self, thing: str) -> bool:
-        """Return True if the object is committed, or may have been kept and was not certainly erased afterwards."""
+        """Return True if the object may still exist at the end of the run.
+
+        That is so if the application's database has committed it, or if it may have been kept and was not surely unkept
+        afterwards.
+        """
         confirmations = _intents_covering(thing, self.confirmations)
         is_erased = any(_certainly_follows(each, confirmations) for each in _intents_covering(thing, self.erasures))
         return thing in self.committed or (bool(confirmations) and not is_erased)
 
 
 def _certainly_follows(intent: Intent, others: Sequence[Intent]) -> bool:
-    """Return True if `intent` certainly took effect, and was sent after all `others` had been answered."""
+    """Return True if the keep or unkeep `intent` surely took effect, and was sent after all `others` had been
+    answered.
+    """
     is_certain = intent.answered_ns < math.inf and not intent.is_in_doubt
     return is_certain and all(each.answered_ns <= intent.sent_ns for each in others)
 
 
 def _intents_covering(thing: str, intents: Sequence[Intent]) -> list[Intent]:
-    """Return the intents that cover an object, directly or through a folder above it."""
+    """Return the keep or unkeep requests that apply to an object, directly or through a folder that contains it."""
     return [each for each in intents if _is_at_or_below(thing, each.things)]
 
 

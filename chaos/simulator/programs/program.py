@@ -21,14 +21,15 @@ from garbagetruck.client.errors import ResourceBeingCleaned, ResourceNotFound
 
 OPERATOR = "operator"
 CONFINED = ("p3", "p4")
-"""The programs whose grants cover only some resource names, so that they need a ticket for others' temporary
-objects.
+"""The programs whose grants cover only some resource names.
+
+They need a ticket to use another program's temporary file.
 """
 TTL_S = 4.0
 BEAT_S = TTL_S / 3
-"""The greatest age that a program's last heartbeat may have when a cut begins."""
+"""The heartbeat interval, and thus how old a program's last heartbeat can be when it is cut off."""
 RETURN_S = 0.9 * TTL_S
-"""How long a program may need after a cut to take its leases back."""
+"""How long a program may need to take its leases again after it has been reconnected."""
 TIMEOUTS_S = (0.5, 5.0)
 """The possible timeouts of a program's calls.
 
@@ -37,12 +38,15 @@ With the shorter timeout, a call's outcome can stay unknown while its session su
 WORKERS = 3
 """The number of jobs that each program runs concurrently."""
 WORK_S = (0.0, 0.01, 0.1, 0.5, 1.0, 2.0, 4 * TTL_S)
-"""The possible durations of a block. The longest outlasts an outage and the cleanups that follow it."""
+"""The possible times for which a job holds its lease.
+
+The longest outlasts an outage and the cleanups that follow it.
+"""
 PAUSE_S = (0.1, 1.0)
 PATIENCE_S = (0.003, 0.01, 0.3, 2.0)
-"""The possible upper bounds of the timeout that cancels an impatient job.
+"""The possible upper bounds for the timeout of a job that is meant to be cancelled.
 
-They vary so that the cancellation can hit the job's acquire, its block or its release.
+They vary so that the cancellation can hit the job while it acquires, uses or releases its lease.
 """
 FAILURE_SHARE = 0.3
 """The share of jobs that fail with `JobFailed`."""
@@ -100,7 +104,7 @@ def connect(process: Process, endpoints: Sequence[str], timeout_s: float = TIMEO
 
 
 class Program:
-    """One run of a program, from its start to its exit. After `quit_ns` it stays idle, with its session open."""
+    """One simulated application process, from its start to its exit. After `quit_ns` it idles with its session open."""
 
     truck: Truck
     session: Session
@@ -117,20 +121,27 @@ class Program:
         drift_ppm = self.chance.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)
         self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=drift_ppm))
         self._alone_since_ns = -math.inf
-        """The start of this program's latest cut. Cuts that are less than `RETURN_S` apart count as one cut."""
+        """When this program was last cut off from the cluster.
+
+        Outages less than `RETURN_S` apart count as one outage.
+        """
         self._alone_until_ns = -math.inf
-        """The end of this program's latest cut."""
+        """The end of the latest period in which this program was cut off from the cluster."""
         self._away_until_ns = -math.inf
-        """The end of the latest cut that was too long for this program's blocks to be safe, even with `resume`."""
+        """The end of this program's latest disconnection that was so long that its files may be deleted despite
+        `resume`.
+        """
         self._given_up_until_ns = -math.inf
-        """The end of the latest cut that was too long even for blocks whose session has a stream and the silence
-        wait.
+        """The end of this program's latest disconnection that was too long even for a session with a stream.
+
+        Such a session normally survives longer, because the cluster waits for a silent program before its leases
+        expire.
         """
         self._wait_s = 0.0
         self.troubled_until_ns = -math.inf
         """The end of the latest fault of any kind that hit this program."""
         self.stopped_ns = -math.inf
-        """When this program was last killed or terminated, or may have lost a session to the operator.
+        """When this program was last killed or terminated, or the operator may have closed one of its sessions.
 
         In these cases, the client drops the background calls that it still had to make.
         """
@@ -161,10 +172,11 @@ class Program:
         self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
 
     def note_cut(self, last_s: float, *, looks_like_exit: bool) -> None:
-        """Record that this program is cut off for `last_s` from now, and work out whether its blocks stay safe.
+        """Record that this program is cut off for `last_s` from now, and work out whether its files in use must
+        survive.
 
-        With `resume`, its blocks are safe if it is back within the TTL plus the grace. A session with a stream also
-        gets the silence wait, unless the cut looks like an exit.
+        With `resume`, they must survive if the program is back within the TTL plus the grace. If its session has a
+        stream, the cluster's wait for a silent program is added, unless the disconnection looks like an exit.
         """
         now_ns = self._world.now_ns
         if now_ns > self._alone_until_ns + RETURN_S * NS_PER_S:
@@ -243,7 +255,7 @@ class Program:
         return f"{folder}/{oldest + self.chance.randrange(SHARED_NAMES)}"
 
     def write(self, thing: str, lease: Lease) -> None:
-        """Write an object under a lease, unless it exists. Raise `JobFailed` if the store fences the write off."""
+        """Write an object under a lease, unless it exists. Raise `JobFailed` if the store rejects the fencing token."""
         if thing not in self.store.objects and not self.store.write(thing, lease.fencing_token):
             raise JobFailed("the store refused the write")
         self.oracle.written[thing] = lease.fencing_token
@@ -251,7 +263,7 @@ class Program:
     async def simulate_work(self, lease: Lease | None) -> None:
         """Simulate a job's work: sleep for a random time, and sometimes raise `JobFailed`.
 
-        Most jobs do not guard their lease, and so continue when it is lost.
+        Most jobs do not use `lease.guard()`, and so continue even if their lease is lost.
         """
         guard = lease.guard() if lease and self.chance.happens(GUARD_SHARE) else nullcontext()
         async with guard:
@@ -334,10 +346,10 @@ class Program:
             oracle.record_confirmation(intent, world.now_ns)
 
     def must_have_repeated_keep(self, keep: Intent, since_ns: int) -> bool:
-        """Return True if this program must have repeated a keep after a restore.
+        """Return True if this program's client must have sent a keep again after a restore that may have lost the keep.
 
-        That is so if it has had no fault since `since_ns`, and its client has logged no legitimate refusal of the
-        repeat.
+        That is so if the program has had no fault since `since_ns`, and its client has not logged that the cluster
+        refused the repeated keep for a legitimate reason.
         """
         warnings = (line for line in self._world.history if f"may have lost the keep of {keep.name!r}" in line)
         if self.name not in CONFINED and not self.oracle.has_other_names(keep.name, keep.things):
@@ -360,9 +372,11 @@ class Program:
     def make_excuse_check(
         self, asked_ns: int, session: Session | None, lease: Lease, things: Sequence[str], *, reads: bool
     ) -> Callable[[], bool]:
-        """Return a predicate that is True while faults make it acceptable to delete a running block's objects.
+        """Return a function that tells whether faults currently make it acceptable to delete objects that a lease
+        protects.
 
-        `session` is None for a lease in the client's implicit session, which always resumes.
+        `session` is None for a lease in the client's implicit session, which always takes its leases again after an
+        expiry.
         """
         oracle = self.oracle
         token = lease.fencing_token
@@ -379,7 +393,8 @@ class Program:
                 return True
             if is_missing and is_lost and not resumes:
                 return True  # The lease was reported as lost before the restored cluster learned of it.
-            # A kept object has no resource that could be leased again. After a restore, another resource may own it.
+            # The client cannot take a lost lease again if the object has been kept, and so has no resource any more.
+            # It also cannot if a restore lost the lease, and another resource has since been created for the object.
             is_permanent = (is_missing or self._alone_until_ns >= asked_ns) and oracle.was_confirmed(things)
             is_taken = is_missing and oracle.has_other_names(lease.resource, things)
             return (is_lost or reads) and (is_permanent or is_taken)

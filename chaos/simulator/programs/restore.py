@@ -83,7 +83,7 @@ class Disaster:
 
     @staticmethod
     def _write_snapshot(founder: Host, pieces: list[bytes], index: int, term: int) -> None:
-        """Write the restored snapshot to the founder's disk."""
+        """Write the restored snapshot to the disk of `founder`, the first node of the restored cluster."""
         snapshots = SnapshotStore(founder.disk, Storage(FOLDER, founder.disk).snapshots_folder, cluster_id=CLUSTER_ID)
         snapshots.open()
         voters = {founder.name: founder.disk_id}

@@ -23,7 +23,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSetti
 from garbagetruck.cluster.machine.model import CleanupSpec
 
 DATABASE = "database"
-"""The name of the handler for rows, which may keep a row instead of deleting it. It never finds a wrong store."""
+"""The name of the handler for database rows. It may keep a row instead of deleting it, and is never misconfigured."""
 ROW = ".row"
 """The suffix of the keys that the database's handler cleans."""
 OWN = "own"
@@ -36,7 +36,7 @@ RELOAD_S = 0.5
 SCHEME = "s3"
 BUCKET = BUCKET_SCHEME + STORE
 ROOTS = (TemporaryRoot(location=BUCKET, parameters={}),)
-"""The roots for `temp_file` and `use`, to which the application's store appears as an S3 bucket."""
+"""The locations in which `temp_file` and `use` work. To them, the simulated store looks like an S3 bucket."""
 
 
 def key_of_target(target: str) -> str:
@@ -77,7 +77,7 @@ class Stores:
         self.mistakes: dict[str, dict[str, str]] = {}
         """The wrong store locations of individual nodes, by node and handler. An empty location removes the handler."""
         self.mounted: dict[str, str] = {}
-        """The id of the store that a node finds at the correct location instead of the application's, by node name."""
+        """By node name, the id of a wrong store that is mounted where that node expects the application's store."""
         self.has_lacked_handler = False
         self.names = [STORE]
         """The handler names that programs may use in the cleanups of their files."""

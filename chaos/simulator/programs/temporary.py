@@ -32,13 +32,13 @@ Sometimes this doubles the slash, which the store preserves.
 USED = (TEMPORARY, "previews/", "uploads/", "albums/")
 """The key prefixes of the objects that the `use` job picks. All but the first are written under `session.lease`."""
 LATEST = 6
-"""The number of most recent objects or tickets from which a job picks one.
+"""A job picks its object or ticket from this many most recent ones.
 
 As a result, a ticket may be delivered late, repeatedly or never.
 """
 STEP_S = (0.0, 0.0, 0.1, 2.0)
 KEEP_SHARE = 0.25
-"""The share of a job's steps that keep the object. The other steps hand it over with a ticket."""
+"""The probability that a job keeps its object, rather than handing it over with a ticket."""
 RETRIES_LATER = 0.3
 
 
@@ -117,18 +117,20 @@ async def keep_found(program: Program) -> None:
     """Keep an untracked photo, although another job may lease its album as a temporary folder."""
     thing = program.new_name(program.shared_name("albums"))
     if program.store.requests_in_flight and not program.application.by_workers:
-        # A delete in flight could remove the photo: the handler relies on fencing, and this write has no token.
+        # The photo is written without a fencing token, so a delete request that is still in flight could remove it.
         return
     program.store.write(thing, 0)
     async with program.truck.use(f"{BUCKET}/{thing}", ttl=TTL_S) as held:
-        # The block is always excused, because a lease on the album makes the photo temporary.
+        # Deleting the photo during this block is no violation, because a lease on its album makes it temporary.
         block = Block(program.name, [thing], lambda: True)
         await _keep_and_report(program, held, block, is_maker=False)
 
 
 @contextmanager
 def _report_if_gone(program: Program, thing: str, ticket: Ticket | None = None) -> Iterator[None]:
-    """Report to the oracle if the block fails because the object is not found or is being cleaned."""
+    """If the `with` body fails because the object is not found or is being cleaned, have the oracle check that
+    refusal.
+    """
     asked_ns = program.now_ns
     program.note(f"asks for {thing}: {ticket=}")
     try:
@@ -140,14 +142,14 @@ def _report_if_gone(program: Program, thing: str, ticket: Ticket | None = None) 
 
 @contextmanager
 def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
-    """Register a block on a temporary object with the oracle, for the duration of the `with` statement."""
+    """Tell the oracle that a temporary object is in use, for the duration of the `with` statement."""
     oracle = program.oracle
     lease = held.lease
     thing = held.key.removesuffix("/")
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
     is_lost = program.make_excuse_check(asked_ns, None, lease, things, reads=False) if lease else lambda: False
     session_id = lease.session_id if lease else ""
-    # If no node has the handler, `use` of a plain key without an owner only warns that it protects nothing.
+    # If no node has the store's handler, `use` cannot protect an untracked key outside `tmp/`, and only logs a warning.
     had_no_handler = len(program.endpoints) == 1 and program.application.stores.has_lacked_handler
     is_warned = had_no_handler and not lease and not thing.startswith(TEMPORARY)
 

@@ -20,10 +20,10 @@ DONE = (EventType.CLEANUP_DONE, EventType.CLEANUP_STEP_DONE)
 
 @dataclass(slots=True)
 class WorkerOracle:
-    """Checks the deletions of workers. Claims are identified by their fencing tokens.
+    """Checks the deletions that workers make. Claims are identified by their fencing tokens.
 
-    `objects` maps each key in the store to the token with which it was written. A resource that a worker kept in its
-    only attempt has no delete request in flight, so it counts as confirmed.
+    `objects` maps each key in the store to the token with which it was written. If a worker keeps a resource in the
+    first cleanup attempt, no delete request can be in flight, so the resource must stay like any other kept one.
     """
 
     application: ApplicationOracle
@@ -73,7 +73,11 @@ class WorkerOracle:
         self.application.fail(violation)
 
     def _check_claim_end(self, event: Event, used_an_attempt: bool) -> None:
-        """Check the event that ends a claim against rules 3 and 4."""
+        """Check the event that ends a cleanup's claim.
+
+        The resource may be reported as cleaned only after a delete request has reached the store. The claim may use up
+        an attempt only if a worker asked to begin it, or if the leader could not report on it.
+        """
         if event.type in DONE and event.token not in self._arrived:
             self.fail(f"I13: {event.resource} was called cleaned, and no delete of claim {event.token} has arrived")
         if used_an_attempt and event.token not in self.asked_to_begin and LAPSED not in event.detail:

@@ -27,7 +27,7 @@ from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 
 WORKERS = {"w1": (STORE, 1), "w2": (STORE, 2), "w3": (DATABASE, 1)}
-"""The handler and concurrency of each worker. The concurrency is so low that the leader sends tasks in advance."""
+"""The handler and concurrency of each worker. Low concurrency makes the leader send tasks before a worker is free."""
 EMBARGO_S = 5
 MAY_KEEP = {"may_keep": True}
 LATE_SHARE = 0.1
@@ -150,10 +150,7 @@ class Workers:
 
 
 class Worker:
-    """One run of a worker process.
-
-    It intercepts its own calls as a `Tap`, to know which cleanup step it has reached.
-    """
+    """One simulated worker process. It intercepts its own gRPC calls to know which step of a cleanup it has reached."""
 
     def __init__(self, workers: Workers, name: str) -> None:
         self._workers = workers
@@ -184,14 +181,17 @@ class Worker:
                 self._workers.oracle.asked_to_begin.add(task.fencing_token)
 
     async def _allow_fault_at(self, step: Step) -> None:
-        """Offer this step for a fault. If a fault is scheduled, sleep briefly so that it hits at exactly this point."""
+        """Let a pending fault hit the worker at this cleanup step. If one does, sleep briefly so that it hits exactly
+        here.
+        """
         if self._workers.schedule_fault_if_due(self.process.name, step):
             await asyncio.sleep(MOMENT_S)
 
     async def _delete(self, task: Task) -> bool:
-        """Delete a task's object, with a request that reaches the store before the embargo ends.
+        """Delete a task's object without fencing. The request may be delayed, but reaches the store within the embargo.
 
-        It is a violation if the request finds a newer object, which only fencing would have saved.
+        The run fails if the request finds an object that was written after the cleanup was claimed, because the request
+        would then delete an object in use.
         """
         world = self._world
         chance = self._workers.chance

@@ -1,7 +1,8 @@
 """Flips one bit in a stopped node's journal, newest snapshot or metadata files.
 
-A node must refuse to start with a damaged journal. The last group of records in a segment is never damaged here: a seal
-is not needed once the next segment exists, and in the last segment such damage looks like a torn write (decision 14).
+A node must refuse to start with a damaged journal. The last group of records in a journal segment is never damaged
+here. In the newest segment, such damage looks like a torn write (decision 14). In an older segment, that group is the
+record that marks the segment as complete, which is not needed once the next segment exists.
 
 Other damage may be tolerated. A node can start without a damaged snapshot if its log goes back far enough, and some
 bytes have no meaning.

@@ -15,7 +15,9 @@ class VoterView:
     index: int
     disks: Mapping[str, str]
     is_certain: bool
-    """True if the voters come from the log. A joining node knows them only from its settings."""
+    """True if the node read this list of voters from the Raft log, and False if it is joining and has only its
+    settings.
+    """
 
 
 class Electorate:

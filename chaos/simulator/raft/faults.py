@@ -17,12 +17,12 @@ from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.log import Role
 
 EPISODES = (5, 12)
-"""The range of the number of faults in a storm run."""
+"""The range of the number of faults in a run in which faults may overlap."""
 LAST_MS = (50, 300, 800, 2_000, 4_000)
 """The possible durations of a fault."""
 FIRST_MS = 1_500
 REST_MS = 2_500
-"""The pause between two faults in a calm run."""
+"""The pause between two faults, in a run that has only one fault at a time."""
 TERMS_AFTER_FOLLOWER = 1
 TERMS_AFTER_LEADER = 3
 
@@ -83,7 +83,7 @@ class Faults:
             self._world.after(at_ms * NS_PER_MS, partial(self._inject_at_random_host, last_ms))
 
     def _inject_and_check_terms(self, last_ms: int) -> None:
-        """Inject a fault in a calm run, and later check that it did not cause too many elections."""
+        """Inject one fault while no other is active, and later check that it did not cause too many elections."""
         host = self._choose_host()
         was_leader = self._is_leader(host)
         before = self._oracle().term_max
@@ -93,7 +93,8 @@ class Faults:
 
         def check_term_increase() -> None:
             if len(running) < len(others) or running != [each.node for each in others]:
-                # Another node was down too. A `power_step` fault can take effect long after it was injected.
+                # Skip the check, because another node was down too. That can happen because an earlier `power_step`
+                # fault waits for a disk operation, and so may crash its node much later.
                 return
             allowed = TERMS_AFTER_LEADER if was_leader else TERMS_AFTER_FOLLOWER
             if before and self._oracle().term_max - before > allowed:
@@ -346,7 +347,7 @@ _SINGLE_NODE_KINDS: tuple[Kind, ...] = (
     Faults.reset,
     Faults.hand_over,
 )
-"""The faults that target a single node. Calm runs use only these."""
+"""The faults that target a single node. Runs that have only one fault at a time use only these."""
 _STORM_KINDS: tuple[Kind, ...] = (
     Faults.power_of_many,
     Faults.power_of_many,

@@ -31,7 +31,10 @@ class Cluster(Surroundings):
     hosts: "dict[str, Host]" = field(default_factory=dict)
 
     def get_voter_view(self, name: str) -> tuple[int, VoterView | None]:
-        """Return the generation of the host `name`, and its node's view of the voters, or None if no node runs."""
+        """Return how many machines have had this name, and the voters as the current machine's node sees them.
+
+        The voters are None if that node is not running.
+        """
         host = self.hosts[name]
         voters = None if host.node is None else host.node.replica.voter_view
         return host.generation, voters
@@ -56,16 +59,14 @@ class Host:
         self.known_members_index = 0
         """The log index of `known_members`. Member lists in earlier entries are ignored during a replay."""
         self.book: object = None
-        """The saved address book, if the host runs a whole node (see `HostBook`)."""
+        """The peers' addresses that the node has saved (see `HostBook`). Nodes that run only Raft do not use this."""
         self.is_retired = False
         self.damage: Damage | None = None
         """Damage to the disk that the node has not read yet."""
         self._damaged: list[Damage] = []
         """Every corruption that was ever injected into this host's disk."""
         self.refuses = False
-        """True if the node exited because it rejected its disk's content, or because peers know it with another
-        disk.
-        """
+        """True if the node refuses to run: its disk is damaged, or its peers know its name with a different disk id."""
         world = cluster.world
         self._chance = world.random(f"host-{name}" if generation == 1 else f"host-{name}-{generation}")
         self.disk = self._make_empty_disk()
@@ -122,7 +123,9 @@ class Host:
 
     @property
     def is_founded_again(self) -> bool:
-        """True if this machine was bootstrapped as a founder, although it replaces an earlier machine of its name."""
+        """True if this machine replaces an earlier one with the same name, but was wrongly bootstrapped as a founding
+        member.
+        """
         return self.founders is not None and self.generation > 1
 
     def start(self) -> None:

@@ -53,7 +53,8 @@ CLUSTER_ID = "simulated"
 class Surroundings:
     """The environment that all nodes of a run share.
 
-    A restore from a backup begins a new log, so it replaces `oracle` and increments `incarnation`.
+    A restore from a backup begins a new Raft log. The restore therefore replaces `oracle`, which checks the log, and
+    increments `incarnation`, which numbers the logs.
     """
 
     world: World
@@ -153,7 +154,7 @@ class SimulatedReplica(Replica):
 
 
 class RaftNode(LogListener):
-    """One run of a node that has only the replicated log, from its start to its exit."""
+    """One simulated process of a node that runs only Raft and none of the lease logic, from its start to its exit."""
 
     def __init__(self, host: NodeHost, cluster: Surroundings, number: int) -> None:
         self.name = host.name
@@ -210,7 +211,9 @@ class RaftNode(LogListener):
         return listener
 
     def _make_random_stream(self, what: str) -> RandomStream:
-        """Create a random stream that is specific to this purpose, this disk and this run of the node."""
+        """Create a separate random number generator for the purpose `what`, specific to this disk and this start of the
+        node.
+        """
         return self.main.world.random(f"{what}-{self._host.disk_id.removeprefix('disk-')}-{self.number}")
 
     def _list_members(self) -> list[RaftMember]:

@@ -78,7 +78,9 @@ class Operator:
         self._world.after(FIRST_MS * NS_PER_MS, self._run_round)
 
     def _run_round(self) -> None:
-        """Advance the pending changes, perhaps begin a new change, and schedule the next round."""
+        """Advance the pending membership changes, perhaps begin a new one, and schedule the next call of this
+        method.
+        """
         for host in [*self._suspects]:
             self._handle_suspect(host)
         for task in [*self._tasks]:
@@ -100,7 +102,8 @@ class Operator:
         """Begin a random change among those that are currently safe: add, remove, replace or corrupt a node."""
         busy = {*(task.host.name for task in self._tasks), *(host.name for host in self._suspects)}
         idle = [host for host in self._hosts if host.name not in busy]
-        # Suspects count as leaving: a suspect may have to be removed, which one of only two voters cannot do alone.
+        # Hosts with damaged disks count as leaving, because they may have to be removed. If only two voters were left
+        # and one was damaged, the other would have no majority with which to remove it.
         going = len(self._tasks) + len(self._suspects)
         removable = idle if len(self._hosts) - going > VOTERS_MIN else []
         kinds: list[Callable[[], None]] = []
@@ -187,7 +190,9 @@ class Operator:
         host.start()
 
     def _handle_suspect(self, host: Host) -> None:
-        """Replace a suspect host if its node has refused to run, and clear the suspicion if the node has recovered."""
+        """Replace a host whose disk was corrupted if its node refuses to run. Stop watching the host if its node
+        recovers.
+        """
         if host.refuses and host.is_founded_again:
             self._suspects.remove(host)
             assert self._lost_founder is not None
@@ -204,7 +209,10 @@ class Operator:
             host.start()
 
     def bootstrap_again(self, lost: Host) -> None:
-        """Bootstrap a founder a second time on a new disk, by mistake. It is replaced properly once it has exited."""
+        """Simulate an operator's mistake: bootstrap a founding member a second time, on a new disk.
+
+        Once that node has exited, it is replaced in the proper way.
+        """
         self._world.note(f"operator bootstraps {lost.name} again: its disk {lost.disk_id} is lost")
         lost.retire()
         host = Host(self._cluster, lost.name, generation=lost.generation + 1, founders=lost.founders)
@@ -248,7 +256,10 @@ class Operator:
             self._world.after(REMOVED_MS * NS_PER_MS, host.retire)
 
     def _is_change_final(self, task: MemberChange) -> bool:
-        """Return True if the change is final. The caller has already checked that the voters reflect it."""
+        """Return True if no node uses the previous voters any more.
+
+        The caller has checked that the change was applied.
+        """
         return task.is_sealed
 
     def _request_change(self, task: MemberChange) -> None:
@@ -275,7 +286,11 @@ class Operator:
             node.main.loop.start(node.request_voter_change(RemoveVoter(host.name)))
 
     def _spread_member_list(self) -> None:
-        """Propose the member list if a leader's is outdated, and give leaderless nodes the members that peers know."""
+        """Bring the nodes' lists of members up to date.
+
+        A leader whose list is outdated proposes the current list. A node without a leader copies the members that its
+        peers know.
+        """
         names = tuple(sorted(host.name for host in self._hosts))
         for host in self._hosts:
             node = host.node
@@ -294,9 +309,9 @@ class Operator:
 
 
 LOST_MS = (1_300, 2_500)
-"""The range of the time at which the disk is lost.
+"""The range of the time at which a founding member loses its disk.
 
-By then the two running founders have usually committed entries.
+By then, some entries have usually been committed.
 """
 STARTS_AFTER_MS = (20, 600)
 BACK_AFTER_MS = (1_500, 5_000)

@@ -22,8 +22,8 @@ LENGTH_BYTES = 4
 class RaftOracle:
     """Checks Raft's safety guarantees during a run. `fail` is called with each violation.
 
-    `get_voter_view` takes a node name, and returns the generation of its current host and that node's view of the
-    voters. A node with the same name but a new disk counts as a different node.
+    `get_voter_view` takes a node name. It returns how many machines have had that name, and the voters as the current
+    one sees them. A node with the same name but a new disk counts as a different node.
     """
 
     def __init__(

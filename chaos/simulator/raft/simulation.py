@@ -27,7 +27,7 @@ OPERATORS = (MEMBERS, LATECOMER, CORRUPT, REFOUNDED, ABSENTEE)
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
 LATE_SHARE = 0.2
-"""The probability that a founder starts late, in a run with three nodes and membership changes."""
+"""The probability that one founding member starts late. It applies to runs with three nodes and membership changes."""
 AGAIN_SHARE = 0.2
 """The probability that a founder is bootstrapped twice, in a run with three nodes and membership changes."""
 FAULTS_MS = 12_000

@@ -302,8 +302,9 @@ class End(asyncio.Transport):
 class WireNetwork(RaftNetwork):
     """The Raft `Network` of one simulated process, which behaves like `TcpNetwork` without using sockets.
 
-    A cut delays a connection attempt, a host without a listener refuses it, and the kernel of a paused process accepts
-    it. `on_bug` receives the exceptions that a link's owner raises.
+    A connection attempt waits while the network is cut, and is refused if no process is listening. It succeeds if the
+    listening process is only paused, because the kernel accepts it. `on_bug` receives the exceptions that a
+    connection's callbacks raise.
     """
 
     wires: SimulatedTcp
